@@ -52,7 +52,8 @@ def test_workers_count_together_and_their_time_stays_when_they_end():
     assert running[memory] - before[memory] > 2 * 64 * _MIB
     assert running[files] - before[files] >= 2 * 50
     assert ended[memory] == before[memory]
-    assert running[cpu] - before[cpu] >= 0.4
+    # The kernel counts hundredths of a second, and as floats 62.83 - 62.43 is less than 0.4.
+    assert round(running[cpu] - before[cpu], 2) >= 0.4
     assert ended[cpu] >= running[cpu]
 
 
