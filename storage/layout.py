@@ -25,12 +25,12 @@ import itertools
 import os
 import shutil
 import uuid
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.syncing import fsync_dirs
+from quorepo.storage.syncing import fsync_dirs, fsync_paths
 
 __all__ = [
     "DERIVED_PREFIX",
@@ -39,12 +39,14 @@ __all__ = [
     "GroupLayout",
     "PackNowhere",
     "derived_path",
+    "ensure_repositories",
     "ensure_repository",
     "fsync_dir",
     "fsync_file",
     "new_repository_id",
     "pack_copies",
     "promote_pack",
+    "promote_packs",
     "retire_packs",
     "retire_repository",
     "write_durably",
@@ -53,6 +55,9 @@ __all__ = [
 DERIVED_PREFIX = "quorepo-"  # of files in objects/info
 ROOTS_KIND = "roots"  # the derived file that a pack may bring along (pack_roots.py)
 DIGEST_BYTES = 32  # packs are named by SHA-256, whatever the object format
+# Of a new repository.
+_FOLDERS = ("", "refs", "refs/heads", "refs/tags", "objects", "objects/pack", "objects/info")
+_SYNCED_IN_NEW = ("HEAD", "config", "refs/heads", "refs", "objects/pack", "objects", ".")
 
 
 class PackNowhere(FileNotFoundError):
@@ -175,7 +180,7 @@ def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
     """Replaces the file at `path` with `data`: write, fsync, rename, fsync of the folder."""
     temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex}.tmp")
     try:
-        _write_synced(temporary, data, mode)
+        _write(temporary, data, mode, sync=True)
         failpoint("layout.write.before_rename")
         temporary.replace(path)
     except BaseException:
@@ -209,20 +214,40 @@ def ensure_repository(
         fsync_dir(layout.repositories)
         fsync_dir(layout.retired)
         return
-    home = retired if deleted else repository
-    building = home.with_name(f"{repository_id}.tmp")
-    if building.exists():
-        shutil.rmtree(building)
-    for folder in ("refs/heads", "refs/tags", "objects/pack", "objects/info"):
-        (building / folder).mkdir(mode=0o700, parents=True)
-    _write_synced(building / "HEAD", b"ref: refs/heads/main\n", 0o600)
-    _write_synced(building / "config", _git_config(object_format), 0o600)
-    for folder in ("refs/heads", "refs", "objects/pack", "objects", "."):
-        fsync_dir(building / folder)
-    failpoint("layout.repository.before_rename")
-    building.rename(home)
+    _create_repositories({retired if deleted else repository: object_format})
+
+
+def ensure_repositories(layout: GroupLayout, formats: Mapping[str, ObjectFormat]) -> None:
+    """`ensure_repository` for many, by id. The new ones share their waits for the disk."""
+    new: dict[Path, ObjectFormat] = {}
+    for repository_id, object_format in formats.items():
+        repository = layout.repository(repository_id)
+        if repository.is_dir():
+            continue
+        if (layout.retired / repository.name).is_dir():
+            ensure_repository(layout, repository_id, object_format)
+        else:
+            new[repository] = object_format
+    _create_repositories(new)
+    fsync_dir(layout.repositories)  # a process may have died between its rename and its fsync
+
+
+def _create_repositories(homes: Mapping[Path, ObjectFormat]) -> None:
+    """Builds each under another name: a folder that has its final name is whole."""
+    for home, object_format in homes.items():
+        building = home.with_suffix(".tmp")
+        if building.exists():
+            shutil.rmtree(building)
+        for folder in _FOLDERS:
+            os.mkdir(f"{building}/{folder}", 0o700)
+        _write(building / "HEAD", b"ref: refs/heads/main\n", 0o600, sync=False)
+        _write(building / "config", _git_config(object_format), 0o600, sync=False)
+    fsync_paths(home.with_suffix(".tmp") / name for home in homes for name in _SYNCED_IN_NEW)
+    for home in homes:
+        failpoint("layout.repository.before_rename")
+        home.with_suffix(".tmp").rename(home)
     failpoint("layout.repository.before_dir_fsync")
-    fsync_dir(home.parent)
+    fsync_paths({home.parent for home in homes})
 
 
 def promote_pack(
@@ -241,6 +266,41 @@ def promote_pack(
     `deleted`: the repository is, and its folder in retired/. Raises PackNowhere.
     """
     targets = (layout.deleted_pack_paths if deleted else layout.pack_paths)(repository_id, digest)
+    _move_pack(layout, digest, targets, holders)
+    failpoint("layout.promote.before_dir_fsync")
+    # Also when nothing moved: an earlier attempt may have died before its fsync.
+    fsync_dirs(targets[0].parent, layout.quarantine)
+
+
+def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> None:
+    """`promote_pack` for many (repository id, digest), with one sync of each folder at the end.
+
+    All packs that `store_pack` wrote must be synced before. Raises PackNowhere.
+    """
+    folders: dict[Path, None] = {}
+    holders: dict[bytes, str] = {}
+    for repository_id, digest in packs:
+        targets = layout.pack_paths(repository_id, digest)
+        folders[targets[0].parent] = None
+        holder = holders.setdefault(digest, repository_id)
+        if all(target.exists() for target in targets):
+            continue
+        if holder == repository_id:
+            _move_pack(layout, digest, targets, ())
+            continue
+        sources = layout.pack_paths(holder, digest)
+        for source, target in zip(sources, targets, strict=True):
+            if not target.exists():
+                os.link(source, target)
+        _link_roots(sources[0].parent, targets[0], digest)
+    failpoint("layout.promote.before_dir_fsync")
+    fsync_paths([*folders, layout.quarantine])
+
+
+def _move_pack(
+    layout: GroupLayout, digest: bytes, targets: tuple[Path, Path], holders: Iterable[str]
+) -> None:
+    """The caller syncs the folders."""
     likely = _likely_folders(layout, holders)
     for source, target in zip(layout.quarantine_paths(digest), targets, strict=True):
         failpoint("layout.promote.before_rename")
@@ -255,9 +315,6 @@ def promote_pack(
             _link_roots(found, target, digest)
     with contextlib.suppress(OSError):  # without them they are looked for
         layout.quarantine_roots(digest).replace(derived_path(targets[0], digest, ROOTS_KIND))
-    failpoint("layout.promote.before_dir_fsync")
-    # Also when nothing moved: an earlier attempt may have died before its fsync.
-    fsync_dirs(targets[0].parent, layout.quarantine)
 
 
 def retire_repository(layout: GroupLayout, repository_id: str) -> None:
@@ -395,16 +452,17 @@ def _git_config(object_format: ObjectFormat) -> bytes:
     )
 
 
-def _write_synced(path: Path, data: bytes, mode: int) -> None:
-    """Creates a file with `data` and makes its bytes durable (not its name)."""
+def _write(path: Path, data: bytes, mode: int, *, sync: bool) -> None:
+    """Creates a file with `data`. `sync` makes its bytes durable, not its name."""
     flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
     descriptor = os.open(path, flags, mode)
     with open(descriptor, "wb", buffering=0) as file:
         view = memoryview(data)
         while view:
             view = view[file.write(view) :]
-        failpoint("layout.write.before_fsync")
-        os.fsync(descriptor)
+        if sync:
+            failpoint("layout.write.before_fsync")
+            os.fsync(descriptor)
 
 
 def _checked_hex(digest: bytes) -> str:

@@ -9,13 +9,15 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
+from itertools import islice
 from pathlib import Path
 
-__all__ = ["fsync_dirs", "fsync_many", "fsync_together"]
+__all__ = ["fsync_dirs", "fsync_many", "fsync_paths", "fsync_together"]
 
 _THREADS_MAX = 8
+_OPEN_MAX = 128
 _threads = ThreadPoolExecutor(_THREADS_MAX, thread_name_prefix="fsync")
 _START_WRITING = 2  # SYNC_FILE_RANGE_WRITE
 
@@ -45,6 +47,19 @@ def fsync_many(descriptors: Sequence[int]) -> None:
             start_writing(descriptor, start, start, _START_WRITING)  # fsync tells what failed
     for descriptor in descriptors:
         os.fsync(descriptor)
+
+
+def fsync_paths(paths: Iterable[Path]) -> None:
+    """`fsync_many` for any number of files and folders."""
+    left = iter(paths)
+    while batch := list(islice(left, _OPEN_MAX)):
+        descriptors: list[int] = []
+        try:
+            descriptors.extend(os.open(path, os.O_RDONLY | os.O_CLOEXEC) for path in batch)
+            fsync_many(descriptors)
+        finally:
+            for descriptor in descriptors:
+                os.close(descriptor)
 
 
 def fsync_dirs(*folders: Path) -> None:

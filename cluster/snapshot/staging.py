@@ -23,7 +23,7 @@ import hashlib
 import os
 import shutil
 import sqlite3
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -39,10 +39,10 @@ from quorepo.storage.errors import CorruptPack, FatalError, InvalidArgument
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.layout import (
     GroupLayout,
-    ensure_repository,
+    ensure_repositories,
     fsync_dir,
     fsync_file,
-    promote_pack,
+    promote_packs,
     write_durably,
 )
 
@@ -184,26 +184,12 @@ class StagedSnapshot:
         install(self._layout, self._layout.group, self._database)
         failpoint("snapshot.switch.after_install")
 
-    def _promote(self, packs: Iterable[PackPlace], lost: Container[bytes]) -> None:
-        settled: set[Path] = set()
-        ensured = ""
-        first: dict[bytes, str] = {}  # of the repositories that share a pack
-        for pack in packs:
-            holder = first.setdefault(pack.digest, pack.repository_id)
-            if pack.repository_id != ensured:
-                ensure_repository(self._layout, pack.repository_id, pack.object_format)
-                ensured = pack.repository_id
-            if pack.digest in lost:
-                continue
-            targets = self._layout.pack_paths(pack.repository_id, pack.digest)
-            if all(target.exists() for target in targets):
-                settled.add(targets[0].parent)
-                continue
-            failpoint("snapshot.switch.before_promote")
-            promote_pack(self._layout, pack.repository_id, pack.digest, [holder])
-        # A pack that was there may have come there right before a crash, unsynced.
-        for folder in sorted(settled):
-            fsync_dir(folder)
+    def _promote(self, packs: Sequence[PackPlace], lost: Container[bytes]) -> None:
+        ensure_repositories(self._layout, {p.repository_id: p.object_format for p in packs})
+        failpoint("snapshot.switch.before_promote")
+        promote_packs(
+            self._layout, [(p.repository_id, p.digest) for p in packs if p.digest not in lost]
+        )
 
     def discard(self) -> None:
         """Removes everything that is staged here; packs stay in quarantine for their time."""

@@ -196,13 +196,41 @@ def test_packs_that_were_there_are_made_durable_before_the_snapshot_is_in_force(
     ensure_repository(layout, REPOSITORY, ObjectFormat.SHA1)
     for pack in PACKS:
         promote_pack(layout, REPOSITORY, pack.digest)
-    did: list[object] = []
-    monkeypatch.setattr(quorepo.cluster.snapshot.staging, "fsync_dir", did.append)
-    monkeypatch.setattr(
-        quorepo.cluster.snapshot.staging, "install", lambda *_: did.append("installed")
-    )
+    folder = layout.pack_paths(REPOSITORY, PACKS[0].digest)[0].parent
+    synced = synced_before_install(staged, monkeypatch)
+    assert synced[-3:] == [layout.repositories, folder, layout.quarantine]
+
+
+def synced_before_install(staged, monkeypatch):
+    did = []
+    monkeypatch.setattr(os, "fsync", lambda fd: did.append(Path(f"/proc/self/fd/{fd}").readlink()))
+    monkeypatch.setattr(quorepo.cluster.snapshot.staging, "install", lambda *_: did.append(None))
     staged.put_into_force()
-    assert did == [layout.pack_paths(REPOSITORY, PACKS[0].digest)[0].parent, "installed"]
+    return did[: did.index(None)]
+
+
+def test_syncs_do_not_grow_with_the_number_of_packs(tmp_path, monkeypatch):
+    """With two syncs for each, 5,000 packs took three minutes after all were fetched."""
+    copy, manifest, _ = source_state(tmp_path)
+    layout = receiver(tmp_path)
+    staged = take(layout, manifest, copy)
+    one = staged.packs()[0]
+    places = [
+        one._replace(repository_id=repository, digest=number.to_bytes(32))
+        for repository in ("source", "fork")
+        for number in range(200)
+    ]
+    for place in places:
+        for path in layout.quarantine_paths(place.digest):
+            path.write_bytes(place.digest)
+    monkeypatch.setattr(staged, "packs", lambda: places)
+    synced = synced_before_install(staged, monkeypatch)
+    assert len(synced) < 30
+    for place in places:
+        for path in layout.pack_paths(place.repository_id, place.digest):
+            assert path.read_bytes() == place.digest
+            assert path.parent in synced
+        assert layout.repositories / f"{place.repository_id}.tmp/config" in synced
 
 
 def test_a_pack_that_repositories_share_is_linked_without_a_search_for_it(
