@@ -137,9 +137,12 @@ def unhexed(history: History, values: Sequence[str]) -> list[bytes]:
     return oids
 
 
-def fitting(rows: Sequence[Any]) -> int:
-    """How many of these messages, or names, fit into one answer; at least one."""
+def fitting(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:
+    """How many of these messages, or names, fit into one answer; at least one. `encoded_bytes`,
+    the size of all, saves the look at each."""
     left = ANSWER_BYTES_MAX
+    if encoded_bytes is not None and encoded_bytes <= left:
+        return len(rows)
     for number, row in enumerate(rows):
         left -= (len(row) if isinstance(row, bytes) else row.ByteSize()) + 16
         if left < 0:

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import struct
 from collections.abc import Sequence
-from typing import Any
+from typing import Any, NamedTuple
+from weakref import WeakKeyDictionary
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.context import EdgeContext
@@ -25,6 +26,7 @@ from quorepo.rpc.history import HistoryReads, head_of, resolve
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.commit_graph import parse_commit
+from quorepo.storage.git.ref_table import Block
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.source import History
 from quorepo.storage.packs import COMMIT
@@ -40,6 +42,15 @@ _CHANGES_MAX = 10_000  # of refs between two pages that are looked through
 
 # (name, id, what a tag leads to)
 _Row = tuple[bytes, bytes, bytes | None]
+
+# Revisions share the blocks in which nothing changed, and so their encodings.
+_encoded_blocks: WeakKeyDictionary[Block, bytes] = WeakKeyDictionary()
+
+
+class _Page(NamedTuple):
+    response: ref_pb2.ListRefsResponse  # with its refs alone
+    last: bytes  # the key of its last ref; empty when no page follows
+    revisions: bytes = b""  # see `_left_by_date`
 
 
 class RefReadMethods:
@@ -72,12 +83,8 @@ class RefReadMethods:
             containing = await self._containing(context, view, name, request.prefix)
         by_date = request.order == ref_pb2.REF_ORDER_COMMITTER_DATE
 
-        def read(history: History) -> ref_pb2.ListRefsResponse:
-            rows: Sequence[_Row]
-            if by_date or request.descending or containing is not None or target:
-                rows = _rows(view, request.prefix)
-            else:
-                rows = view.refs_view().table.page(request.prefix, after, size + 1)
+        def chosen(history: History) -> _Page:
+            rows = _rows(view, request.prefix)
             if containing is not None:
                 rows = [row for row in rows if (row[2] or row[1]) in containing]
             if target:
@@ -90,16 +97,20 @@ class RefReadMethods:
                 left, revisions = _left_by_name(rows, after, request.descending), b""
             refs = [_ref_message(*row) for _, row in left[:size]]
             count = fitting(refs)
-            following = {}
-            if len(left) > count:
-                key_of_last = left[count - 1][0].hex()
-                following = {**start, "after": key_of_last, "first": revisions.hex()}
-            return ref_pb2.ListRefsResponse(
-                refs=refs[:count],
-                next_page_token=encoded_page(key, following, view) if following else "",
-                head=view.head or b"",
-                revision=revision_message(view),
-            )
+            last = left[count - 1][0] if len(left) > count else b""
+            return _Page(ref_pb2.ListRefsResponse(refs=refs[:count]), last, revisions)
+
+        def read(history: History) -> ref_pb2.ListRefsResponse:
+            if by_date or containing is not None or target:
+                response, last, revisions = chosen(history)
+            else:
+                response, last, revisions = _page_by_name(view, request, after, size)
+            if last:
+                following = {**start, "after": last.hex(), "first": revisions.hex()}
+                response.next_page_token = encoded_page(key, following, view)
+            response.head = view.head
+            response.revision.CopyFrom(revision_message(view))
+            return response
 
         return await self._history.read(view, read)
 
@@ -251,7 +262,31 @@ class RefReadMethods:
 
 
 def _rows(view: RepositoryView, prefix: bytes) -> list[_Row]:
-    return [row for row in view.refs_view().refs if row[0].startswith(prefix)]
+    return list(view.refs_view().table.starting_with(prefix))
+
+
+def _page_by_name(
+    view: RepositoryView, request: ref_pb2.ListRefsRequest, after: bytes, size: int
+) -> _Page:
+    """Joined from blocks that were encoded before, so Python touches no single ref."""
+    table = view.refs_view().table.page(request.prefix, after, size + 1, request.descending)
+    encoded = b"".join(map(_encoded_refs, table.blocks))
+    response = ref_pb2.ListRefsResponse.FromString(encoded)
+    if request.descending:
+        response.refs.reverse()
+    size = min(size, fitting(response.refs, len(encoded)))
+    del response.refs[size:]
+    return _Page(response, response.refs[-1].name if len(table) > size else b"")
+
+
+def _encoded_refs(block: Block) -> bytes:
+    encoded = _encoded_blocks.get(block)
+    if encoded is None:
+        message = ref_pb2.ListRefsResponse()
+        for name, oid, peeled in block.rows():
+            message.refs.add(name=name, oid=oid.hex(), peeled_oid=peeled.hex() if peeled else None)
+        encoded = _encoded_blocks[block] = message.SerializeToString()
+    return encoded
 
 
 def _left_by_name(rows: Sequence[_Row], after: bytes, descending: bool) -> list[tuple[bytes, _Row]]:

@@ -15,7 +15,7 @@ from binascii import hexlify, unhexlify
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from enum import Enum
-from itertools import accumulate, chain, islice
+from itertools import accumulate, chain
 from typing import overload
 
 from quorepo.storage.objectformat import ObjectFormat
@@ -42,7 +42,17 @@ class Form(Enum):
 class Block:
     """Some refs in a row."""
 
-    __slots__ = ("_digest", "_forms", "_tags", "_tips", "count", "first", "has_tags", "width")
+    __slots__ = (
+        "__weakref__",
+        "_digest",
+        "_forms",
+        "_tags",
+        "_tips",
+        "count",
+        "first",
+        "has_tags",
+        "width",
+    )
 
     def __init__(self, lines: bytes, count: int, has_tags: bool, width: int) -> None:
         """`lines` are those of `Form.PEELED`, `width` the bytes of an object id."""
@@ -200,26 +210,38 @@ class RefTable(Sequence[RefRow]):
     def find(self, name: bytes) -> RefRow | None:
         """The row of a ref by its full name."""
         # No ref name has a zero byte.
-        found = self._rows(self._place(name), self._place(name + b"\0"), 1)
-        return found[0] if found else None
+        found = next(self._cut(self._place(name), self._place(name + b"\0")), None)
+        return None if found is None else found.rows()[0]
 
     def block_of(self, name: bytes) -> int:
         """The number of the only block in which this name can be; -1 when there is none."""
         return bisect_right(self._firsts, name) - 1
 
+    def starting_with(self, prefix: bytes) -> RefTable:
+        """The refs whose names start so."""
+        return self._between(self._place(prefix), self._place(_after(prefix)))
+
     def names(self, prefix: bytes) -> Iterator[bytes]:
         """The names that start so, in order."""
-        for low, high in self._ranges([prefix]):
-            for block in self._cut(low, high):
-                yield from (name for name, _, _ in block.rows())
+        for block in self._cut(self._place(prefix), self._place(_after(prefix))):
+            yield from (name for name, _, _ in block.rows())
 
-    def page(self, prefix: bytes, after: bytes, limit: int) -> list[RefRow]:
-        """At most `limit` rows with this prefix and a name behind `after`."""
-        low = self._place(max(prefix, after + b"\0" if after else b""))
-        return self._rows(low, self._place(_after(prefix)), limit)
+    def page(self, prefix: bytes, after: bytes, limit: int, descending: bool = False) -> RefTable:
+        """The next `limit` refs with this prefix, in a listing whose last name was `after`.
 
-    def position(self, name: bytes) -> int:
-        """How many refs have a name before this one."""
+        The result is sorted by name in either direction, and shares its inner blocks.
+        """
+        start, stop = self.position(prefix), self.position(_after(prefix))
+        if descending:
+            stop = min(stop, self.position(after)) if after else stop
+            start = max(start, stop - limit)
+        else:
+            start = max(start, self.position(after + b"\0")) if after else start
+            stop = min(stop, start + limit)
+        return self._between(self._place_of_row(start), self._place_of_row(stop))
+
+    def position(self, name: bytes | None) -> int:
+        """How many refs have a name before this one; all for None."""
         number, start = self._place(name)
         before = self.blocks[number].stored.count(b"\n", 0, start) if start else 0
         return self._starts[number] + before
@@ -302,10 +324,16 @@ class RefTable(Sequence[RefRow]):
             yield block.part(start, high[1] if number == high[0] else len(block.stored))
             low = number + 1, 0
 
-    def _rows(self, low: _Place, high: _Place, limit: int) -> list[RefRow]:
-        """The first rows between two places."""
-        rows = chain.from_iterable(block.rows() for block in self._cut(low, high))
-        return list(islice(rows, limit))
+    def _between(self, low: _Place, high: _Place) -> RefTable:
+        return RefTable(list(self._cut(low, high)), self.object_format)
+
+    def _place_of_row(self, position: int) -> _Place:
+        number = bisect_right(self._starts, position) - 1
+        skipped = position - self._starts[number]
+        if not skipped:
+            return number, 0
+        lines = self.blocks[number].stored
+        return number, len(lines) - len(lines.split(b"\n", skipped)[-1])
 
 
 class RefMap(Mapping[bytes, bytes]):

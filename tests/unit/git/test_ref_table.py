@@ -73,6 +73,10 @@ def test_patched_tables_say_what_a_look_at_every_ref_says(
         prefix = data.draw(st.sampled_from([b"", b"refs/a", b"refs/b", b"\xff"]), "prefix")
         found = [row for row in rows if row[0].startswith(prefix) and row[0] > after]
         assert table.page(prefix, after, 3) == found[:3]
+        below = [row for row in rows if row[0].startswith(prefix)]
+        assert table.starting_with(prefix) == below
+        before = [row for row in below if not after or row[0] < after]
+        assert table.page(prefix, after, 3, descending=True) == before[-3:]
         assert list(table.names(prefix)) == [r[0] for r in rows if r[0].startswith(prefix)]
         names = {*refs, data.draw(NAMES, "name")}
         known = RefMap(table)

@@ -8,6 +8,7 @@ from typing import Any
 
 from support.grpc_api import Api
 
+from quorepo.storage.git.ref_table import Block
 from quorepo.v1 import blob_pb2, commit_pb2, common_pb2, diff_pb2, ref_pb2, repository_pb2
 
 DIGEST_BYTES = 8  # of the question, before what a token holds
@@ -86,3 +87,31 @@ def test_who_wants_what_is_here_is_told_that(api: Api, pushed: str) -> None:
     request.page_token = api.call(api.commits.ListCommits, request).next_page_token
     api.call(api.commits.ListCommits, request)
     assert core.read_indexes == before
+
+
+def test_refs_are_encoded_once_for_all_revisions_that_share_them(api, pushed, monkeypatch):
+    tip = api.call(api.refs.GetRef, ref_pb2.GetRefRequest(repository=pushed, name=b"HEAD")).ref.oid
+
+    def create(names):
+        updates = [ref_pb2.RefUpdate(name=n, new_oid=tip, any_old=True) for n in names]
+        api.call(api.refs.UpdateRefs, ref_pb2.UpdateRefsRequest(repository=pushed, updates=updates))
+
+    def listed(**options):
+        request = ref_pb2.ListRefsRequest(repository=pushed, prefix=b"refs/many/", **options)
+        pages = [api.call(api.refs.ListRefs, request)]
+        while token := pages[-1].next_page_token:
+            request.page_token = token
+            pages.append(api.call(api.refs.ListRefs, request))
+        assert {ref.oid for page in pages for ref in page.refs} == {tip}
+        return [ref.name for page in pages for ref in page.refs]
+
+    names = [b"refs/many/%05d" % number for number in range(5000)]
+    create(names[:-1])
+    assert listed(page_size=700) == names[:-1]
+    assert listed(page_size=10_000) == names[:-1]
+    create(names[-1:])
+    parsed, rows = [], Block.rows
+    monkeypatch.setattr(Block, "rows", lambda block: parsed.append(block.count) or rows(block))
+    assert listed(page_size=10_000) == names
+    assert sum(parsed) < 1000
+    assert listed(page_size=1000, descending=True) == names[::-1]
