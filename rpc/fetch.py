@@ -443,6 +443,8 @@ class _Fetch:
         keepalive = KEEPALIVE if request.side_band else b""
         # What stands before a pack leaves with it, unless that takes long: one packet, not three.
         async with Liveness(self._reply, keepalive, before=self._take_preamble) as alive:
+            # A worker may wait in the queue, or derive a missing file, before it counts anything.
+            alive.say(progress_frames(request, "Enumerating objects: 0\r"))
             return await self._edge.fetch_cache.build(
                 key,
                 view.object_format,

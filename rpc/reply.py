@@ -17,7 +17,7 @@ Bytes = bytes | bytearray | memoryview
 log = logging.getLogger(__name__)
 
 KEEPALIVE_INTERVAL_S = 5.0
-_PROGRESS_DELAY_S = 1.0  # nobody wants to read about work that was over at once
+_PROGRESS_DELAY_S = 0.8  # nobody wants to read about work that was over at once
 _PENDING_MAX = 16  # progress texts waiting for a slow client; older ones are dropped
 
 
@@ -65,7 +65,7 @@ class Liveness:
         self._task: asyncio.Task[None] | None = None
 
     def say(self, frames: bytes) -> None:
-        """Queues progress; sent when the work has taken a second. Called on the event loop."""
+        """Queues progress; quick work sends none of it. Called on the event loop."""
         if frames:
             self._pending.append(frames)
             del self._pending[:-_PENDING_MAX]
