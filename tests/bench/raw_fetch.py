@@ -275,14 +275,14 @@ def anonymous_bytes(pids: Sequence[int]) -> int:
     return total
 
 
-def peak_memory(target: Target, work: Callable[[], object]) -> int:
-    """Bytes above idle while `work` runs, looked at every 5 ms."""
+def peak_memory(target: Target, work: Callable[[], object], interval_s: float = 0.005) -> int:
+    """Bytes above idle while `work` runs, and at its end."""
     idle = peak = target.memory_bytes()
     done = threading.Event()
 
     def look() -> None:
         nonlocal peak
-        while not done.wait(0.005):
+        while not done.wait(interval_s):
             peak = max(peak, target.memory_bytes())
 
     watcher = threading.Thread(target=look)
@@ -292,4 +292,4 @@ def peak_memory(target: Target, work: Callable[[], object]) -> int:
     finally:
         done.set()
         watcher.join()
-    return peak - idle
+    return max(peak, target.memory_bytes()) - idle
