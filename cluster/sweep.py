@@ -41,7 +41,7 @@ from quorepo.cluster.state.pack_table import (
 )
 from quorepo.cluster.state.store import StateStore
 from quorepo.storage.inventory import repository_packs, retired_packs
-from quorepo.storage.layout import ROOTS_KIND, GroupLayout, fsync_dir
+from quorepo.storage.layout import DERIVED_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.logs import fields
 
 __all__ = ["Retention", "Sweeper", "sweep_uploads"]
@@ -243,7 +243,7 @@ def _staged(folder: Path, horizon: float) -> dict[bytes, list[tuple[Path, int]]]
     young: set[bytes] = set()
     for path in sorted(folder.iterdir()):  # .idx before .pack
         digest = _digest_of(path.stem)
-        if digest is None or path.suffix not in (".pack", ".idx", f".{ROOTS_KIND}"):
+        if digest is None or path.suffix[1:] not in ("pack", "idx", *DERIVED_KINDS):
             continue
         with contextlib.suppress(FileNotFoundError):  # promoted meanwhile
             status = path.stat()

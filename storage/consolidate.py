@@ -30,12 +30,14 @@ from typing import IO, Final
 
 from quorepo.storage.errors import StorageFull
 from quorepo.storage.failpoints import failpoint
+from quorepo.storage.git.commit_graph import GRAPH_OBJECTS_MIN, encode_closed_graph, scan_commits
+from quorepo.storage.git.derived import stage_derived
 from quorepo.storage.git.pack_entries import encode_distance, encode_header
-from quorepo.storage.git.whole_pack import merged_roots
+from quorepo.storage.git.whole_pack import find_roots, merged_roots
 from quorepo.storage.ingest import IngestResult, index_in_progress
-from quorepo.storage.layout import GroupLayout, fsync_dir
+from quorepo.storage.layout import COMMITS_KIND, ROOTS_KIND, GroupLayout, fsync_dir
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.pack_roots import ROOTS_OBJECTS_MIN, encode_roots, store_roots
+from quorepo.storage.pack_roots import ROOTS_OBJECTS_MIN, encode_roots
 from quorepo.storage.packfile import OFS_DELTA, TYPE_NAMES, EntryHeader, PackFile
 from quorepo.storage.packindex import write_index
 from quorepo.storage.packs import PackSet
@@ -70,10 +72,8 @@ def merge_packs(
             if not merger.numbers:
                 return None
             result = _store(merger, file, upload, index_path, layout)
-        if keep is None and result.object_count >= ROOTS_OBJECTS_MIN:
-            # They travel with the pack, and the next clone need not wait.
-            roots = encode_roots(result.digest, merged_roots(packs))
-            store_roots(layout.quarantine_roots(result.digest), roots)
+        if result.object_count >= ROOTS_OBJECTS_MIN:
+            _stage_derived(layout, result.digest, packs, is_pruned=keep is not None)
         return result
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
@@ -82,6 +82,17 @@ def merge_packs(
     finally:
         index_path.unlink(missing_ok=True)
         upload.unlink(missing_ok=True)
+
+
+def _stage_derived(layout: GroupLayout, digest: bytes, parts: PackSet, *, is_pruned: bool) -> None:
+    """The files travel with the new pack, so the next clone waits for them on no node."""
+    pack = PackFile(*layout.quarantine_paths(digest), digest, parts.object_format)
+    roots = find_roots(parts, pack) if is_pruned else merged_roots(parts)
+    stage_derived(layout, digest, ROOTS_KIND, encode_roots(digest, roots))
+    if roots.is_usable and pack.object_count >= GRAPH_OBJECTS_MIN:
+        width = parts.object_format.hash_bytes
+        graph = encode_closed_graph(digest, width, scan_commits(parts, pack))
+        stage_derived(layout, digest, COMMITS_KIND, graph)
 
 
 class _Merger:

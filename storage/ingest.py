@@ -31,12 +31,19 @@ from quorepo.storage.failpoints import failpoint
 from quorepo.storage.fsck import Fsck
 from quorepo.storage.fsck_blobs import gitattributes_problems, gitmodules_problems
 from quorepo.storage.fsck_policy import FsckPolicy
+from quorepo.storage.git.commit_graph import (
+    GRAPH_OBJECTS_MIN,
+    Commit,
+    encode_closed_graph,
+    parse_commit,
+)
+from quorepo.storage.git.derived import stage_derived
 from quorepo.storage.git.pack_entries import encode_header
 from quorepo.storage.index_tables import Contents
-from quorepo.storage.layout import GroupLayout, fsync_dir
+from quorepo.storage.layout import COMMITS_KIND, ROOTS_KIND, GroupLayout, fsync_dir
 from quorepo.storage.limits import StorageLimits, exceeded
 from quorepo.storage.objectformat import Hash, ObjectFormat
-from quorepo.storage.pack_roots import ROOTS_OBJECTS_MIN, encode_roots, store_roots
+from quorepo.storage.pack_roots import ROOTS_OBJECTS_MIN, encode_roots
 from quorepo.storage.packfile import BLOB, COMMIT, TAG, TREE, TYPE_NAMES
 from quorepo.storage.packindex import write_index
 from quorepo.storage.packs import PackSet
@@ -56,6 +63,8 @@ __all__ = [
 
 _READ_BYTES: Final = 1024 * 1024
 _HEADER: Final = struct.Struct(">4sLL")
+# About 400 bytes each. The graph of a larger push is derived later, in a worker of its own.
+_GRAPH_COMMITS_MAX: Final = 250_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -193,11 +202,13 @@ class _Ingest:
         )
         self._connectivity = Connectivity(existing, self._resolver.objects, self._resolver.types)
         self._fsck = Fsck(policy, object_format, self._connectivity.refer)
+        self._commits: dict[bytes, Commit] | None = None  # None: the pack gets no graph here
 
     def verify(self, file: IO[bytes], tips: Sequence[Tip], refused: dict[bytes, str] | None) -> int:
         """All checks; changes nothing on disk. Returns how many objects the pack has."""
         count = self._check_frame(file)
         self._connectivity.expect(count)
+        self._commits = {} if count >= GRAPH_OBJECTS_MIN else None
         with _contents_of(file) as contents:
             self._resolver.run(contents, count)
             self._connectivity.settle()
@@ -249,7 +260,7 @@ class _Ingest:
             failpoint("ingest.pack.before_fsync")
             fsync_together([file.fileno(), index_file.fileno()])
         final_pack, final_index = layout.quarantine_paths(pack.digest)
-        self._store_roots(pack, layout)
+        self._stage_derived(pack.digest, layout)
         failpoint("ingest.before_rename")
         upload.rename(final_pack)
         index_path.rename(final_index)
@@ -257,12 +268,21 @@ class _Ingest:
         fsync_dir(layout.quarantine)
         return self._result(pack, index_bytes, index_digest)
 
-    def _store_roots(self, pack: _Complete, layout: GroupLayout) -> None:
-        """So that nobody has to look for them when the first clone asks."""
+    def _stage_derived(self, digest: bytes, layout: GroupLayout) -> None:
+        """Writes down what the check has read anyway, so that no first clone reads it again."""
         if len(self._resolver.objects) < ROOTS_OBJECTS_MIN or self._resolver.externals:
             return  # of a thin pack not all references were looked at
-        content = encode_roots(pack.digest, self._connectivity.roots())
-        store_roots(layout.quarantine_roots(pack.digest), content)
+        roots = self._connectivity.roots()
+        stage_derived(layout, digest, ROOTS_KIND, encode_roots(digest, roots))
+        if roots.is_usable and self._commits is not None:
+            graph = encode_closed_graph(digest, self._format.hash_bytes, self._commits)
+            stage_derived(layout, digest, COMMITS_KIND, graph)
+
+    def _keep_commit(self, oid: bytes, content: bytes) -> None:
+        if self._commits is not None:
+            self._commits[oid] = parse_commit(content, oid, self._format.hash_bytes)
+            if len(self._commits) > _GRAPH_COMMITS_MAX:
+                self._commits = None
 
     def _write_index(self, file: IO[bytes], trailer: bytes) -> tuple[int, bytes]:
         resolver = self._resolver
@@ -323,6 +343,7 @@ class _Ingest:
             self._fsck.tree(oid, content, origin)
         elif type_num == COMMIT:
             self._fsck.commit(oid, content)
+            self._keep_commit(oid, content)
         elif type_num == TAG:
             self._fsck.tag(oid, content)
         located = self._existing.locate(oid)

@@ -5,7 +5,7 @@
       repositories/<id>.git/                   bare repositories that git itself can open
           objects/pack/pack-<sha256>.pack, .idx
       quarantine/<sha256>.pack, .idx           verified and durable, invisible to readers
-      quarantine/<sha256>.roots                what is known of such a pack already (pack_roots.py)
+      quarantine/<sha256>.<kind>               what was derived from such a pack (git/derived.py)
       quarantine/upload-<uuid>.tmp             a pack that is still coming in
       quarantine/spare-<uuid>.tmp              empty, for the next small pack (unsynced_packs.py)
       retired/<id>.git/                        deleted repositories
@@ -33,6 +33,9 @@ from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.syncing import fsync_dirs, fsync_paths
 
 __all__ = [
+    "CHANGES_KIND",
+    "COMMITS_KIND",
+    "DERIVED_KINDS",
     "DERIVED_PREFIX",
     "DIGEST_BYTES",
     "ROOTS_KIND",
@@ -53,7 +56,8 @@ __all__ = [
 ]
 
 DERIVED_PREFIX = "quorepo-"  # of files in objects/info
-ROOTS_KIND = "roots"  # the derived file that a pack may bring along (pack_roots.py)
+# Derived files. A number in the name is that of the format: other formats are never read.
+ROOTS_KIND, COMMITS_KIND, CHANGES_KIND = DERIVED_KINDS = ("roots", "commits", "changes3")
 DIGEST_BYTES = 32  # packs are named by SHA-256, whatever the object format
 # Of a new repository.
 _FOLDERS = ("", "refs", "refs/heads", "refs/tags", "objects", "objects/pack", "objects/info")
@@ -123,9 +127,9 @@ class GroupLayout:
         name = _checked_hex(digest)
         return self.quarantine / f"{name}.pack", self.quarantine / f"{name}.idx"
 
-    def quarantine_roots(self, digest: bytes) -> Path:
-        """The roots of a staged pack, if they are known."""
-        return self.quarantine / f"{_checked_hex(digest)}.{ROOTS_KIND}"
+    def quarantine_derived(self, digest: bytes, kind: str) -> Path:
+        """A derived file of a staged pack."""
+        return self.quarantine / f"{_checked_hex(digest)}.{kind}"
 
     def retired_pack_paths(self, digest: bytes) -> tuple[Path, Path]:
         """The .pack and .idx of a pack that a transaction removed from its repository."""
@@ -292,7 +296,7 @@ def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> No
         for source, target in zip(sources, targets, strict=True):
             if not target.exists():
                 os.link(source, target)
-        _link_roots(sources[0].parent, targets[0], digest)
+        _link_derived(sources[0].parent, targets[0], digest)
     failpoint("layout.promote.before_dir_fsync")
     fsync_paths([*folders, layout.quarantine])
 
@@ -312,9 +316,11 @@ def _move_pack(
         except FileNotFoundError:
             found = _link_from_elsewhere(layout, target, likely)
             likely = itertools.chain([found], likely)  # the index lies beside its pack
-            _link_roots(found, target, digest)
-    with contextlib.suppress(OSError):  # without them they are looked for
-        layout.quarantine_roots(digest).replace(derived_path(targets[0], digest, ROOTS_KIND))
+            _link_derived(found, target, digest)
+    for kind in DERIVED_KINDS:
+        if (staged := layout.quarantine_derived(digest, kind)).exists():
+            with contextlib.suppress(OSError):  # a missing one is derived again
+                staged.replace(derived_path(targets[0], digest, kind))
 
 
 def retire_repository(layout: GroupLayout, repository_id: str) -> None:
@@ -422,12 +428,12 @@ def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Pat
     )
 
 
-def _link_roots(folder: Path, target: Path, digest: bytes) -> None:
-    """Those of a pack serve where it was found and here. The file is never changed in place."""
-    known = derived_path(folder / target.name, digest, ROOTS_KIND)
-    if known.exists():
-        with contextlib.suppress(OSError):  # without them they are looked for
-            os.link(known, derived_path(target, digest, ROOTS_KIND))
+def _link_derived(folder: Path, target: Path, digest: bytes) -> None:
+    """Derived files are never changed in place, so repositories that share a pack share them."""
+    for kind in DERIVED_KINDS:
+        if (known := derived_path(folder / target.name, digest, kind)).exists():
+            with contextlib.suppress(OSError):  # a missing one is derived again
+                os.link(known, derived_path(target, digest, kind))
 
 
 def _link_durably(layout: GroupLayout, source: Path, target: Path) -> None:

@@ -9,12 +9,9 @@ a pack can tell them: the push that brings it (`ingest.py`), or a look at all it
 from __future__ import annotations
 
 import hashlib
-import logging
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 
-from quorepo.storage.logs import fields
 from quorepo.storage.packfile import COMMIT, TAG
 
 __all__ = [
@@ -23,10 +20,7 @@ __all__ = [
     "decode_roots",
     "encode_roots",
     "roots_of",
-    "store_roots",
 ]
-
-log = logging.getLogger(__name__)
 
 # Below that, looking at every object takes less time than the file is worth.
 ROOTS_OBJECTS_MIN = 500
@@ -75,12 +69,3 @@ def decode_roots(content: bytes, digest: bytes, hash_bytes: int) -> PackRoots | 
     ]
     count = int.from_bytes(body[start + 1 : first], "big")
     return PackRoots(bool(body[start]), tuple(oids[:count]), tuple(oids[count:]))
-
-
-def store_roots(path: Path, content: bytes) -> None:
-    """Puts them beside a staged pack. Not synced, and nobody fails for want of them: without the
-    file they are looked for."""
-    try:
-        path.write_bytes(content)
-    except OSError as error:
-        log.warning("derived file is not stored", extra=fields(path=path, error=error))

@@ -21,9 +21,7 @@ from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, QuorepoError
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.layout import (
-    ROOTS_KIND,
     GroupLayout,
-    derived_path,
     fsync_dir,
     pack_copies,
 )
@@ -34,12 +32,10 @@ __all__ = [
     "PackWriter",
     "check_header",
     "is_on_disk",
-    "known_roots",
     "sweep_temporary",
 ]
 
 _DIGEST_BYTES = 32
-_ROOTS_BYTES_MAX = 256 * 1024  # some 13,000 of them; a message may have 3 MiB
 
 
 def check_header(header: peer_pb2.PackHeader, pack_bytes_max: int) -> None:
@@ -219,19 +215,6 @@ class PackReader:
             for descriptor in self._descriptors:
                 os.close(descriptor)
             self._descriptors.clear()
-
-
-def known_roots(layout: GroupLayout, header: peer_pb2.PackHeader) -> bytes:
-    """The derived file of a pack's roots; empty when there is none, or a large one."""
-    places = [layout.quarantine_roots(header.digest)]
-    if header.repository_id:  # apply may have been quicker
-        pack, _ = layout.pack_paths(header.repository_id, header.digest)
-        places.append(derived_path(pack, header.digest, ROOTS_KIND))
-    for path in places:
-        with contextlib.suppress(OSError), path.open("rb") as file:
-            content = file.read(_ROOTS_BYTES_MAX + 1)
-            return content if len(content) <= _ROOTS_BYTES_MAX else b""
-    return b""
 
 
 def is_on_disk(layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:

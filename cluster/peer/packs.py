@@ -14,7 +14,7 @@ import functools
 import logging
 import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from typing import Any, TypeVar
 
 import grpc
@@ -23,6 +23,7 @@ from grpc import aio
 from quorepo.cluster.metrics import ClusterMetrics
 from quorepo.cluster.peer.arrival import Arrival
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
+from quorepo.cluster.peer.derived_files import IncomingDerived, derived_chunks
 from quorepo.cluster.peer.file_work import FileWork
 from quorepo.cluster.peer.held import HeldPacks, PackLost
 from quorepo.cluster.peer.pack_files import (
@@ -30,7 +31,6 @@ from quorepo.cluster.peer.pack_files import (
     PackWriter,
     check_header,
     is_on_disk,
-    known_roots,
     sweep_temporary,
 )
 from quorepo.cluster.peer.pack_limits import PackLimits
@@ -45,7 +45,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.layout import GroupLayout
 from quorepo.storage.logs import Work, fields, work_for
-from quorepo.storage.pack_roots import store_roots
+from quorepo.storage.pack_roots import ROOTS_OBJECTS_MIN
 
 __all__ = ["PackExchange", "sweep_temporary"]
 
@@ -58,6 +58,8 @@ Pace = Callable[[int], Awaitable[None]]
 _LACKS_IT = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.DATA_LOSS)
 # A transfer that is slowed down on purpose; a peer that is gone shows by its connection.
 _PACED_TIMEOUT_S = 6 * 3600.0
+# A pack with a smaller index has too few objects for any derived file: each takes 28 bytes there.
+_DERIVED_INDEX_BYTES_MIN = 28 * ROOTS_OBJECTS_MIN
 
 
 class PackExchange:
@@ -142,13 +144,9 @@ class PackExchange:
         check_header(header, self._limits.pack_bytes_max)
         with self._observe("stage_out") as outcome:
             async with self._reading(header) as reader:
-                offered = peer_pb2.PackHeader()
-                offered.CopyFrom(header)
-                layout = self._layout(header.group)
-                offered.roots = await self._files.read(known_roots, layout, header)
                 call: Any = self._clients.stub(peer).StagePack(timeout=self._timeout_s(header))
                 try:
-                    response = await self._send(call, offered, reader)
+                    response = await self._send(call, header, reader)
                 except aio.AioRpcError as error:
                     raise from_rpc_error(peer, error) from error
                 finally:
@@ -168,6 +166,10 @@ class PackExchange:
                     break
                 await call.write(peer_pb2.StagePackRequest(chunk=chunk))
                 self._metrics.pack_bytes.labels("stage_out").inc(len(chunk))
+            for derived in await self._derived(header):
+                if enough.done():
+                    break
+                await call.write(peer_pb2.StagePackRequest(derived=derived))
             await call.done_writing()
         except asyncio.InvalidStateError:
             pass  # the call ended between two writes; its answer tells why
@@ -192,6 +194,14 @@ class PackExchange:
                 async for chunk in self._chunks(reader):
                     await write(peer_pb2.FetchPackResponse(chunk=chunk))
                     self._metrics.pack_bytes.labels("fetch_out").inc(len(chunk))
+            for derived in await self._derived(header):
+                await write(peer_pb2.FetchPackResponse(derived=derived))
+
+    async def _derived(self, header: peer_pb2.PackHeader) -> list[peer_pb2.DerivedChunk]:
+        if header.index_bytes < _DERIVED_INDEX_BYTES_MIN:
+            return []
+        layout = self._layout(header.group)
+        return await self._files.read(derived_chunks, layout, header, self._limits.chunk_bytes)
 
     @contextlib.asynccontextmanager
     async def _reading(
@@ -268,13 +278,28 @@ class PackExchange:
             if await self._has(layout, header):
                 return True
             async with self._arrival(layout, header, "stage_in") as arrival:
-                async for request in requests:
-                    await arrival.feed(request.chunk)
-                await arrival.finish()
-            if header.roots:
-                path = layout.quarantine_roots(header.digest)
-                await self._files.read(store_roots, path, header.roots)
+                await self._fill(arrival, header, requests)
         return False
+
+    async def _fill(
+        self,
+        arrival: Arrival,
+        header: peer_pb2.PackHeader,
+        messages: AsyncIterable[peer_pb2.StagePackRequest | peer_pb2.FetchPackResponse],
+        pace: Pace | None = None,
+    ) -> None:
+        """Takes in the rest of a pack, and its derived files before apply can move the pack."""
+        derived = IncomingDerived()
+        async for message in messages:
+            if message.HasField("derived"):
+                derived.take(message.derived)
+                continue
+            if pace is not None:
+                await pace(len(message.chunk))
+            await arrival.feed(message.chunk)
+        await arrival.finish()
+        if derived:
+            await self._files.write(derived.stage, self._layout(header.group), header.digest)
 
     async def _has(self, layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
         """Whether bytes that are offered may be thrown away: somebody will count on this copy."""
@@ -295,7 +320,7 @@ class PackExchange:
         await enough()
         drained_bytes = 0
         async for request in requests:
-            drained_bytes += len(request.chunk)
+            drained_bytes += len(request.chunk) + len(request.derived.data)
             if drained_bytes > self._limits.drain_bytes_max:
                 return
 
@@ -369,13 +394,9 @@ class PackExchange:
             timeout=self._timeout_s(header) if pace is None else _PACED_TIMEOUT_S,
         )
         try:
-            async for response in call:
-                if pace is not None:
-                    await pace(len(response.chunk))
-                await arrival.feed(response.chunk)
+            await self._fill(arrival, header, call, pace)
         finally:
             call.cancel()
-        await arrival.finish()
 
     @contextlib.asynccontextmanager
     async def _arriving(self, header: peer_pb2.PackHeader) -> AsyncIterator[None]:

@@ -32,28 +32,31 @@ from weakref import WeakKeyDictionary
 from quorepo.storage.errors import CorruptPack
 from quorepo.storage.git.derived import has_derived, read_derived, write_derived
 from quorepo.storage.git.entry_types import entry_types
+from quorepo.storage.layout import COMMITS_KIND
 from quorepo.storage.logs import fields
 from quorepo.storage.packs import COMMIT, PackFile, PackSet
 from quorepo.storage.patience import give_up
 
 __all__ = [
+    "GRAPH_OBJECTS_MIN",
     "Commit",
     "CommitGraph",
     "commit_graph_of",
     "commit_graphs",
+    "encode_closed_graph",
     "is_at_hand",
     "is_nearly_read",
     "parse_commit",
+    "scan_commits",
 ]
 
 log = logging.getLogger(__name__)
 
-_KIND = "commits"
 _MAGIC = b"QUOCOM\0\1"
 _HEADER = struct.Struct(">8sH32sLL32s")
 _FANOUT = struct.Struct(">256L")
 # Packs of fewer objects are scanned by every process that reads them.
-_STORED_OBJECTS_MIN = 2000
+GRAPH_OBJECTS_MIN = 2000
 _SCANNED_AT_ONCE_MAX = 100
 _GENERATION_MAX = (1 << 64) - 1
 
@@ -183,7 +186,7 @@ def commit_graphs(objects: PackSet) -> list[CommitGraph]:
 def is_at_hand(objects: PackSet) -> bool:
     """Whether `commit_graphs` has only small packs to scan: milliseconds, not seconds."""
     return all(
-        pack in _graphs or pack.object_count < _STORED_OBJECTS_MIN or has_derived(pack, _KIND)
+        pack in _graphs or pack.object_count < GRAPH_OBJECTS_MIN or has_derived(pack, COMMITS_KIND)
         for pack in objects.packs
     )
 
@@ -200,22 +203,23 @@ def _provide(objects: PackSet, missing: Sequence[PackFile]) -> None:
     unread = []
     for pack in missing:
         graph = None
-        if pack.object_count >= _STORED_OBJECTS_MIN:
+        if pack.object_count >= GRAPH_OBJECTS_MIN:
             graph = _read(pack)
         if graph is None:
             unread.append(pack)
         else:
             _graphs[pack] = graph
             known.append(graph.get)
-    found = {pack: _scan(objects, pack) for pack in unread}
+    found = {pack: scan_commits(objects, pack) for pack in unread}
     _assign_generations(list(found.values()), known)
+    width = objects.object_format.hash_bytes
     for pack, commits in found.items():
-        if pack.object_count >= _STORED_OBJECTS_MIN:
-            write_derived(pack, _KIND, _encode(pack, commits))
+        if pack.object_count >= GRAPH_OBJECTS_MIN:
+            write_derived(pack, COMMITS_KIND, _encode(pack.digest, width, commits))
         _graphs[pack] = CommitGraph(commits)
 
 
-def _scan(objects: PackSet, pack: PackFile) -> dict[bytes, Commit]:
+def scan_commits(objects: PackSet, pack: PackFile) -> dict[bytes, Commit]:
     """All commits of a pack, generations still 0."""
     width = pack.object_format.hash_bytes
     commits: dict[bytes, Commit] = {}
@@ -262,7 +266,7 @@ def _assign_generations(
             pending.pop()
     for commits in found:
         for oid, commit in commits.items():
-            commits[oid] = commit._replace(generation=generations[oid])
+            commits[oid] = Commit(commit.tree, commit.parents, commit.date, generations[oid])
 
 
 def parse_commit(content: bytes, oid: bytes, hash_bytes: int) -> Commit:
@@ -300,7 +304,7 @@ def _record(width: int) -> struct.Struct:
 
 
 def _read(pack: PackFile) -> CommitGraph | None:
-    contents = read_derived(pack, _KIND)
+    contents = read_derived(pack, COMMITS_KIND)
     if contents is None:
         return None
     graph = CommitGraph.from_file(contents, pack)
@@ -309,8 +313,13 @@ def _read(pack: PackFile) -> CommitGraph | None:
     return graph
 
 
-def _encode(pack: PackFile, commits: Mapping[bytes, Commit]) -> bytes:
-    width = pack.object_format.hash_bytes
+def encode_closed_graph(digest: bytes, width: int, commits: dict[bytes, Commit]) -> bytes:
+    """The file of a pack that holds all parents of its `commits`; sets their generations."""
+    _assign_generations([commits], ())
+    return _encode(digest, width, commits)
+
+
+def _encode(digest: bytes, width: int, commits: Mapping[bytes, Commit]) -> bytes:
     record = _record(width)
     oids = sorted(commits)
     records: list[bytes] = []
@@ -325,7 +334,7 @@ def _encode(pack: PackFile, commits: Mapping[bytes, Commit]) -> bytes:
     fanout = _FANOUT.pack(*_cumulated(oids))
     body = b"".join([fanout, *oids, *records, *parents])
     checksum = hashlib.sha256(body).digest()
-    header = _HEADER.pack(_MAGIC, width, pack.digest, len(oids), len(parents), checksum)
+    header = _HEADER.pack(_MAGIC, width, digest, len(oids), len(parents), checksum)
     return header + body
 
 

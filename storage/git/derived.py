@@ -16,11 +16,11 @@ import time
 import uuid
 from pathlib import Path
 
-from quorepo.storage.layout import DERIVED_PREFIX, derived_path
+from quorepo.storage.layout import DERIVED_PREFIX, GroupLayout, derived_path
 from quorepo.storage.logs import fields
 from quorepo.storage.packs import PackFile
 
-__all__ = ["has_derived", "read_derived", "write_derived"]
+__all__ = ["has_derived", "read_derived", "remove_derived", "stage_derived", "write_derived"]
 
 log = logging.getLogger(__name__)
 
@@ -37,7 +37,10 @@ def read_derived(pack: PackFile, kind: str) -> mmap.mmap | None:
             return mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
     except FileNotFoundError:
         return None
-    except (OSError, ValueError) as error:  # ValueError: mmap refuses an empty file
+    except ValueError:  # mmap refuses an empty file, which is what a power cut often leaves
+        remove_derived(pack, kind)
+        return None
+    except OSError as error:
         log.warning("derived file can't be read", extra=fields(path=path, error=error))
         return None
 
@@ -57,9 +60,32 @@ def write_derived(pack: PackFile, kind: str, content: bytes) -> None:
         os.replace(new, path)
         _sweep(path.parent, pack.path.parent)
     except OSError as error:
-        with contextlib.suppress(OSError):
-            new.unlink()
-        log.warning("derived file is not stored", extra=fields(path=path, error=error))
+        _not_stored(new, path, error)
+
+
+def stage_derived(
+    layout: GroupLayout, digest: bytes, kind: str, content: bytes | bytearray
+) -> None:
+    """The same for a pack in quarantine. The file follows it to other nodes and its repository."""
+    path = layout.quarantine_derived(digest, kind)
+    new = layout.new_upload()  # apply may move the file at any moment, and readers map it
+    try:
+        new.write_bytes(content)
+        os.replace(new, path)
+    except OSError as error:
+        _not_stored(new, path, error)
+
+
+def remove_derived(pack: PackFile, kind: str) -> None:
+    """Removes a damaged file, so that it is derived again."""
+    with contextlib.suppress(OSError):  # another process was quicker
+        _path(pack, kind).unlink()
+
+
+def _not_stored(new: Path, path: Path, error: OSError) -> None:
+    with contextlib.suppress(OSError):
+        new.unlink()
+    log.warning("derived file is not stored", extra=fields(path=path, error=error))
 
 
 def _path(pack: PackFile, kind: str) -> Path:

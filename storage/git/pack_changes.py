@@ -25,13 +25,13 @@ from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.git.commit_graph import CommitGraph, commit_graph_of
-from quorepo.storage.git.derived import read_derived
+from quorepo.storage.git.derived import read_derived, remove_derived
+from quorepo.storage.layout import CHANGES_KIND
 from quorepo.storage.logs import fields
 from quorepo.storage.packs import PackFile, PackSet
 from quorepo.storage.patience import give_up
 
 __all__ = [
-    "CHANGES_KIND",
     "CHANGES_OBJECTS_MIN",
     "NOTHING",
     "ChangeTables",
@@ -42,8 +42,6 @@ __all__ = [
 
 log = logging.getLogger(__name__)
 
-# With the number of the format: a file of another one is not taken for this, and made anew.
-CHANGES_KIND = "changes3"
 # In smaller packs few commits lie, and looking at their trees takes no longer.
 CHANGES_OBJECTS_MIN = 2000
 NOTHING = 0xFFFFFFFF
@@ -202,6 +200,7 @@ def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
         graph = commit_graph_of(objects, pack)
         if not _checked(contents, pack, graph):
             log.warning("table of changes is damaged", extra=fields(pack=pack.path.name))
+            remove_derived(pack, CHANGES_KIND)
             return None
         changes = _changes[pack] = PackChanges(contents, graph)
     return changes

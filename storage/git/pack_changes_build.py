@@ -15,12 +15,12 @@ from quorepo.storage.git.commits import Commit, CommitReader
 from quorepo.storage.git.derived import write_derived
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.pack_changes import (
-    CHANGES_KIND,
     NOTHING,
     ChangeTables,
     encode_changes,
 )
 from quorepo.storage.git.tree_entries import TreeEntries, sort_of
+from quorepo.storage.layout import CHANGES_KIND
 from quorepo.storage.packs import COMMIT, TREE, PackFile, PackSet
 from quorepo.storage.tree_modes import KIND_OF
 

@@ -14,7 +14,7 @@ import heapq
 from collections.abc import Iterable, Sequence
 from weakref import WeakKeyDictionary
 
-from quorepo.storage.git.commit_graph import commit_graph_of
+from quorepo.storage.git.commit_graph import commit_graph_of, parse_commit
 from quorepo.storage.git.commits import CommitReader, Roots, tree_entry_pattern
 from quorepo.storage.git.derived import has_derived, read_derived, write_derived
 from quorepo.storage.git.entry_types import entry_types
@@ -34,6 +34,7 @@ from quorepo.storage.tree_modes import KIND_OF
 __all__ = [
     "PackRoots",
     "complete_pack",
+    "find_roots",
     "merged_roots",
     "pack_roots",
     "reaches_all",
@@ -159,7 +160,7 @@ def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
         if content is not None:
             roots = decode_roots(content[:], pack.digest, pack.object_format.hash_bytes)
         if roots is None:
-            roots = _find(objects, pack)
+            roots = find_roots(objects, pack)
             write_derived(pack, ROOTS_KIND, encode_roots(pack.digest, roots))
         _roots[pack] = roots
     return roots
@@ -183,7 +184,8 @@ def merged_roots(packs: PackSet) -> PackRoots:
     return roots_of({oid: kind for oid, kind in roots.items() if oid not in referred})
 
 
-def _find(objects: PackSet, pack: PackFile) -> PackRoots:
+def find_roots(objects: PackSet, pack: PackFile) -> PackRoots:
+    """Reads all trees and commits of a pack whose objects are among `objects`."""
     referred, kinds = _references(objects, pack)
     held = set(pack.iter_oids())
     if not referred <= held:
@@ -207,7 +209,9 @@ def _references(objects: PackSet, pack: PackFile) -> tuple[set[bytes], dict[byte
         if kind == TAG:
             referred.add(reader.tag_target(oid))
         else:
-            commit = reader.get(oid)
+            # Not by the graph: `objects` may be a part of the repository, and generations that
+            # were counted without the other packs would be stored wrong.
+            commit = parse_commit(objects.get(oid)[1], oid, objects.object_format.hash_bytes)
             referred.add(commit.tree)
             referred.update(commit.parents)
     return referred, kinds

@@ -657,7 +657,6 @@ class PackHeader(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     REPLACEMENT_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
-    ROOTS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     digest: _builtins.bytes
     index_digest: _builtins.bytes
@@ -671,8 +670,6 @@ class PackHeader(_message.Message):
     """
     request_id: _builtins.bytes
     """of the client's request that brought it, for log lines"""
-    roots: _builtins.bytes
-    """In StagePack: the pack's derived file of roots, if the sender has it and it is small."""
     def __init__(
         self,
         *,
@@ -684,15 +681,40 @@ class PackHeader(_message.Message):
         repository_id: _builtins.str = ...,
         replacement: _builtins.bytes = ...,
         request_id: _builtins.bytes = ...,
-        roots: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "group", b"group", "index_bytes", b"index_bytes", "index_digest", b"index_digest", "pack_bytes", b"pack_bytes", "replacement", b"replacement", "repository_id", b"repository_id", "request_id", b"request_id", "roots", b"roots"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "group", b"group", "index_bytes", b"index_bytes", "index_digest", b"index_digest", "pack_bytes", b"pack_bytes", "replacement", b"replacement", "repository_id", b"repository_id", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PackHeader: _TypeAlias = PackHeader  # noqa: Y015
+
+@_typing.final
+class DerivedChunk(_message.Message):
+    """The next bytes of a file that was derived from the pack. An older node takes the message for an
+    empty chunk of the pack.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    data: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        data: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "kind", b"kind"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DerivedChunk: _TypeAlias = DerivedChunk  # noqa: Y015
 
 @_typing.final
 class StagePackRequest(_message.Message):
@@ -700,23 +722,29 @@ class StagePackRequest(_message.Message):
 
     HEADER_FIELD_NUMBER: _builtins.int
     CHUNK_FIELD_NUMBER: _builtins.int
+    DERIVED_FIELD_NUMBER: _builtins.int
     chunk: _builtins.bytes
     """the pack's bytes, then the index's bytes"""
     @_builtins.property
     def header(self) -> Global___PackHeader:
         """first message"""
 
+    @_builtins.property
+    def derived(self) -> Global___DerivedChunk:
+        """last messages"""
+
     def __init__(
         self,
         *,
         header: Global___PackHeader | None = ...,
         chunk: _builtins.bytes = ...,
+        derived: Global___DerivedChunk | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "header", b"header", "kind", b"kind"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "derived", b"derived", "header", b"header", "kind", b"kind"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "header", b"header", "kind", b"kind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "derived", b"derived", "header", b"header", "kind", b"kind"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "chunk"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["header", "chunk", "derived"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -770,15 +798,21 @@ class FetchPackResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     CHUNK_FIELD_NUMBER: _builtins.int
+    DERIVED_FIELD_NUMBER: _builtins.int
     chunk: _builtins.bytes
+    @_builtins.property
+    def derived(self) -> Global___DerivedChunk:
+        """last messages"""
+
     def __init__(
         self,
         *,
         chunk: _builtins.bytes = ...,
+        derived: Global___DerivedChunk | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["derived", b"derived"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk", b"chunk", "derived", b"derived"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

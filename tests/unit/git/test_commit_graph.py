@@ -20,7 +20,7 @@ from quorepo.storage.packs import PackCache, PackSet
 @pytest.fixture
 def skewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoredRepository:
     """300 commits with merges, whose dates say nothing, in two packs."""
-    monkeypatch.setattr(commit_graph, "_STORED_OBJECTS_MIN", 1)
+    monkeypatch.setattr(commit_graph, "GRAPH_OBJECTS_MIN", 1)
     chance = random.Random(5)
     source = tmp_path / "source.git"
     git("init", "--quiet", "--bare", "--initial-branch=main", str(source))
@@ -84,7 +84,7 @@ def test_stored_graphs_are_used(skewed: StoredRepository, monkeypatch: pytest.Mo
     reader = CommitReader(fresh(skewed))
     expected = {oid: reader.get(oid) for oid in ancestors(reader, skewed.view().tips())}
     assert len(files(skewed)) == 2
-    monkeypatch.setattr(commit_graph, "_scan", None)
+    monkeypatch.setattr(commit_graph, "scan_commits", None)
     reader = CommitReader(fresh(skewed))
     assert {oid: reader.get(oid) for oid in expected} == expected
     assert all(graph.get(b"\xff" * 20) is None for graph in commit_graphs(fresh(skewed)))

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import subprocess
+import threading
 from pathlib import Path
 from unittest import mock
 
@@ -12,7 +14,7 @@ from support.waiting import eventually
 
 from quorepo.rpc import derivation
 from quorepo.rpc.derivation import Derivation
-from quorepo.storage.git.pack_changes import CHANGES_KIND
+from quorepo.storage.layout import CHANGES_KIND
 
 
 def test_a_pushed_pack_is_given_its_table_in_every_repository_and_a_fetch_hit_is_counted(
@@ -52,3 +54,28 @@ def test_a_pushed_pack_is_given_its_table_in_every_repository_and_a_fetch_hit_is
         assert len(tables) == 2
         assert tables[0].name == tables[1].name
         server.do(stop())
+
+
+def test_a_clone_shows_progress_while_its_worker_is_silent(tmp_path, work):
+    """The worker waits until git has shown the line."""
+    work.commit("one")
+    with running_edge(edge_config(tmp_path / "data")) as server:
+        work.git("push", "--quiet", server.url("team/app"), "HEAD:refs/heads/main")
+        shown, run = threading.Event(), server.edge.workers.run
+
+        async def held(*arguments):
+            await asyncio.to_thread(shown.wait, 60)
+            return await run(*arguments)
+
+        command = ["git", "clone", "--progress", server.url("team/app"), str(tmp_path / "clone")]
+        with (
+            mock.patch.object(server.edge.workers, "run", held),
+            subprocess.Popen(command, stderr=subprocess.PIPE) as clone,
+        ):
+            told = b""
+            while b"remote: " not in told and (more := clone.stderr.read1()):
+                told += more
+            shown.set()
+            clone.communicate()
+    assert b"remote: Enumerating objects: 0" in told
+    assert clone.returncode == 0

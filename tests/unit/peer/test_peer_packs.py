@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import random
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -13,6 +14,7 @@ import pytest
 import pytest_asyncio
 from support.peer_nodes import Lab, Node, Pack, make_pack, wait_until
 
+from quorepo.cluster.peer import derived_files
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.peer.held import PackLost
 from quorepo.cluster.peer.pack_limits import PackLimits
@@ -66,12 +68,33 @@ async def test_staged_pack_is_held_there(lab: Lab, pack: Pack) -> None:
     assert copied_bytes(two, "stage_in") == len(pack.pack) + len(pack.index)
 
 
-async def test_what_is_known_of_a_pack_comes_with_it(lab: Lab) -> None:
+@pytest.mark.parametrize("way", ["staged", "fetched"])
+async def test_derived_files_come_with_their_pack(lab, way, monkeypatch):
+    """All but those that are too large for it, which the receiver derives itself."""
+    monkeypatch.setattr(derived_files, "_BYTES_MAX", 1_000_000)
     one, two = await lab.node("n1"), await lab.node("n2")
-    SMALL.put(one.layout)
-    one.layout.quarantine_roots(SMALL.header.digest).write_bytes(b"roots")
-    await one.packs.stage(two.peer, SMALL.header)
-    assert two.layout.quarantine_roots(SMALL.header.digest).read_bytes() == b"roots"
+    pack = make_pack(b"pack", bytes(100_000))
+    pack.put(one.layout)
+    digest = pack.header.digest
+    files = {"roots": b"roots", "commits": os.urandom(700_000), "changes3": bytes(400_000)}
+    for kind, content in files.items():
+        one.layout.quarantine_derived(digest, kind).write_bytes(content)
+    if way == "staged":
+        await one.packs.stage(two.peer, pack.header)
+    else:
+        ensure_repository(one.layout, "a1b2", ObjectFormat.SHA1)
+        promote_pack(one.layout, "a1b2", digest)
+        pack.header.repository_id = "a1b2"
+        await two.packs.fetch([one.peer], pack.header)
+    came = {path.suffix[1:]: path.read_bytes() for path in two.layout.quarantine.iterdir()}
+    del files["changes3"]
+    assert came == {"pack": b"pack", "idx": bytes(100_000), **files}
+
+
+def test_a_derived_file_of_an_unknown_kind_is_dropped():
+    incoming = derived_files.IncomingDerived()
+    incoming.take(peer_pb2.DerivedChunk(kind="pack", data=b"would replace the pack"))
+    assert not incoming
 
 
 @pytest.mark.parametrize("pack", SIZES, ids=["small", "large", "batch", "index-heavy"])

@@ -89,7 +89,7 @@ def test_the_roots_of_a_merged_pack_are_those_that_a_look_at_its_trees_finds(
         del store.digests[seed % len(removed)]
         removed = list(store.digests)
     result = merge(store)
-    known = store.layout.quarantine_roots(result.digest)
+    known = store.layout.quarantine_derived(result.digest, ROOTS_KIND)
     told = decode_roots(known.read_bytes(), result.digest, 20)
     switch(store, result, removed)
     [merged] = store.packs.packs

@@ -85,7 +85,7 @@ def test_a_promoted_pack_is_only_in_its_repository(layout: GroupLayout) -> None:
 def test_what_is_known_of_a_pack_goes_with_it(layout: GroupLayout) -> None:
     repository_id = new_repository(layout)
     stage(layout)
-    layout.quarantine_roots(DIGEST).write_bytes(b"roots")
+    layout.quarantine_derived(DIGEST, ROOTS_KIND).write_bytes(b"roots")
     promote_pack(layout, repository_id, DIGEST)
     pack, _ = layout.pack_paths(repository_id, DIGEST)
     assert derived_path(pack, DIGEST, ROOTS_KIND).read_bytes() == b"roots"
