@@ -29,7 +29,24 @@ from quorepo.cluster.state.levels import LEVEL
 pytestmark = pytest.mark.system
 
 PATH = "team/repo"
-OLDER = {"QUOREPO_TEST_LEVEL": "1"}
+OLDER_CORE = """\
+import functools
+import sys
+
+if "quorepo.rpc.node.core_main" in sys.orig_argv:
+    from quorepo.cluster import formation
+
+    formation.FormationPlan = functools.partial(formation.FormationPlan, level=1)
+"""
+
+
+@pytest.fixture
+def older(tmp_path: Path) -> str:
+    """A PYTHONPATH with which the core of a node says that it knows level 1 only."""
+    folder = tmp_path / "older"
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text(OLDER_CORE)
+    return os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))
 
 
 def levels(demo: Demo, ask: str) -> tuple[int, dict[str, int]]:
@@ -53,12 +70,11 @@ def upgrade(demo: Demo, name: str, **environment: str) -> None:
 
 
 def test_a_rolling_upgrade_takes_new_commands_once_all_nodes_know_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, older: str
 ) -> None:
-    for name, value in OLDER.items():
-        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("PYTHONPATH", older)
     with Demo(tmp_path / "demo", base_port=free_base_port(4)) as demo:
-        monkeypatch.delenv("QUOREPO_TEST_LEVEL")
+        monkeypatch.undo()
         work = WorkTree(tmp_path / "work")
         work.commit("first")
         work.git("push", "-q", demo.url("n1", PATH), "main")
@@ -93,19 +109,18 @@ def test_a_rolling_upgrade_takes_new_commands_once_all_nodes_know_them(
             refs = refs_of(demo.url(name, PATH))
             assert [r for r, oid in pusher.acknowledged.items() if refs.get(r) != oid] == []
         assert "knows level" not in demo.output()
-        nobody_goes_back(demo)
+        nobody_goes_back(demo, older)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["before_raise", "after_raise"])
 def test_a_leader_killed_while_the_level_rises(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, older: str, step: str
 ) -> None:
     """Whoever leads next raises it, or finds it raised."""
-    for name, value in OLDER.items():
-        monkeypatch.setenv(name, value)
+    monkeypatch.setenv("PYTHONPATH", older)
     with Demo(tmp_path / "demo") as demo:
-        monkeypatch.delenv("QUOREPO_TEST_LEVEL")
+        monkeypatch.undo()
         work = WorkTree(tmp_path / "work")
         oid = work.commit("first")
         work.git("push", "-q", demo.url("n1", PATH), "main")
@@ -130,9 +145,9 @@ def reached(demo: Demo, name: str) -> bool:
     return levels(demo, name) == (LEVEL, dict.fromkeys(("n1", "n2", "n3"), LEVEL))
 
 
-def nobody_goes_back(demo: Demo) -> None:
+def nobody_goes_back(demo: Demo, older: str) -> None:
     """The older program is refused from then on: on a member's disk, and on a newcomer's."""
-    start_newcomer(demo, "n4", **OLDER)
+    start_newcomer(demo, "n4", PYTHONPATH=older)
 
     def refused() -> bool:
         said = demo.cli(*add_command(demo, "n4"), node="n1", check=False)
@@ -141,7 +156,7 @@ def nobody_goes_back(demo: Demo) -> None:
     eventually(refused, timeout_s=WAIT_S, what="n4 is refused")
     demo.process_of("n3").terminate()
     demo.process_of("n3").wait(timeout=WAIT_S)
-    demo.restart("n3", **OLDER)
+    demo.restart("n3", PYTHONPATH=older)
     assert demo.process_of("n3").wait(timeout=WAIT_S) == 78
     assert f"this cluster is at level {LEVEL}, and this program knows level 1" in restart_log(
         demo, "n3"
