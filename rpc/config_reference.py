@@ -6,6 +6,7 @@ prints it.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
@@ -42,41 +43,77 @@ Lists and tables are written as in TOML. An unknown variable of this form is ref
 
 `quorepo config show` prints every value with where it came from, `quorepo config validate` checks
 the file and starts nothing, `quorepo config schema` prints a JSON schema for editors.
+
+The sections below have the keys that people usually set. All other keys are in the table
+[for experts](#for-experts).
 """
+
+_FOR_EXPERTS = """\
+## For experts
+
+The defaults of these keys suit most clusters. Change a limit when an error names it.
+`raft.trailing_entries` is the key `trailing_entries` of the section `[raft]`.
+"""
+
+# By section. A key that is not named here is in the table for experts.
+_USUAL = {
+    "node": "name data_dir",
+    "cluster": "bootstrap bootstrap_expect bootstrap_secret_file join join_token_file rejoin_empty",
+    "cluster.tls": "ca_file certificate_file key_file ca_key_file",
+    "listen": "http grpc metrics peer raft ssh",
+    "advertise": "host http_url",
+    "auth": "tokens_file",
+    "http.tls": "certificate_file key_file names",
+    "grpc.tls": "certificate_file key_file",
+    "metrics.tls": "certificate_file key_file",
+    "git": "hidden_refs serve_without_majority fsck",
+    "push": "create_on_push",
+    "imports": "allow_private",
+    "limits": "push_bytes_max object_bytes_max refs_per_push_max",
+    "workers": "count queue_max",
+    "storage": "reserve_bytes undelete_retention_s prune_grace_s",
+    "log": "level format",
+}
 
 
 def reference() -> str:
     """The whole document as Markdown."""
     parts = [_INTRODUCTION]
-    for name, field in NodeConfig.model_fields.items():
-        section = section_model(field.annotation)
-        assert section is not None
-        parts.append(_section(name, section))
-    return "\n".join(parts)
+    others: list[str] = []
+    for name, model in _sections(NodeConfig):
+        summary = " ".join((model.__doc__ or "").strip().split("\n\n")[0].split())
+        keys = {k: f for k, f in model.model_fields.items() if section_model(f.annotation) is None}
+        usual = [_row(key, keys.pop(key)) for key in _USUAL.get(name, "").split()]
+        if usual:
+            parts += [f"## [{name}]\n\n{summary}\n", _table(usual)]
+        elif keys:
+            others.append(f"| **[{name}]** | | | {summary} |")
+        others += [_row(f"{name}.{key}", field) for key, field in keys.items()]
+    return "\n".join([*parts, _FOR_EXPERTS, _table(others)])
 
 
-def _section(name: str, model: type[BaseModel]) -> str:
-    first_line = (model.__doc__ or "").strip().split("\n\n")[0].replace("\n", " ")
-    lines = [f"## [{name}]", "", " ".join(first_line.split())]
-    rows = []
-    tables = []
+def _sections(model: type[BaseModel], prefix: str = "") -> Iterator[tuple[str, type[BaseModel]]]:
     for key, field in model.model_fields.items():
-        nested = section_model(field.annotation)
-        if nested is not None:
-            tables.append(_section(f"{name}.{key}", nested))
-            continue
-        meaning = " ".join((field.description or "").replace("|", "\\|").split())
-        rows.append(f"| `{key}` | {_type(field)} | {_default(field)} | {meaning} |")
-    if rows:
-        lines += ["", "| key | type | default | meaning |", "|---|---|---|---|", *rows]
-    return "\n".join(["\n".join(lines) + "\n", *tables])
+        section = section_model(field.annotation)
+        if section is not None:
+            yield prefix + key, section
+            yield from _sections(section, f"{prefix}{key}.")
+
+
+def _table(rows: list[str]) -> str:
+    return "\n".join(["| key | type | default | meaning |", "|---|---|---|---|", *rows, ""])
+
+
+def _row(key: str, field: FieldInfo) -> str:
+    meaning = " ".join((field.description or "").replace("|", "\\|").split())
+    return f"| `{key}` | {_type(field)} | {_default(field)} | {meaning} |"
 
 
 def _type(field: FieldInfo) -> str:
     annotation: Any = field.annotation
     if getattr(annotation, "__origin__", None) is dict:
         return "table of strings"
-    if getattr(annotation, "__origin__", None) is list:
+    if getattr(annotation, "__origin__", None) in (list, tuple):
         return "list of strings"
     if get_origin(annotation) is Literal:
         return " or ".join(f"`{value}`" for value in get_args(annotation))
@@ -90,7 +127,7 @@ def _default(field: FieldInfo) -> str:
     if field.is_required():
         return "required"
     value = field.default
-    if value is PydanticUndefined or value is None or value == "":
+    if value is PydanticUndefined or value in (None, "", ()):
         return "–"
     return f"`{str(value).lower() if isinstance(value, bool) else value}`"
 

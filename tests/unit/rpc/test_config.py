@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import hashlib
+import re
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from support.peer_certificates import authority, now
@@ -14,6 +17,7 @@ from quorepo.rpc.config import (
     NodeConfig,
     load_config,
     load_peer_credentials,
+    section_model,
     split_address,
 )
 from quorepo.rpc.config_reference import reference
@@ -290,3 +294,18 @@ def test_the_reference_documentation_is_that_of_the_model() -> None:
     path = Path(__file__).resolve().parents[3] / "docs" / "configuration.md"
     hint = "run `python -m quorepo.rpc.config_reference > docs/configuration.md`"
     assert path.read_text(encoding="utf-8") == reference(), hint
+
+
+def test_the_reference_has_every_key_once_and_few_before_the_experts() -> None:
+    def keys(model: Any, prefix: str = "") -> Iterator[str]:
+        for name, field in model.model_fields.items():
+            section = section_model(field.annotation)
+            yield from keys(section, f"{prefix}{name}.") if section else [prefix + name]
+
+    row = re.compile(r"^\| `([\w.]+)` \|", re.MULTILINE)
+    first, experts = reference().split("## For experts")
+    sections = (text.split("]", 1) for text in first.split("## [")[1:])
+    usual = [f"{name}.{key}" for name, text in sections for key in row.findall(text)]
+    assert sorted(usual + row.findall(experts)) == sorted(keys(NodeConfig))
+    assert len(usual) < 50
+    assert "| required |" not in experts
