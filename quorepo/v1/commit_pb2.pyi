@@ -98,7 +98,7 @@ class Commit(_message.Message):
     encoding: _builtins.str
     """empty: UTF-8"""
     pgp_signature: _builtins.bytes
-    """as stored in the gpgsig header; empty: not signed"""
+    """as stored in the gpgsig or gpgsig-sha256 header; empty: not signed"""
     message_size: _builtins.int
     """bytes of the whole message, when `message` is only its beginning; else 0"""
     is_cut: _builtins.bool
@@ -180,6 +180,173 @@ class GetCommitResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetCommitResponse: _TypeAlias = GetCommitResponse  # noqa: Y015
+
+@_typing.final
+class Tag(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    TARGET_OID_FIELD_NUMBER: _builtins.int
+    TARGET_TYPE_FIELD_NUMBER: _builtins.int
+    TAGGER_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    MESSAGE_SIZE_FIELD_NUMBER: _builtins.int
+    IS_CUT_FIELD_NUMBER: _builtins.int
+    oid: _builtins.str
+    name: _builtins.bytes
+    """as the object has it; the ref may have another name"""
+    target_oid: _builtins.str
+    """the object that it points to, which may be another tag"""
+    target_type: _common_pb2.ObjectType.ValueType
+    message: _builtins.bytes
+    """without the signature"""
+    signature: _builtins.bytes
+    """empty: not signed"""
+    message_size: _builtins.int
+    """bytes of the whole message, when `message` is only its beginning; else 0"""
+    is_cut: _builtins.bool
+    """a name, the email or the signature ends early: it is absurdly long"""
+    @_builtins.property
+    def tagger(self) -> Global___Signature:
+        """not set in some very old tags"""
+
+    def __init__(
+        self,
+        *,
+        oid: _builtins.str = ...,
+        name: _builtins.bytes = ...,
+        target_oid: _builtins.str = ...,
+        target_type: _common_pb2.ObjectType.ValueType = ...,
+        tagger: Global___Signature | None = ...,
+        message: _builtins.bytes = ...,
+        signature: _builtins.bytes = ...,
+        message_size: _builtins.int = ...,
+        is_cut: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["tagger", b"tagger"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_cut", b"is_cut", "message", b"message", "message_size", b"message_size", "name", b"name", "oid", b"oid", "signature", b"signature", "tagger", b"tagger", "target_oid", b"target_oid", "target_type", b"target_type"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Tag: _TypeAlias = Tag  # noqa: Y015
+
+@_typing.final
+class GetTagRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    tag: _builtins.bytes
+    """a revision; the tag that it names is not followed"""
+    @_builtins.property
+    def consistency(self) -> _common_pb2.Consistency: ...
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        tag: _builtins.bytes = ...,
+        consistency: _common_pb2.Consistency | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "repository", b"repository", "tag", b"tag"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTagRequest: _TypeAlias = GetTagRequest  # noqa: Y015
+
+@_typing.final
+class GetTagResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TAG_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tag(self) -> Global___Tag: ...
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision: ...
+    def __init__(
+        self,
+        *,
+        tag: Global___Tag | None = ...,
+        revision: _common_pb2.Revision | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "tag", b"tag"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "tag", b"tag"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetTagResponse: _TypeAlias = GetTagResponse  # noqa: Y015
+
+@_typing.final
+class GetSignedBytesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    COMMIT_FIELD_NUMBER: _builtins.int
+    TAG_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    commit: _builtins.bytes
+    """a revision; tags are followed to the commit"""
+    tag: _builtins.bytes
+    """a revision that names an annotated tag"""
+    @_builtins.property
+    def consistency(self) -> _common_pb2.Consistency: ...
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        commit: _builtins.bytes = ...,
+        tag: _builtins.bytes = ...,
+        consistency: _common_pb2.Consistency | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "consistency", b"consistency", "object", b"object", "tag", b"tag"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "consistency", b"consistency", "object", b"object", "repository", b"repository", "tag", b"tag"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_object: _TypeAlias = _typing.Literal["commit", "tag"]  # noqa: Y015
+    _WhichOneofArgType_object: _TypeAlias = _typing.Literal["object", b"object"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_object) -> _WhichOneofReturnType_object | None: ...
+
+Global___GetSignedBytesRequest: _TypeAlias = GetSignedBytesRequest  # noqa: Y015
+
+@_typing.final
+class GetSignedBytesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OID_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    SIGNATURE_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    oid: _builtins.str
+    payload: _builtins.bytes
+    """the bytes that were signed: the object without its signature"""
+    signature: _builtins.bytes
+    """empty: not signed"""
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision: ...
+    def __init__(
+        self,
+        *,
+        oid: _builtins.str = ...,
+        payload: _builtins.bytes = ...,
+        signature: _builtins.bytes = ...,
+        revision: _common_pb2.Revision | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["oid", b"oid", "payload", b"payload", "revision", b"revision", "signature", b"signature"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetSignedBytesResponse: _TypeAlias = GetSignedBytesResponse  # noqa: Y015
 
 @_typing.final
 class TreeEntry(_message.Message):

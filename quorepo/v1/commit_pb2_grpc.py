@@ -39,6 +39,16 @@ class CommitServiceStub:
                 request_serializer=quorepo_dot_v1_dot_commit__pb2.GetCommitRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_commit__pb2.GetCommitResponse.FromString,
                 _registered_method=True)
+        self.GetTag = channel.unary_unary(
+                '/quorepo.v1.CommitService/GetTag',
+                request_serializer=quorepo_dot_v1_dot_commit__pb2.GetTagRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_commit__pb2.GetTagResponse.FromString,
+                _registered_method=True)
+        self.GetSignedBytes = channel.unary_unary(
+                '/quorepo.v1.CommitService/GetSignedBytes',
+                request_serializer=quorepo_dot_v1_dot_commit__pb2.GetSignedBytesRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_commit__pb2.GetSignedBytesResponse.FromString,
+                _registered_method=True)
         self.ListTree = channel.unary_unary(
                 '/quorepo.v1.CommitService/ListTree',
                 request_serializer=quorepo_dot_v1_dot_commit__pb2.ListTreeRequest.SerializeToString,
@@ -106,6 +116,22 @@ class CommitServiceServicer:
 
     def GetCommit(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetTag(self, request, context):
+        """An annotated tag. A lightweight tag has no object of its own: INVALID_ARGUMENT.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetSignedBytes(self, request, context):
+        """The signature of a commit or an annotated tag and the bytes that it signs, as git hands them to
+        gpg, gpgsm or ssh-keygen. The node verifies nothing. It refuses an object of more than
+        api.unary_bytes_max.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -204,6 +230,16 @@ def add_CommitServiceServicer_to_server(servicer, server):
                     request_deserializer=quorepo_dot_v1_dot_commit__pb2.GetCommitRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_commit__pb2.GetCommitResponse.SerializeToString,
             ),
+            'GetTag': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetTag,
+                    request_deserializer=quorepo_dot_v1_dot_commit__pb2.GetTagRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_commit__pb2.GetTagResponse.SerializeToString,
+            ),
+            'GetSignedBytes': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetSignedBytes,
+                    request_deserializer=quorepo_dot_v1_dot_commit__pb2.GetSignedBytesRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_commit__pb2.GetSignedBytesResponse.SerializeToString,
+            ),
             'ListTree': grpc.unary_unary_rpc_method_handler(
                     servicer.ListTree,
                     request_deserializer=quorepo_dot_v1_dot_commit__pb2.ListTreeRequest.FromString,
@@ -292,6 +328,60 @@ class CommitService:
             '/quorepo.v1.CommitService/GetCommit',
             quorepo_dot_v1_dot_commit__pb2.GetCommitRequest.SerializeToString,
             quorepo_dot_v1_dot_commit__pb2.GetCommitResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetTag(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.CommitService/GetTag',
+            quorepo_dot_v1_dot_commit__pb2.GetTagRequest.SerializeToString,
+            quorepo_dot_v1_dot_commit__pb2.GetTagResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetSignedBytes(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.CommitService/GetSignedBytes',
+            quorepo_dot_v1_dot_commit__pb2.GetSignedBytesRequest.SerializeToString,
+            quorepo_dot_v1_dot_commit__pb2.GetSignedBytesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -39,6 +39,13 @@ class CommitServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> CommitServiceAsyncStub: ...
     GetCommit: _grpc.UnaryUnaryMultiCallable[_commit_pb2.GetCommitRequest, _commit_pb2.GetCommitResponse]
+    GetTag: _grpc.UnaryUnaryMultiCallable[_commit_pb2.GetTagRequest, _commit_pb2.GetTagResponse]
+    """An annotated tag. A lightweight tag has no object of its own: INVALID_ARGUMENT."""
+    GetSignedBytes: _grpc.UnaryUnaryMultiCallable[_commit_pb2.GetSignedBytesRequest, _commit_pb2.GetSignedBytesResponse]
+    """The signature of a commit or an annotated tag and the bytes that it signs, as git hands them to
+    gpg, gpgsm or ssh-keygen. The node verifies nothing. It refuses an object of more than
+    api.unary_bytes_max.
+    """
     ListTree: _grpc.UnaryUnaryMultiCallable[_commit_pb2.ListTreeRequest, _commit_pb2.ListTreeResponse]
     """Lists one level of a tree, or everything below it, in git's own order."""
     GetTreeEntry: _grpc.UnaryUnaryMultiCallable[_commit_pb2.GetTreeEntryRequest, _commit_pb2.GetTreeEntryResponse]
@@ -72,6 +79,13 @@ class CommitServiceStub:
 class CommitServiceAsyncStub(CommitServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetCommit: _aio.UnaryUnaryMultiCallable[_commit_pb2.GetCommitRequest, _commit_pb2.GetCommitResponse]  # type: ignore[assignment]
+    GetTag: _aio.UnaryUnaryMultiCallable[_commit_pb2.GetTagRequest, _commit_pb2.GetTagResponse]  # type: ignore[assignment]
+    """An annotated tag. A lightweight tag has no object of its own: INVALID_ARGUMENT."""
+    GetSignedBytes: _aio.UnaryUnaryMultiCallable[_commit_pb2.GetSignedBytesRequest, _commit_pb2.GetSignedBytesResponse]  # type: ignore[assignment]
+    """The signature of a commit or an annotated tag and the bytes that it signs, as git hands them to
+    gpg, gpgsm or ssh-keygen. The node verifies nothing. It refuses an object of more than
+    api.unary_bytes_max.
+    """
     ListTree: _aio.UnaryUnaryMultiCallable[_commit_pb2.ListTreeRequest, _commit_pb2.ListTreeResponse]  # type: ignore[assignment]
     """Lists one level of a tree, or everything below it, in git's own order."""
     GetTreeEntry: _aio.UnaryUnaryMultiCallable[_commit_pb2.GetTreeEntryRequest, _commit_pb2.GetTreeEntryResponse]  # type: ignore[assignment]
@@ -108,6 +122,25 @@ class CommitServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _commit_pb2.GetCommitRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_commit_pb2.GetCommitResponse, _abc.Awaitable[_commit_pb2.GetCommitResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def GetTag(
+        self,
+        request: _commit_pb2.GetTagRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_commit_pb2.GetTagResponse, _abc.Awaitable[_commit_pb2.GetTagResponse]]:
+        """An annotated tag. A lightweight tag has no object of its own: INVALID_ARGUMENT."""
+
+    @_abc_1.abstractmethod
+    def GetSignedBytes(
+        self,
+        request: _commit_pb2.GetSignedBytesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_commit_pb2.GetSignedBytesResponse, _abc.Awaitable[_commit_pb2.GetSignedBytesResponse]]:
+        """The signature of a commit or an annotated tag and the bytes that it signs, as git hands them to
+        gpg, gpgsm or ssh-keygen. The node verifies nothing. It refuses an object of more than
+        api.unary_bytes_max.
+        """
 
     @_abc_1.abstractmethod
     def ListTree(

@@ -15,6 +15,7 @@ from dulwich.objects import Commit
 from quorepo.rpc import objects
 from quorepo.rpc.api_config import ApiSection
 from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.grpc.conversions import PageKey, time_left_s
 from quorepo.rpc.grpc.errors import Context
 from quorepo.rpc.repository_view import RepositoryView
@@ -36,6 +37,7 @@ __all__ = [
     "fitting",
     "normal_paths",
     "read_timeout_s",
+    "tag_message",
     "tree_entry_message",
     "unhexed",
 ]
@@ -65,6 +67,8 @@ _PLAIN_COMMIT = re.compile(
     rb"author ([^\n]*>) ([0-9]{1,12}) ([+-][0-9]{4})\n"
     rb"committer ([^\n]*>) ([0-9]{1,12}) ([+-][0-9]{4})\n\n"
 )
+_TAG_NAME = re.compile(rb"\ntag (.*)")
+_TAGGER = re.compile(rb"\ntagger ([^>\n]*>?) *([0-9]{0,20}) *([+-][0-9]{4})?")
 # google.protobuf.Timestamp covers the years 1 to 9999.
 _SECONDS_MIN, _SECONDS_MAX = -62_135_596_800, 253_402_300_799
 
@@ -160,7 +164,11 @@ def commit_message(view: RepositoryView, oid: bytes) -> commit_pb2.Commit:
         MalformedObject: it can't be parsed.
     """
     content = objects.commit_content(view, oid)
-    made = _plain_message(oid, content) or _parsed_message(oid, objects.commit_of(view, oid))
+    made = _plain_message(oid, content)
+    if made is None:
+        made = _parsed_message(oid, objects.commit_of(view, oid))
+        if not made.pgp_signature:  # dulwich does not know the header of SHA-256
+            made.pgp_signature = split_commit(content, len(oid))[1].removesuffix(b"\n")
     if len(content) > COMMIT_MESSAGE_BYTES_MAX:
         cut_commit(made, COMMIT_MESSAGE_BYTES_MAX, _HEADER_BYTES_MAX)
     return made
@@ -168,18 +176,51 @@ def commit_message(view: RepositoryView, oid: bytes) -> commit_pb2.Commit:
 
 def cut_commit(commit: commit_pb2.Commit, message_bytes_max: int, header_bytes_max: int) -> None:
     """One absurd commit must not keep a whole log from being listed."""
-    if len(commit.message) > message_bytes_max:
-        commit.message_size = commit.message_size or len(commit.message)
-        commit.message = commit.message[:message_bytes_max]
     people = [(who, what) for who in (commit.author, commit.committer) for what in _PERSON]
-    for message, field in ((commit, "pgp_signature"), (commit, "encoding"), *people):
-        value = getattr(message, field)
-        if len(value) > header_bytes_max:
-            setattr(message, field, value[:header_bytes_max])
-            commit.is_cut = True
+    headers = [(commit, "pgp_signature"), (commit, "encoding"), *people]
+    _cut(commit, message_bytes_max, headers, header_bytes_max)
     if len(commit.parent_oids) > (parents_max := header_bytes_max // 64):
         del commit.parent_oids[parents_max:]
         commit.is_cut = True
+
+
+def tag_message(history: History, oid: bytes) -> commit_pb2.Tag:
+    """An annotated tag in the words of the API. Reads packs. Like git, it takes a tag whose tagger
+    or date is missing."""
+    payload, signature = split_tag(history.objects.get(oid)[1])
+    headers, _, message = payload.partition(b"\n\n")
+    target = history.reader.tag_target(oid)
+    name = _TAG_NAME.search(headers)
+    tag = commit_pb2.Tag(
+        oid=oid.hex(),
+        name=name[1] if name else b"",
+        target_oid=target.hex(),
+        target_type=TYPES[history.objects.object_type(target)],
+        message=message,
+        signature=signature,
+    )
+    if tagger := _TAGGER.search(headers):
+        person, unix_s, zone = tagger.groups()
+        _fill_signature(tag.tagger, person, int(unix_s or 0), _seconds(zone or b"+0000"))
+    fields = [(tag, "name"), (tag, "signature"), *((tag.tagger, what) for what in _PERSON)]
+    _cut(tag, COMMIT_MESSAGE_BYTES_MAX, fields, _HEADER_BYTES_MAX)
+    return tag
+
+
+def _cut(
+    made: commit_pb2.Commit | commit_pb2.Tag,
+    message_bytes_max: int,
+    headers: Sequence[tuple[object, str]],
+    header_bytes_max: int,
+) -> None:
+    if len(made.message) > message_bytes_max:
+        made.message_size = made.message_size or len(made.message)
+        made.message = made.message[:message_bytes_max]
+    for message, field in headers:
+        value = getattr(message, field)
+        if len(value) > header_bytes_max:
+            setattr(message, field, value[:header_bytes_max])
+            made.is_cut = True
 
 
 def _plain_message(oid: bytes, content: bytes) -> commit_pb2.Commit | None:

@@ -68,6 +68,8 @@ def good(method: MethodDescriptor, path: str) -> Any:
             setattr(request, name, b"main")
     if method.name in ("GetRef", "CheckRefExists"):
         request.name = b"refs/heads/main"
+    if method.name == "GetTag":
+        request.tag = b"v1"
     if method.name == "SearchContent":
         request.pattern = b"hello"
     if method.name == "BatchGetBlobs":

@@ -63,7 +63,7 @@ def test_what_is_well_asked_is_answered(api: Api, method: MethodDescriptor) -> N
 @pytest.mark.parametrize("method", READS, ids=NAMES)
 def test_names_of_nothing_are_not_found_or_no_names(api: Api, method: MethodDescriptor) -> None:
     request = good(method, PATH)
-    for name in REVISIONS:
+    for name in (*REVISIONS, "tag"):
         for bad in BAD_REVISIONS:
             for changed in variants(request, name, bad):
                 if method.name in TELLS_OF_ABSENCE and b"^{" not in bad and len(bad) < 4096:

@@ -85,6 +85,13 @@ def test_no_read_answers_with_a_hidden_ref_or_takes_its_name(
                 assert ask(api, method, changed), "an admin sees it"
 
 
+@pytest.mark.parametrize("name", ["GetTag", "GetSignedBytes"])
+def test_a_hidden_name_leads_to_no_tag(api: Api, name: str) -> None:
+    request = getattr(commit_pb2, f"{name}Request")(repository=PATH, tag=b"private/v1")
+    assert api.refused(getattr(api.commits, name), request, READER).code == "NOT_FOUND"
+    assert "not an annotated tag" in api.refused(getattr(api.commits, name), request).text
+
+
 def test_a_hidden_ref_is_not_there_for_who_may_not_see_it(api: Api) -> None:
     get = ref_pb2.GetRefRequest(repository=PATH, name=HIDDEN)
     exists = ref_pb2.CheckRefExistsRequest(repository=PATH, name=HIDDEN)
