@@ -17,6 +17,7 @@ if TYPE_CHECKING:
     from quorepo import errors as errors
     from quorepo import types as types
     from quorepo.rpc.client.synchronous.client import Client as Client
+    from quorepo.rpc.client.synchronous.listing import Listing as Listing
 
 __version__ = "0.1.0"
 
@@ -26,10 +27,12 @@ _MODULES = ("aio", "errors", "types")
 def __getattr__(name: str) -> Any:
     if name == "Client":
         return importlib.import_module("quorepo.rpc.client.synchronous.client").Client
+    if name == "Listing":
+        return importlib.import_module("quorepo.rpc.client.synchronous.listing").Listing
     if name in _MODULES:
         return importlib.import_module(f"quorepo.{name}")
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
 def __dir__() -> list[str]:
-    return ["Client", *_MODULES, *(name for name in globals() if name.startswith("__"))]
+    return ["Client", "Listing", *_MODULES, *(name for name in globals() if name.startswith("__"))]

@@ -1,5 +1,6 @@
 """The client for asyncio: `quorepo.aio.Client` (docs/client.md)."""
 
 from quorepo.rpc.client.asynchronous.client import Client
+from quorepo.rpc.client.asynchronous.listing import Listing
 
-__all__ = ["Client"]
+__all__ = ["Client", "Listing"]

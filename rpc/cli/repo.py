@@ -23,7 +23,7 @@ from quorepo.rpc.cli.repo_transfer import (
 from quorepo.rpc.cli.repo_upkeep import optimize, prune
 
 if TYPE_CHECKING:
-    from quorepo.types import Repository
+    from quorepo.types import ObjectFormat, Repository
 
 __all__ = ["command"]
 
@@ -61,7 +61,7 @@ for _part in (*_MOVES, archive, bundle, unbundle, import_, imports, cancel_impor
 def create(
     path: str,
     default_branch: str,
-    object_format: str,
+    object_format: ObjectFormat,
     request_id: uuid.UUID | None,
     settings: Settings,
 ) -> None:

@@ -21,7 +21,7 @@ from quorepo.rpc.cli.options import Settings, common_options
 
 if TYPE_CHECKING:
     from quorepo import Client
-    from quorepo.types import LongRunningOperation
+    from quorepo.types import ArchiveKind, LongRunningOperation
 
 __all__ = ["archive", "bundle", "cancel_import", "import_", "imports", "unbundle"]
 
@@ -181,7 +181,7 @@ def archive(
     path: str,
     file: str,
     revision: str,
-    kind: str,
+    kind: ArchiveKind,
     folder: str,
     prefix: str,
     settings: Settings,

@@ -42,8 +42,9 @@ def _value(hint: Any, message: Message, name: str) -> Any:
     if type(None) in arguments:
         if not message.HasField(name):
             return None
-        is_time = arguments[0] is datetime
-        return value.ToDatetime(UTC) if is_time else taken(arguments[0], value)
+        hint = arguments[0]
+    if hint is datetime:
+        return value.ToDatetime(UTC)
     if dataclasses.is_dataclass(hint):
         return taken(typing.cast(type[Any], hint), value)
     enum = message.DESCRIPTOR.fields_by_name[name].enum_type

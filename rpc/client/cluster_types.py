@@ -8,6 +8,14 @@ from __future__ import annotations
 import dataclasses
 from datetime import datetime
 
+from quorepo.rpc.client.added_fields import added, with_added_fields
+from quorepo.rpc.client.literals import (
+    JoinTokenState,
+    MembershipKind,
+    MembershipState,
+    PackFaultKind,
+)
+
 __all__ = [
     "CatchUp",
     "ClusterHistory",
@@ -23,6 +31,7 @@ __all__ = [
     "MembershipChange",
     "MembershipPlan",
     "NewJoinToken",
+    "NodeCondition",
     "NodeInfo",
     "NodeStatus",
     "NodeVerification",
@@ -48,6 +57,7 @@ class CatchUp:
     packs_total: int
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServingStatus:
     """What a node keeps and does for git clients at this moment."""
@@ -62,8 +72,23 @@ class ServingStatus:
     packs_to_derive: int
     imports_running: int
     imports_running_max: int
+    upkeep: tuple[str, ...] = added(())  # what runs or waits: "prune team/app"
+    state_age_ms: int | None = added(None)  # set while the node serves without a majority
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class NodeCondition:
+    """The disk and the clock of a node, as it measures them."""
+
+    disk_free_bytes: int
+    disk_free_inodes: int | None
+    disk_lacks: str
+    disk_full: bool
+    write_stalled_ms: int
+    clock_offset_ms: int
+
+
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeStatus:
     """A node. `reachable`: it answered just now; `ready`: it serves.
@@ -73,6 +98,7 @@ class NodeStatus:
         problem: why it was taken out of service, and what to do; empty: it was not.
         ssh_address: of git over SSH; empty: not served there, or the node does not answer.
         serving: of the node that answered only.
+        condition: None: the node did not answer, or runs an older quorepo.
     """
 
     name: str
@@ -95,6 +121,10 @@ class NodeStatus:
     packs_total: int
     missing_bytes: int
     serving: ServingStatus | None
+    condition: NodeCondition | None = added(None)  # noqa: RUF009  it makes a field
+    other_cluster_id: str = added("")  # set when the node belongs to another cluster
+    other_cluster_removed_us: bool = added(False)
+    serves_without_majority: bool = added(False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -173,6 +203,7 @@ class GroupPlan:
     lost_packs: int
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class MembershipPlan:
     """What a change would do.
@@ -189,6 +220,7 @@ class MembershipPlan:
     refusals: tuple[str, ...]
     impossible: tuple[str, ...]
     warnings: tuple[str, ...]
+    newcomer_silent: bool = added(False)  # impossible because the new node does not answer yet
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -212,12 +244,12 @@ class MembershipChange:
     """
 
     change_id: str
-    kind: str
+    kind: MembershipKind
     node: str
     replica_id: str
     peer_address: str
     actor: str
-    state: str
+    state: MembershipState
     started_ms: int
     ended_ms: int
     forced: bool
@@ -289,7 +321,7 @@ class JoinToken:
 
     id: str
     node: str
-    state: str
+    state: JoinTokenState
     actor: str
     create_time: datetime | None
     expire_time: datetime | None
@@ -304,7 +336,7 @@ class PackFault:
     group: int
     repository_id: str
     digest: bytes
-    kind: str
+    kind: PackFaultKind
     healed: bool
     problem: str
 

@@ -4,9 +4,9 @@ made."""
 from __future__ import annotations
 
 import uuid
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from datetime import UTC, datetime, timedelta, timezone
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.timestamp_pb2 import Timestamp
 from google.rpc import status_pb2
@@ -32,7 +32,6 @@ __all__ = [
     "blame_hunk",
     "blob_info",
     "blob_oid",
-    "choice",
     "commit",
     "commit_stats",
     "deleted_repository",
@@ -47,6 +46,7 @@ __all__ = [
     "limit_met",
     "long_running_operation",
     "merge_check",
+    "merge_result",
     "pack_change",
     "ref",
     "ref_update",
@@ -57,36 +57,16 @@ __all__ = [
     "revision",
     "search_result",
     "signature_message",
+    "tag",
     "timestamp",
     "to_bytes",
     "tree_entry",
 ]
 
-_Value = TypeVar("_Value")
-
-# Of a listing that goes on behind a short first page, which is often all that is looked at.
-LATER_PAGE_SIZE = 1000
-
 
 def to_bytes(value: str | bytes) -> bytes:
     """Names and paths may be given as text."""
     return value.encode() if isinstance(value, str) else bytes(value)
-
-
-def choice(what: str, values: Mapping[str, _Value], asked: str) -> _Value:
-    """The value that a word stands for.
-
-    Raises:
-        InvalidArgument: it stands for none; nothing was tried.
-    """
-    if asked not in values:
-        known = ", ".join(repr(word) for word in values if word)
-        raise InvalidArgument(
-            f"{what} {asked!r} is none of {known}; nothing was tried",
-            reason="INVALID_ARGUMENT",
-            code="INVALID_ARGUMENT",
-        )
-    return values[asked]
 
 
 def request_uuid(given: str | uuid.UUID | None) -> str:
@@ -216,9 +196,26 @@ def commit(message: commit_pb2.Commit) -> types.Commit:
     )
 
 
+def tag(message: commit_pb2.Tag) -> types.Tag:
+    return types.Tag(
+        oid=message.oid,
+        name=message.name,
+        target_oid=message.target_oid,
+        target_type=_word(common_pb2.ObjectType, message.target_type, "OBJECT_TYPE_"),
+        tagger=_signature(message.tagger) if message.HasField("tagger") else None,
+        message=message.message,
+        signature=message.signature,
+        message_size=message.message_size,
+        is_cut=message.is_cut,
+    )
+
+
 def _signature(message: commit_pb2.Signature) -> types.Signature:
-    zone = timezone(timedelta(minutes=message.utc_offset_minutes))
-    return types.Signature(message.name, message.email, message.time.ToDatetime(zone))
+    try:
+        time = message.time.ToDatetime(timezone(timedelta(minutes=message.utc_offset_minutes)))
+    except (ValueError, OverflowError):  # git stores offsets and years that datetime has not
+        time = message.time.ToDatetime(UTC)
+    return types.Signature(message.name, message.email, time)
 
 
 def commit_stats(message: commit_pb2.GetCommitStatsResponse) -> types.CommitStats:
@@ -232,7 +229,7 @@ def commit_stats(message: commit_pb2.GetCommitStatsResponse) -> types.CommitStat
 
 
 def found_object(message: commit_pb2.CheckObjectsExistResponse.Object) -> types.FoundObject:
-    kind = _word(common_pb2.ObjectType, message.type, "OBJECT_TYPE_") if message.oid else ""
+    kind: Any = _word(common_pb2.ObjectType, message.type, "OBJECT_TYPE_") if message.oid else ""
     return types.FoundObject(message.name, message.oid, kind)
 
 
@@ -352,6 +349,11 @@ def expectation(oid: str | None) -> operation_pb2.BranchExpectation | None:
     return None if oid is None else operation_pb2.BranchExpectation(oid=oid)
 
 
+def merge_result(message: operation_pb2.MergeResponse) -> types.MergeResult:
+    outcome = _word(operation_pb2.MergeResponse.Outcome, message.outcome, "OUTCOME_")
+    return types.MergeResult(outcome, message.commit_oid, revision(message.revision))
+
+
 def merge_check(message: operation_pb2.MergeCheckResponse) -> types.MergeCheck:
     return types.MergeCheck(
         clean=message.clean,
@@ -360,6 +362,7 @@ def merge_check(message: operation_pb2.MergeCheckResponse) -> types.MergeCheck:
         tree_oid=message.tree_oid,
         conflict_paths=tuple(conflict.path for conflict in message.conflicts),
         conflict_count=message.conflict_count,
+        merge_base_oids=tuple(message.merge_base_oids),
     )
 
 
@@ -380,6 +383,8 @@ def event(cursor: bytes, message: event_pb2.Event) -> types.Event:
         continued=message.continued,
         source_repository_id=message.source_repository_id,
         head=message.head,
+        group=message.group,
+        index=message.index,
     )
 
 
@@ -409,7 +414,7 @@ def timestamp(value: datetime | None) -> Timestamp | None:
     return message
 
 
-def _word(enum: Any, number: int, prefix: str) -> str:
+def _word(enum: Any, number: int, prefix: str) -> Any:
     """The name of a value without its prefix; a number that a newer node made, as it is."""
     try:
         name: str = enum.Name(number)

@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 from datetime import datetime
+from typing import Literal
+
+from quorepo.rpc.client.literals import ChangeStatus, ObjectType
 
 __all__ = [
     "BatchBlob",
@@ -22,6 +25,8 @@ __all__ = [
     "SearchMatch",
     "SearchResult",
     "Signature",
+    "SignedBytes",
+    "Tag",
     "TreeEntry",
 ]
 
@@ -54,6 +59,43 @@ class Commit:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class Tag:
+    """An annotated tag; `message_size` and `is_cut` are as in `Commit`.
+
+    Attributes:
+        name: as the object has it; the ref may have another name.
+        target_oid: the object that it points to, which may be another tag.
+        tagger: None in some very old tags.
+        message: without the signature.
+        signature: empty: not signed.
+    """
+
+    oid: str
+    name: bytes
+    target_oid: str
+    target_type: ObjectType
+    tagger: Signature | None
+    message: bytes
+    signature: bytes
+    message_size: int
+    is_cut: bool
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SignedBytes:
+    """What gpg, gpgsm or ssh-keygen needs to verify a commit or a tag.
+
+    Attributes:
+        payload: the bytes that were signed: the object without its signature.
+        signature: empty: not signed.
+    """
+
+    oid: str
+    payload: bytes
+    signature: bytes
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class CommitStats:
     """What a commit changed against its first parent; lower bounds when `truncated`."""
 
@@ -78,7 +120,7 @@ class FoundObject:
 
     name: bytes
     oid: str
-    type: str
+    type: ObjectType | Literal[""]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -125,7 +167,7 @@ class TreeEntry:
     name: bytes
     path: bytes
     mode: int
-    type: str
+    type: ObjectType
     oid: str
     last_commit: Commit | None = None
 
@@ -203,7 +245,7 @@ class FileChange:
     `left_out`: it is above api.diff_file_bytes_max, so its lines were not compared or counted.
     """
 
-    status: str
+    status: ChangeStatus
     old_path: bytes
     new_path: bytes
     old_mode: int

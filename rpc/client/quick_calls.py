@@ -16,6 +16,8 @@ QUICK_CALLS = frozenset(
         "BlobService/ReadBlob",
         "CommitService/CheckObjectsExist",
         "CommitService/GetCommit",
+        "CommitService/GetSignedBytes",
+        "CommitService/GetTag",
         "CommitService/GetTreeEntry",
         "ImportService/ImportRepository",
         "ImportService/ListOperations",

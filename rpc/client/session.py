@@ -10,6 +10,7 @@ from __future__ import annotations
 import threading
 from collections import OrderedDict
 
+from quorepo.rpc.client.choices import check_consistency
 from quorepo.v1 import common_pb2
 
 __all__ = ["Session"]
@@ -41,6 +42,7 @@ class Session:
 
     def wanted_of_all(self, asked: str | None) -> Consistency:
         """The consistency of a read that is not of one repository."""
+        check_consistency(asked)
         if (asked or self._default) == "local":
             return Consistency(local=Consistency.Local())
         return _linearizable()

@@ -7,8 +7,9 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 from datetime import datetime
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Generic, TypeVar
 
+from quorepo.rpc.client.added_fields import added, with_added_fields
 from quorepo.rpc.client.content_types import (
     BatchBlob,
     BlameHunk,
@@ -26,7 +27,17 @@ from quorepo.rpc.client.content_types import (
     SearchMatch,
     SearchResult,
     Signature,
+    SignedBytes,
+    Tag,
     TreeEntry,
+)
+from quorepo.rpc.client.literals import (
+    EventKind,
+    FileActionKind,
+    MergeOutcome,
+    ObjectFormat,
+    OperationState,
+    RefUpdateStatus,
 )
 
 if TYPE_CHECKING:  # it would import gRPC
@@ -60,6 +71,7 @@ __all__ = [
     "MergeCheck",
     "MergeResult",
     "PackChange",
+    "Page",
     "Ref",
     "RefChange",
     "RefTransaction",
@@ -74,9 +86,27 @@ __all__ = [
     "SearchMatch",
     "SearchResult",
     "Signature",
+    "SignedBytes",
+    "Tag",
     "TagResult",
     "TreeEntry",
 ]
+
+_Row = TypeVar("_Row")
+
+
+@dataclasses.dataclass(frozen=True)  # with slots, `Page[Ref](…)` fails in Python 3.11
+class Page(Generic[_Row]):
+    """One page of a listing. A page that is short or empty need not be the last.
+
+    Attributes:
+        next_token: `pages(next_token)` goes on after this page; empty: this is the last page.
+        truncated_by: the configuration key of a limit that cut the listing; empty: none did.
+    """
+
+    items: tuple[_Row, ...]
+    next_token: str
+    truncated_by: str = ""
 
 
 @dataclasses.dataclass(frozen=True, slots=True, order=True)
@@ -97,7 +127,7 @@ class Repository:
     path: str
     repository_id: str
     revision: Revision
-    object_format: str  # "sha1" or "sha256"
+    object_format: ObjectFormat
     head: bytes
     create_time: datetime
     ref_count: int
@@ -239,7 +269,7 @@ class RefUpdateResult:
     """`status` is "ok", "stale" (see `actual_oid`) or "name_conflict"."""
 
     name: bytes
-    status: str
+    status: RefUpdateStatus
     actual_oid: str
     conflicting_name: bytes
 
@@ -279,7 +309,7 @@ class FileAction:
         expected_oid: of the blob at the path before; empty: any.
     """
 
-    kind: str
+    kind: FileActionKind
     path: str | bytes
     content: bytes | None = None
     mode: int = 0
@@ -297,12 +327,15 @@ class CommitResult:
     branch_created: bool = False
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class BranchResult:
     """`oid` is what the branch or tag has, or had."""
 
     oid: str
     revision: Revision
+    commits_replayed: int = added(0)  # by `rebase`
+    commits_dropped: int = added(0)  # by `rebase`, because they change nothing any more
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -318,11 +351,12 @@ class TagResult:
 class MergeResult:
     """`outcome` is "up_to_date", "fast_forward" or "commit"; `commit_oid` where the branch is."""
 
-    outcome: str
+    outcome: MergeOutcome
     commit_oid: str
     revision: Revision
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class MergeCheck:
     """What a merge would meet."""
@@ -333,6 +367,7 @@ class MergeCheck:
     tree_oid: str
     conflict_paths: tuple[bytes, ...]
     conflict_count: int
+    merge_base_oids: tuple[str, ...] = added(())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -344,7 +379,7 @@ class LongRunningOperation:
     name: str
     request_id: str
     path: str
-    state: str
+    state: OperationState
     phase: str
     bytes_done: int
     objects: int
@@ -364,13 +399,14 @@ class RefChange:
     new_oid: str
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class Event:
     """A committed change; keep `cursor` once it is handled. `kind`: "refs_changed",
     "repository_created" and so on, as Event.Kind of event.proto."""
 
     cursor: bytes
-    kind: str
+    kind: EventKind
     time: datetime
     actor: str
     request_id: str
@@ -381,3 +417,5 @@ class Event:
     continued: bool
     source_repository_id: str = ""  # of a fork
     head: bytes = b""  # of "head_changed": where HEAD points now; empty: detached
+    group: int = added(0)
+    index: int = added(0)  # of the entry in the log of that group

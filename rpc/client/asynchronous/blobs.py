@@ -7,8 +7,10 @@ from collections.abc import AsyncIterator, Sequence
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.asynchronous.commits import Commits
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.errors import CutStream, LimitExceeded
+from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import BatchBlob, Blob, BlobInfo
 from quorepo.v1 import blob_pb2 as pb
@@ -23,7 +25,9 @@ class Blobs:
         self._transport = transport
         self._session = session
 
-    async def get(self, repository: str, oid: str, *, consistency: str | None = None) -> Blob:
+    async def get(
+        self, repository: str, oid: str, *, consistency: Consistency | None = None
+    ) -> Blob:
         """A blob of any size, in memory: in one message if it fits into one, else streamed.
 
         Raises:
@@ -46,7 +50,7 @@ class Blobs:
         return Blob(answer.oid, answer.size, answer.data)
 
     async def read(
-        self, repository: str, oid: str, *, consistency: str | None = None
+        self, repository: str, oid: str, *, consistency: Consistency | None = None
     ) -> AsyncIterator[bytes]:
         """The content in chunks. Only a loop that ends without an error has seen all of it.
 
@@ -82,7 +86,7 @@ class Blobs:
         commit: str | bytes = b"HEAD",
         *,
         blob_bytes_max: int | None = None,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> AsyncIterator[BatchBlob]:
         """Many blobs in one stream, each as soon as it is there.
 
@@ -130,7 +134,7 @@ class Blobs:
         if told != digest.digest():
             raise CutStream("the blobs came damaged or in part", reason="CUT_STREAM")
 
-    async def list(
+    def list(
         self,
         repository: str,
         commit: str | bytes = b"HEAD",
@@ -138,32 +142,29 @@ class Blobs:
         *,
         lfs_pointers_only: bool = False,
         page_size: int = 1000,
-        consistency: str | None = None,
-    ) -> AsyncIterator[BlobInfo]:
+        consistency: Consistency | None = None,
+    ) -> Listing[BlobInfo]:
         """The files of a commit with their sizes, and which are Git LFS pointers; page by page.
 
         Args:
             path: only below this folder.
         """
-        request = pb.ListBlobsRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            path=codecs.to_bytes(path),
-            lfs_pointers_only=lfs_pointers_only,
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListBlobsResponse,
+            "BlobService/ListBlobs",
+            lambda: pb.ListBlobsRequest(
+                repository=repository,
+                commit=codecs.to_bytes(commit),
+                path=codecs.to_bytes(path),
+                lfs_pointers_only=lfs_pointers_only,
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.blob_info, answer.blobs),
+            consistency,
         )
-        while True:
-            answer = await self._transport.unary(
-                pb.ListBlobsResponse, "BlobService/ListBlobs", request
-            )
-            self._session.saw(repository, answer.revision)
-            for message in answer.blobs:
-                yield codecs.blob_info(message)
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
+        return Listing(call)
 
     async def file(
         self,
@@ -171,7 +172,7 @@ class Blobs:
         path: str | bytes,
         commit: str | bytes = b"HEAD",
         *,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> Blob:
         """The file at a path of a commit.
 

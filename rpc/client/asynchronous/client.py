@@ -15,8 +15,10 @@ from quorepo.rpc.client.asynchronous.imports import Imports
 from quorepo.rpc.client.asynchronous.operations import Operations
 from quorepo.rpc.client.asynchronous.refs import Refs
 from quorepo.rpc.client.asynchronous.repositories import Repositories
+from quorepo.rpc.client.asynchronous.tags import Tags
 from quorepo.rpc.client.asynchronous.transfers import Transfers
 from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.options import make_options
 from quorepo.rpc.client.session import Session
 
@@ -27,8 +29,8 @@ class Client:
     """A client of the gRPC API. Use as a context manager; may be shared. See docs/client.md.
 
     Attributes:
-        repositories, refs, commits, blobs, diffs, operations, imports, transfers, events, cluster:
-            the calls.
+        repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
+        cluster: the calls.
     """
 
     def __init__(
@@ -40,7 +42,7 @@ class Client:
         ca_file: str | os.PathLike[str] | None = None,
         timeout_s: float = 30.0,
         attempt_timeout_s: float = 10.0,
-        consistency: str = "session",
+        consistency: Consistency = "session",
     ) -> None:
         """Connects to nothing yet.
 
@@ -66,6 +68,7 @@ class Client:
         self.repositories = Repositories(self._transport, session)
         self.refs = Refs(self._transport, session)
         self.commits = Commits(self._transport, session)
+        self.tags = Tags(self._transport, session)
         self.blobs = Blobs(self._transport, session)
         self.diffs = Diffs(self._transport, session)
         self.operations = Operations(self._transport, session)

@@ -2,16 +2,20 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.asynchronous.contents import Contents
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
+from quorepo.rpc.client.choices import choice
+from quorepo.rpc.client.literals import CommitOrder, Consistency
 from quorepo.rpc.client.types import (
     Commit,
     CommitStats,
     DivergingCounts,
     FoundObject,
+    SignedBytes,
     TreeEntry,
 )
 from quorepo.v1 import commit_pb2 as pb
@@ -25,7 +29,11 @@ class Commits(Contents):
     """Calls of CommitService. All raise `quorepo.errors.ApiError`."""
 
     async def get(
-        self, repository: str, commit: str | bytes = b"HEAD", *, consistency: str | None = None
+        self,
+        repository: str,
+        commit: str | bytes = b"HEAD",
+        *,
+        consistency: Consistency | None = None,
     ) -> Commit:
         """One commit.
 
@@ -43,7 +51,30 @@ class Commits(Contents):
         self._session.saw(repository, answer.revision)
         return codecs.commit(answer.commit)
 
-    async def list(
+    async def signed_bytes(
+        self,
+        repository: str,
+        commit: str | bytes = b"HEAD",
+        *,
+        consistency: Consistency | None = None,
+    ) -> SignedBytes:
+        """The signature of a commit and the bytes that it signs; nothing is verified.
+
+        Raises:
+            NotFound, LimitExceeded
+        """
+        request = pb.GetSignedBytesRequest(
+            repository=repository,
+            commit=codecs.to_bytes(commit),
+            consistency=self._session.wanted(repository, consistency),
+        )
+        answer = await self._transport.unary(
+            pb.GetSignedBytesResponse, "CommitService/GetSignedBytes", request
+        )
+        self._session.saw(repository, answer.revision)
+        return SignedBytes(answer.oid, answer.payload, answer.signature)
+
+    def list(
         self,
         repository: str,
         *revisions: str | bytes,
@@ -55,11 +86,11 @@ class Commits(Contents):
         since: datetime | None = None,
         until: datetime | None = None,
         first_parent: bool = False,
-        order: str = "date",
+        order: CommitOrder = "date",
         parents_max: int = 0,
         page_size: int = 0,
-        consistency: str | None = None,
-    ) -> AsyncIterator[Commit]:
+        consistency: Consistency | None = None,
+    ) -> Listing[Commit]:
         """The commits that `git log` lists, page by page as they are looked at.
 
         Args:
@@ -70,36 +101,32 @@ class Commits(Contents):
             since: and `until`: of the committer, both included.
             order: "date", or "topological": no parent before its children.
             parents_max: 1: no merges; 0: any number.
-            page_size: 0: 100 in the first page, and 1,000 in each after it.
+            page_size: 0: 100; a loop over the rows asks for 1,000 after the first page.
         """
-        request = pb.ListCommitsRequest(
-            repository=repository,
-            revisions=[codecs.to_bytes(revision) for revision in revisions],
-            exclusions=[codecs.to_bytes(exclusion) for exclusion in exclusions],
-            paths=[codecs.to_bytes(path) for path in paths],
-            author=codecs.to_bytes(author),
-            message_contains=codecs.to_bytes(message),
-            ignore_case=ignore_case,
-            since=codecs.timestamp(since),
-            until=codecs.timestamp(until),
-            first_parent=first_parent,
-            order=codecs.choice("order", _ORDERS, order),
-            parents_max=parents_max,
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListCommitsResponse,
+            "CommitService/ListCommits",
+            lambda: pb.ListCommitsRequest(
+                repository=repository,
+                revisions=[codecs.to_bytes(revision) for revision in revisions],
+                exclusions=[codecs.to_bytes(exclusion) for exclusion in exclusions],
+                paths=[codecs.to_bytes(path) for path in paths],
+                author=codecs.to_bytes(author),
+                message_contains=codecs.to_bytes(message),
+                ignore_case=ignore_case,
+                since=codecs.timestamp(since),
+                until=codecs.timestamp(until),
+                first_parent=first_parent,
+                order=choice("order", _ORDERS, order),
+                parents_max=parents_max,
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.commit, answer.commits),
+            consistency,
         )
-        while True:
-            answer = await self._transport.unary(
-                pb.ListCommitsResponse, "CommitService/ListCommits", request
-            )
-            self._session.saw(repository, answer.revision)
-            for found in answer.commits:
-                yield codecs.commit(found)
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
-            request.page_size = page_size or codecs.LATER_PAGE_SIZE
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
+        return Listing(call)
 
     async def count(
         self,
@@ -111,7 +138,7 @@ class Commits(Contents):
         until: datetime | None = None,
         first_parent: bool = False,
         count_max: int = 0,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> int:
         """How many commits `list` has; counting stops at `count_max`, if that is not 0."""
         request = pb.CountCommitsRequest(
@@ -138,7 +165,7 @@ class Commits(Contents):
         right: str | bytes,
         *,
         count_max: int = 0,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> DivergingCounts:
         """How many commits each of two histories has that the other has not.
 
@@ -164,7 +191,7 @@ class Commits(Contents):
         path: str | bytes,
         commit: str | bytes = b"HEAD",
         *,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> Commit | None:
         """The last commit that changed a file or folder; None: no commit ever had it."""
         request = pb.GetLastCommitForPathRequest(
@@ -180,7 +207,11 @@ class Commits(Contents):
         return codecs.commit(answer.commit) if answer.HasField("commit") else None
 
     async def stats(
-        self, repository: str, commit: str | bytes = b"HEAD", *, consistency: str | None = None
+        self,
+        repository: str,
+        commit: str | bytes = b"HEAD",
+        *,
+        consistency: Consistency | None = None,
     ) -> CommitStats:
         """How many files and lines a commit changed against its first parent."""
         request = pb.GetCommitStatsRequest(
@@ -195,7 +226,11 @@ class Commits(Contents):
         return codecs.commit_stats(answer)
 
     async def check_objects(
-        self, repository: str, revisions: Sequence[str | bytes], *, consistency: str | None = None
+        self,
+        repository: str,
+        revisions: Sequence[str | bytes],
+        *,
+        consistency: Consistency | None = None,
     ) -> tuple[FoundObject, ...]:
         """What each of the revisions names, in their order; no error for what names nothing."""
         request = pb.CheckObjectsExistRequest(
@@ -215,7 +250,7 @@ class Commits(Contents):
         ancestor: str | bytes,
         descendant: str | bytes,
         *,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> bool:
         """Whether a commit is in the history of another; it is in its own."""
         request = pb.IsAncestorRequest(
@@ -230,7 +265,7 @@ class Commits(Contents):
         self._session.saw(repository, answer.revision)
         return answer.is_ancestor
 
-    async def tree(
+    def tree(
         self,
         repository: str,
         commit: str | bytes = b"HEAD",
@@ -240,36 +275,32 @@ class Commits(Contents):
         with_folders: bool = False,
         with_last_commit: bool = False,
         page_size: int = 0,
-        consistency: str | None = None,
-    ) -> AsyncIterator[TreeEntry]:
+        consistency: Consistency | None = None,
+    ) -> Listing[TreeEntry]:
         """What is in a folder, or everything below it; page by page.
 
         Args:
             with_folders: with `recursive`: folders too, each before what is in it.
             with_last_commit: each entry with the last commit that changed it.
         """
-        request = pb.ListTreeRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            path=codecs.to_bytes(path),
-            recursive=recursive,
-            with_folders=with_folders,
-            with_last_commit=with_last_commit,
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListTreeResponse,
+            "CommitService/ListTree",
+            lambda: pb.ListTreeRequest(
+                repository=repository,
+                commit=codecs.to_bytes(commit),
+                path=codecs.to_bytes(path),
+                recursive=recursive,
+                with_folders=with_folders,
+                with_last_commit=with_last_commit,
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.tree_entry, answer.entries),
+            consistency,
         )
-        while True:
-            answer = await self._transport.unary(
-                pb.ListTreeResponse, "CommitService/ListTree", request
-            )
-            self._session.saw(repository, answer.revision)
-            for message in answer.entries:
-                yield codecs.tree_entry(message)
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
-            request.page_size = page_size or codecs.LATER_PAGE_SIZE
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
+        return Listing(call)
 
     async def entry(
         self,
@@ -277,7 +308,7 @@ class Commits(Contents):
         path: str | bytes,
         commit: str | bytes = b"HEAD",
         *,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> TreeEntry:
         """What lies at one path of a commit.
 

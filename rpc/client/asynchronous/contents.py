@@ -6,8 +6,10 @@ import hashlib
 from collections.abc import AsyncIterator, Sequence
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.errors import CutStream
+from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import BlameHunk, Commit, SearchResult
 from quorepo.v1 import commit_pb2 as pb
@@ -22,34 +24,31 @@ class Contents:
         self._transport = transport
         self._session = session
 
-    async def files(
+    def files(
         self,
         repository: str,
         commit: str | bytes = b"HEAD",
         path: str | bytes = b"",
         *,
         page_size: int = 1000,
-        consistency: str | None = None,
-    ) -> AsyncIterator[bytes]:
+        consistency: Consistency | None = None,
+    ) -> Listing[bytes]:
         """The paths of all files below a folder, in order, without submodules; page by page."""
-        request = pb.ListFilesRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            path=codecs.to_bytes(path),
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListFilesResponse,
+            "CommitService/ListFiles",
+            lambda: pb.ListFilesRequest(
+                repository=repository,
+                commit=codecs.to_bytes(commit),
+                path=codecs.to_bytes(path),
+                page_size=page_size,
+            ),
+            lambda answer: answer.paths,
+            consistency,
         )
-        while True:
-            answer = await self._transport.unary(
-                pb.ListFilesResponse, "CommitService/ListFiles", request
-            )
-            self._session.saw(repository, answer.revision)
-            for found in answer.paths:
-                yield found
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
+        return Listing(call)
 
     async def search(
         self,
@@ -61,7 +60,7 @@ class Contents:
         ignore_case: bool = False,
         paths: Sequence[str | bytes] = (),
         matches_max: int = 100,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> SearchResult:
         """Lines of files that have a text, or match a regular expression of Python over bytes.
 
@@ -94,7 +93,7 @@ class Contents:
         *,
         first_line: int = 1,
         last_line: int = 0,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> AsyncIterator[BlameHunk]:
         """Which commit each line of a file comes from, in the order of the lines.
 

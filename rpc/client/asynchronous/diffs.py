@@ -6,8 +6,10 @@ import hashlib
 from collections.abc import AsyncIterator, Sequence
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.errors import CutStream
+from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import DiffOptions, DiffStats, FileChange, FilePatch
 from quorepo.v1 import diff_pb2 as pb
@@ -35,7 +37,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> AsyncIterator[FilePatch]:
         """Each changed file with its patch; together what `git diff` prints.
 
@@ -87,7 +89,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> AsyncIterator[FileChange]:
         """Each changed file with its added and deleted lines, as `git diff --numstat` counts them.
 
@@ -127,7 +129,7 @@ class Diffs:
             self._session.saw(repository, group.header.revision)
         return group.trailer if group.HasField("trailer") else None
 
-    async def changes(
+    def changes(
         self,
         repository: str,
         base: str | bytes,
@@ -137,30 +139,24 @@ class Diffs:
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
         page_size: int = 0,
-        consistency: str | None = None,
-    ) -> AsyncIterator[FileChange]:
+        consistency: Consistency | None = None,
+    ) -> Listing[FileChange]:
         """The changed paths, page by page; lines are not counted."""
-        request = pb.ListChangedPathsRequest(
-            repository=repository,
-            range=codecs.diff_range(base, head, from_merge_base),
-            options=codecs.diff_options(options, paths),
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListChangedPathsResponse,
+            "DiffService/ListChangedPaths",
+            lambda: pb.ListChangedPathsRequest(
+                repository=repository,
+                range=codecs.diff_range(base, head, from_merge_base),
+                options=codecs.diff_options(options, paths),
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.file_change, answer.changes),
+            consistency,
         )
-        while True:
-            answer = await self._transport.unary(
-                pb.ListChangedPathsResponse, "DiffService/ListChangedPaths", request
-            )
-            self._session.saw(repository, answer.revision)
-            for message in answer.changes:
-                yield codecs.file_change(message)
-            if not answer.next_page_token:
-                break
-            request.page_token = answer.next_page_token
-            request.page_size = page_size or codecs.LATER_PAGE_SIZE
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
-        if answer.truncated_by:
-            raise codecs.limit_met("the list of changed paths", answer.truncated_by)
+        return Listing(call)
 
     async def stats(
         self,
@@ -171,7 +167,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> DiffStats:
         """How many files and lines changed."""
         request = pb.GetDiffStatsRequest(

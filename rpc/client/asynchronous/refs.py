@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.attempts import Attempts
+from quorepo.rpc.client.choices import choice
 from quorepo.rpc.client.errors import OutcomeUnknown, from_status
+from quorepo.rpc.client.literals import Consistency, RefOrder
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import (
     DefaultBranch,
@@ -32,18 +35,18 @@ class Refs:
         self._transport = transport
         self._session = session
 
-    async def list(
+    def list(
         self,
         repository: str,
         prefix: str | bytes = b"",
         *,
         pointing_at: str | bytes = b"",
         containing: str | bytes = b"",
-        order: str = "name",
+        order: RefOrder = "name",
         descending: bool = False,
         page_size: int = 1000,
-        consistency: str | None = None,
-    ) -> AsyncIterator[Ref]:
+        consistency: Consistency | None = None,
+    ) -> Listing[Ref]:
         """Refs in order, page by page as they are looked at.
 
         Args:
@@ -51,30 +54,27 @@ class Refs:
             containing: only refs whose history has this commit.
             order: "name", or "date" of the commit that the ref leads to.
         """
-        request = pb.ListRefsRequest(
-            repository=repository,
-            prefix=codecs.to_bytes(prefix),
-            pointing_at=codecs.to_bytes(pointing_at),
-            containing=codecs.to_bytes(containing),
-            order=codecs.choice("order", _ORDERS, order),
-            descending=descending,
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListRefsResponse,
+            "RefService/ListRefs",
+            lambda: pb.ListRefsRequest(
+                repository=repository,
+                prefix=codecs.to_bytes(prefix),
+                pointing_at=codecs.to_bytes(pointing_at),
+                containing=codecs.to_bytes(containing),
+                order=choice("order", _ORDERS, order),
+                descending=descending,
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.ref, answer.refs),
+            consistency,
         )
-        while True:
-            answer = await self._transport.unary(
-                pb.ListRefsResponse, "RefService/ListRefs", request
-            )
-            self._session.saw(repository, answer.revision)
-            for message in answer.refs:
-                yield codecs.ref(message)
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
+        return Listing(call)
 
     async def get(
-        self, repository: str, name: str | bytes, *, consistency: str | None = None
+        self, repository: str, name: str | bytes, *, consistency: Consistency | None = None
     ) -> Ref:
         """`HEAD` or a ref by its full name.
 
@@ -91,7 +91,7 @@ class Refs:
         return codecs.ref(answer.ref)
 
     async def exists(
-        self, repository: str, name: str | bytes, *, consistency: str | None = None
+        self, repository: str, name: str | bytes, *, consistency: Consistency | None = None
     ) -> bool:
         """Whether there is a ref of this full name, or `HEAD` leads to something."""
         request = pb.CheckRefExistsRequest(
@@ -106,7 +106,7 @@ class Refs:
         return answer.exists
 
     async def default_branch(
-        self, repository: str, *, consistency: str | None = None
+        self, repository: str, *, consistency: Consistency | None = None
     ) -> DefaultBranch:
         """What HEAD points to."""
         request = pb.GetDefaultBranchRequest(
@@ -118,34 +118,31 @@ class Refs:
         self._session.saw(repository, answer.revision)
         return DefaultBranch(answer.name, answer.oid)
 
-    async def containing(
+    def containing(
         self,
         repository: str,
         commit: str | bytes,
         prefix: str | bytes = b"",
         *,
         page_size: int = 1000,
-        consistency: str | None = None,
-    ) -> AsyncIterator[Ref]:
+        consistency: Consistency | None = None,
+    ) -> Listing[Ref]:
         """The refs whose history has a commit, in order of their names, page by page."""
-        request = pb.ListRefsContainingRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            prefix=codecs.to_bytes(prefix),
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListRefsContainingResponse,
+            "RefService/ListRefsContaining",
+            lambda: pb.ListRefsContainingRequest(
+                repository=repository,
+                commit=codecs.to_bytes(commit),
+                prefix=codecs.to_bytes(prefix),
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.ref, answer.refs),
+            consistency,
         )
-        while True:
-            answer = await self._transport.unary(
-                pb.ListRefsContainingResponse, "RefService/ListRefsContaining", request
-            )
-            self._session.saw(repository, answer.revision)
-            for message in answer.refs:
-                yield codecs.ref(message)
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
+        return Listing(call)
 
     async def update(
         self,
@@ -293,7 +290,11 @@ class Refs:
         return codecs.revision(answer.revision)
 
     async def merge_bases(
-        self, repository: str, commits: Sequence[str | bytes], *, consistency: str | None = None
+        self,
+        repository: str,
+        commits: Sequence[str | bytes],
+        *,
+        consistency: Consistency | None = None,
     ) -> tuple[str, ...]:
         """The best common ancestors of two or more commits; none: no common history."""
         request = pb.FindMergeBaseRequest(

@@ -7,6 +7,7 @@ import os
 from collections.abc import Sequence
 from typing import Self
 
+from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.options import make_options
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.blobs import Blobs
@@ -18,6 +19,7 @@ from quorepo.rpc.client.synchronous.imports import Imports
 from quorepo.rpc.client.synchronous.operations import Operations
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
+from quorepo.rpc.client.synchronous.tags import Tags
 from quorepo.rpc.client.synchronous.transfers import Transfers
 from quorepo.rpc.client.synchronous.transport import Transport
 
@@ -28,8 +30,8 @@ class Client:
     """A client of the gRPC API. Use as a context manager; may be shared. See docs/client.md.
 
     Attributes:
-        repositories, refs, commits, blobs, diffs, operations, imports, transfers, events, cluster:
-            the calls.
+        repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
+        cluster: the calls.
     """
 
     def __init__(
@@ -41,7 +43,7 @@ class Client:
         ca_file: str | os.PathLike[str] | None = None,
         timeout_s: float = 30.0,
         attempt_timeout_s: float = 10.0,
-        consistency: str = "session",
+        consistency: Consistency = "session",
     ) -> None:
         """Connects to nothing yet.
 
@@ -67,6 +69,7 @@ class Client:
         self.repositories = Repositories(self._transport, session)
         self.refs = Refs(self._transport, session)
         self.commits = Commits(self._transport, session)
+        self.tags = Tags(self._transport, session)
         self.blobs = Blobs(self._transport, session)
         self.diffs = Diffs(self._transport, session)
         self.operations = Operations(self._transport, session)

@@ -3,16 +3,20 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from datetime import datetime
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.choices import choice
+from quorepo.rpc.client.literals import CommitOrder, Consistency
 from quorepo.rpc.client.synchronous.contents import Contents
+from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.types import (
     Commit,
     CommitStats,
     DivergingCounts,
     FoundObject,
+    SignedBytes,
     TreeEntry,
 )
 from quorepo.v1 import commit_pb2 as pb
@@ -26,7 +30,11 @@ class Commits(Contents):
     """Calls of CommitService. All raise `quorepo.errors.ApiError`."""
 
     def get(
-        self, repository: str, commit: str | bytes = b"HEAD", *, consistency: str | None = None
+        self,
+        repository: str,
+        commit: str | bytes = b"HEAD",
+        *,
+        consistency: Consistency | None = None,
     ) -> Commit:
         """One commit.
 
@@ -42,6 +50,29 @@ class Commits(Contents):
         self._session.saw(repository, answer.revision)
         return codecs.commit(answer.commit)
 
+    def signed_bytes(
+        self,
+        repository: str,
+        commit: str | bytes = b"HEAD",
+        *,
+        consistency: Consistency | None = None,
+    ) -> SignedBytes:
+        """The signature of a commit and the bytes that it signs; nothing is verified.
+
+        Raises:
+            NotFound, LimitExceeded
+        """
+        request = pb.GetSignedBytesRequest(
+            repository=repository,
+            commit=codecs.to_bytes(commit),
+            consistency=self._session.wanted(repository, consistency),
+        )
+        answer = self._transport.unary(
+            pb.GetSignedBytesResponse, "CommitService/GetSignedBytes", request
+        )
+        self._session.saw(repository, answer.revision)
+        return SignedBytes(answer.oid, answer.payload, answer.signature)
+
     def list(
         self,
         repository: str,
@@ -54,11 +85,11 @@ class Commits(Contents):
         since: datetime | None = None,
         until: datetime | None = None,
         first_parent: bool = False,
-        order: str = "date",
+        order: CommitOrder = "date",
         parents_max: int = 0,
         page_size: int = 0,
-        consistency: str | None = None,
-    ) -> Iterator[Commit]:
+        consistency: Consistency | None = None,
+    ) -> Listing[Commit]:
         """The commits that `git log` lists, page by page as they are looked at.
 
         Args:
@@ -69,36 +100,32 @@ class Commits(Contents):
             since: and `until`: of the committer, both included.
             order: "date", or "topological": no parent before its children.
             parents_max: 1: no merges; 0: any number.
-            page_size: 0: 100 in the first page, and 1,000 in each after it.
+            page_size: 0: 100; a loop over the rows asks for 1,000 after the first page.
         """
-        request = pb.ListCommitsRequest(
-            repository=repository,
-            revisions=[codecs.to_bytes(revision) for revision in revisions],
-            exclusions=[codecs.to_bytes(exclusion) for exclusion in exclusions],
-            paths=[codecs.to_bytes(path) for path in paths],
-            author=codecs.to_bytes(author),
-            message_contains=codecs.to_bytes(message),
-            ignore_case=ignore_case,
-            since=codecs.timestamp(since),
-            until=codecs.timestamp(until),
-            first_parent=first_parent,
-            order=codecs.choice("order", _ORDERS, order),
-            parents_max=parents_max,
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListCommitsResponse,
+            "CommitService/ListCommits",
+            lambda: pb.ListCommitsRequest(
+                repository=repository,
+                revisions=[codecs.to_bytes(revision) for revision in revisions],
+                exclusions=[codecs.to_bytes(exclusion) for exclusion in exclusions],
+                paths=[codecs.to_bytes(path) for path in paths],
+                author=codecs.to_bytes(author),
+                message_contains=codecs.to_bytes(message),
+                ignore_case=ignore_case,
+                since=codecs.timestamp(since),
+                until=codecs.timestamp(until),
+                first_parent=first_parent,
+                order=choice("order", _ORDERS, order),
+                parents_max=parents_max,
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.commit, answer.commits),
+            consistency,
         )
-        while True:
-            answer = self._transport.unary(
-                pb.ListCommitsResponse, "CommitService/ListCommits", request
-            )
-            self._session.saw(repository, answer.revision)
-            for found in answer.commits:
-                yield codecs.commit(found)
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
-            request.page_size = page_size or codecs.LATER_PAGE_SIZE
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
+        return Listing(call)
 
     def count(
         self,
@@ -110,7 +137,7 @@ class Commits(Contents):
         until: datetime | None = None,
         first_parent: bool = False,
         count_max: int = 0,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> int:
         """How many commits `list` has; counting stops at `count_max`, if that is not 0."""
         request = pb.CountCommitsRequest(
@@ -137,7 +164,7 @@ class Commits(Contents):
         right: str | bytes,
         *,
         count_max: int = 0,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> DivergingCounts:
         """How many commits each of two histories has that the other has not.
 
@@ -163,7 +190,7 @@ class Commits(Contents):
         path: str | bytes,
         commit: str | bytes = b"HEAD",
         *,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> Commit | None:
         """The last commit that changed a file or folder; None: no commit ever had it."""
         request = pb.GetLastCommitForPathRequest(
@@ -179,7 +206,11 @@ class Commits(Contents):
         return codecs.commit(answer.commit) if answer.HasField("commit") else None
 
     def stats(
-        self, repository: str, commit: str | bytes = b"HEAD", *, consistency: str | None = None
+        self,
+        repository: str,
+        commit: str | bytes = b"HEAD",
+        *,
+        consistency: Consistency | None = None,
     ) -> CommitStats:
         """How many files and lines a commit changed against its first parent."""
         request = pb.GetCommitStatsRequest(
@@ -194,7 +225,11 @@ class Commits(Contents):
         return codecs.commit_stats(answer)
 
     def check_objects(
-        self, repository: str, revisions: Sequence[str | bytes], *, consistency: str | None = None
+        self,
+        repository: str,
+        revisions: Sequence[str | bytes],
+        *,
+        consistency: Consistency | None = None,
     ) -> tuple[FoundObject, ...]:
         """What each of the revisions names, in their order; no error for what names nothing."""
         request = pb.CheckObjectsExistRequest(
@@ -214,7 +249,7 @@ class Commits(Contents):
         ancestor: str | bytes,
         descendant: str | bytes,
         *,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> bool:
         """Whether a commit is in the history of another; it is in its own."""
         request = pb.IsAncestorRequest(
@@ -237,34 +272,32 @@ class Commits(Contents):
         with_folders: bool = False,
         with_last_commit: bool = False,
         page_size: int = 0,
-        consistency: str | None = None,
-    ) -> Iterator[TreeEntry]:
+        consistency: Consistency | None = None,
+    ) -> Listing[TreeEntry]:
         """What is in a folder, or everything below it; page by page.
 
         Args:
             with_folders: with `recursive`: folders too, each before what is in it.
             with_last_commit: each entry with the last commit that changed it.
         """
-        request = pb.ListTreeRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            path=codecs.to_bytes(path),
-            recursive=recursive,
-            with_folders=with_folders,
-            with_last_commit=with_last_commit,
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListTreeResponse,
+            "CommitService/ListTree",
+            lambda: pb.ListTreeRequest(
+                repository=repository,
+                commit=codecs.to_bytes(commit),
+                path=codecs.to_bytes(path),
+                recursive=recursive,
+                with_folders=with_folders,
+                with_last_commit=with_last_commit,
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.tree_entry, answer.entries),
+            consistency,
         )
-        while True:
-            answer = self._transport.unary(pb.ListTreeResponse, "CommitService/ListTree", request)
-            self._session.saw(repository, answer.revision)
-            for message in answer.entries:
-                yield codecs.tree_entry(message)
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
-            request.page_size = page_size or codecs.LATER_PAGE_SIZE
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
+        return Listing(call)
 
     def entry(
         self,
@@ -272,7 +305,7 @@ class Commits(Contents):
         path: str | bytes,
         commit: str | bytes = b"HEAD",
         *,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> TreeEntry:
         """What lies at one path of a commit.
 

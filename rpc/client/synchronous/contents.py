@@ -8,7 +8,9 @@ from collections.abc import Iterator, Sequence
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.errors import CutStream
+from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import BlameHunk, Commit, SearchResult
 from quorepo.v1 import commit_pb2 as pb
@@ -30,24 +32,24 @@ class Contents:
         path: str | bytes = b"",
         *,
         page_size: int = 1000,
-        consistency: str | None = None,
-    ) -> Iterator[bytes]:
+        consistency: Consistency | None = None,
+    ) -> Listing[bytes]:
         """The paths of all files below a folder, in order, without submodules; page by page."""
-        request = pb.ListFilesRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            path=codecs.to_bytes(path),
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListFilesResponse,
+            "CommitService/ListFiles",
+            lambda: pb.ListFilesRequest(
+                repository=repository,
+                commit=codecs.to_bytes(commit),
+                path=codecs.to_bytes(path),
+                page_size=page_size,
+            ),
+            lambda answer: answer.paths,
+            consistency,
         )
-        while True:
-            answer = self._transport.unary(pb.ListFilesResponse, "CommitService/ListFiles", request)
-            self._session.saw(repository, answer.revision)
-            yield from answer.paths
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
+        return Listing(call)
 
     def search(
         self,
@@ -59,7 +61,7 @@ class Contents:
         ignore_case: bool = False,
         paths: Sequence[str | bytes] = (),
         matches_max: int = 100,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> SearchResult:
         """Lines of files that have a text, or match a regular expression of Python over bytes.
 
@@ -92,7 +94,7 @@ class Contents:
         *,
         first_line: int = 1,
         last_line: int = 0,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> Iterator[BlameHunk]:
         """Which commit each line of a file comes from, in the order of the lines.
 

@@ -8,7 +8,9 @@ from collections.abc import Iterator, Sequence
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.errors import CutStream
+from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import DiffOptions, DiffStats, FileChange, FilePatch
 from quorepo.v1 import diff_pb2 as pb
@@ -36,7 +38,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> Iterator[FilePatch]:
         """Each changed file with its patch; together what `git diff` prints.
 
@@ -88,7 +90,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> Iterator[FileChange]:
         """Each changed file with its added and deleted lines, as `git diff --numstat` counts them.
 
@@ -138,30 +140,24 @@ class Diffs:
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
         page_size: int = 0,
-        consistency: str | None = None,
-    ) -> Iterator[FileChange]:
+        consistency: Consistency | None = None,
+    ) -> Listing[FileChange]:
         """The changed paths, page by page; lines are not counted."""
-        request = pb.ListChangedPathsRequest(
-            repository=repository,
-            range=codecs.diff_range(base, head, from_merge_base),
-            options=codecs.diff_options(options, paths),
-            page_size=page_size,
-            consistency=self._session.wanted(repository, consistency),
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListChangedPathsResponse,
+            "DiffService/ListChangedPaths",
+            lambda: pb.ListChangedPathsRequest(
+                repository=repository,
+                range=codecs.diff_range(base, head, from_merge_base),
+                options=codecs.diff_options(options, paths),
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.file_change, answer.changes),
+            consistency,
         )
-        while True:
-            answer = self._transport.unary(
-                pb.ListChangedPathsResponse, "DiffService/ListChangedPaths", request
-            )
-            self._session.saw(repository, answer.revision)
-            for message in answer.changes:
-                yield codecs.file_change(message)
-            if not answer.next_page_token:
-                break
-            request.page_token = answer.next_page_token
-            request.page_size = page_size or codecs.LATER_PAGE_SIZE
-            request.consistency.CopyFrom(self._session.wanted(repository, consistency))
-        if answer.truncated_by:
-            raise codecs.limit_met("the list of changed paths", answer.truncated_by)
+        return Listing(call)
 
     def stats(
         self,
@@ -172,7 +168,7 @@ class Diffs:
         paths: Sequence[str | bytes] = (),
         options: DiffOptions | None = None,
         from_merge_base: bool = False,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> DiffStats:
         """How many files and lines changed."""
         request = pb.GetDiffStatsRequest(

@@ -15,7 +15,7 @@ from quorepo.rpc.client import codecs
 from quorepo.rpc.client.errors import NotFound
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.transport import Transport
-from quorepo.rpc.client.types import LongRunningOperation, Revision
+from quorepo.rpc.client.types import LongRunningOperation, Page, Revision
 from quorepo.v1 import import_pb2 as pb
 
 __all__ = ["Imports"]
@@ -113,15 +113,21 @@ class Imports:
 
     def list(self) -> list[LongRunningOperation]:
         """The operations that one node, the next in turn, knows."""
-        request = pb.ListOperationsRequest()
-        found: list[LongRunningOperation] = []
+        return [operation for page in self.pages() for operation in page.items]
+
+    def pages(
+        self, token: str | None = None, *, page_size: int = 1000
+    ) -> Iterator[Page[LongRunningOperation]]:
+        """`list` in pages. Each page is of the next node in turn: give the client one endpoint."""
+        request = pb.ListOperationsRequest(page_size=page_size, page_token=token or "")
         while True:
             answer = self._transport.unary(
                 pb.ListOperationsResponse, "ImportService/ListOperations", request
             )
-            found += [codecs.long_running_operation(one) for one in answer.operations]
+            operations = tuple(map(codecs.long_running_operation, answer.operations))
+            yield Page(operations, answer.next_page_token)
             if not answer.next_page_token:
-                return found
+                return
             request.page_token = answer.next_page_token
 
     def cancel(self, name: str) -> LongRunningOperation:

@@ -7,6 +7,8 @@ import hashlib
 from collections.abc import Iterator, Sequence
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.choices import check_actions, choice
+from quorepo.rpc.client.literals import Consistency, MergeMode
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import (
@@ -62,6 +64,7 @@ class Operations:
         Raises:
             ReferenceMismatch: the branch is not at `expected_oid`.
         """
+        check_actions(actions)
         header = pb.CommitFilesRequest.Header(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
@@ -195,7 +198,7 @@ class Operations:
         branch: str | bytes,
         source: str | bytes,
         *,
-        mode: str = "",
+        mode: MergeMode = "",
         message: str | bytes = b"",
         author: Signature | None = None,
         expected_oid: str | None = None,
@@ -216,14 +219,13 @@ class Operations:
             branch=codecs.to_bytes(branch),
             source=codecs.to_bytes(source),
             expected=codecs.expectation(expected_oid),
-            mode=codecs.choice("mode", _MODES, mode),
+            mode=choice("mode", _MODES, mode),
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
         )
         answer = self._transport.unary(pb.MergeResponse, "OperationService/Merge", request)
         self._session.saw(repository, answer.revision)
-        outcome = pb.MergeResponse.Outcome.Name(answer.outcome).removeprefix("OUTCOME_").lower()
-        return MergeResult(outcome, answer.commit_oid, codecs.revision(answer.revision))
+        return codecs.merge_result(answer)
 
     def merge_check(
         self,
@@ -231,7 +233,7 @@ class Operations:
         target: str | bytes,
         source: str | bytes,
         *,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> MergeCheck:
         """What a merge would meet; writes nothing."""
         request = pb.MergeCheckRequest(
@@ -337,7 +339,12 @@ class Operations:
         )
         answer = self._transport.unary(pb.RebaseResponse, "OperationService/Rebase", request)
         self._session.saw(repository, answer.revision)
-        return BranchResult(answer.commit_oid, codecs.revision(answer.revision))
+        return BranchResult(
+            answer.commit_oid,
+            codecs.revision(answer.revision),
+            answer.commits_replayed,
+            answer.commits_dropped,
+        )
 
 
 def _whole(

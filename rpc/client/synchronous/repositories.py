@@ -6,10 +6,14 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Sequence
 from datetime import UTC
+from typing import Literal
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.choices import choice
 from quorepo.rpc.client.errors import CutStream
+from quorepo.rpc.client.literals import ArchiveKind, Consistency, ObjectFormat
 from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import (
     DeletedRepository,
@@ -54,7 +58,7 @@ class Repositories:
         path: str,
         *,
         default_branch: str | bytes = "",
-        object_format: str = "sha1",
+        object_format: ObjectFormat = "sha1",
         request_id: str | None = None,
     ) -> Repository:
         """Makes an empty repository; `object_format` is "sha1" or "sha256".
@@ -66,7 +70,7 @@ class Repositories:
             request_id=codecs.request_uuid(request_id),
             path=path,
             default_branch=codecs.to_bytes(default_branch),
-            object_format=codecs.choice("object_format", _FORMATS, object_format),
+            object_format=choice("object_format", _FORMATS, object_format),
         )
         answer = self._transport.unary(
             pb.CreateRepositoryResponse, "RepositoryService/CreateRepository", request
@@ -74,7 +78,7 @@ class Repositories:
         self._session.moved(path, answer.repository.path)
         return codecs.repository(answer.repository)
 
-    def get(self, path: str, *, consistency: str | None = None) -> Repository:
+    def get(self, path: str, *, consistency: Consistency | None = None) -> Repository:
         """One repository.
 
         Raises:
@@ -89,7 +93,7 @@ class Repositories:
         self._session.saw(path, answer.revision)
         return codecs.repository(answer.repository)
 
-    def exists(self, path: str, *, consistency: str | None = None) -> bool:
+    def exists(self, path: str, *, consistency: Consistency | None = None) -> bool:
         """Whether a path has a repository."""
         request = pb.CheckRepositoryExistsRequest(
             path=path, consistency=self._session.wanted_of_all(consistency)
@@ -104,39 +108,38 @@ class Repositories:
         path_prefix: str = "",
         *,
         path_contains: str = "",
-        object_format: str = "",
+        object_format: ObjectFormat | Literal[""] = "",
         read_only: bool | None = None,
         is_fork: bool | None = None,
         forked_from_id: str = "",
         page_size: int = 1000,
-        consistency: str | None = None,
-    ) -> Iterator[Repository]:
+        consistency: Consistency | None = None,
+    ) -> Listing[Repository]:
         """Repositories in order of their paths, page by page as they are looked at.
 
         Args:
             read_only: and the others: None or empty: any.
         """
-        request = pb.ListRepositoriesRequest(
-            path_prefix=path_prefix,
-            page_size=page_size,
-            consistency=self._session.wanted_of_all(consistency),
-            filter=pb.RepositoryFilter(
-                path_contains=path_contains,
-                object_format=codecs.choice("object_format", _ANY_FORMAT, object_format),
-                read_only=read_only,
-                is_fork=is_fork,
-                forked_from_id=forked_from_id,
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListRepositoriesResponse,
+            "RepositoryService/ListRepositories",
+            lambda: pb.ListRepositoriesRequest(
+                path_prefix=path_prefix,
+                page_size=page_size,
+                filter=pb.RepositoryFilter(
+                    path_contains=path_contains,
+                    object_format=choice("object_format", _ANY_FORMAT, object_format),
+                    read_only=read_only,
+                    is_fork=is_fork,
+                    forked_from_id=forked_from_id,
+                ),
             ),
+            lambda answer: map(codecs.repository, answer.repositories),
+            consistency,
         )
-        while True:
-            answer = self._transport.unary(
-                pb.ListRepositoriesResponse, "RepositoryService/ListRepositories", request
-            )
-            for message in answer.repositories:
-                yield codecs.repository(message)
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
+        return Listing(call)
 
     def update(
         self,
@@ -265,25 +268,23 @@ class Repositories:
         return codecs.pack_change(answer.revision, answer.change)
 
     def list_deleted(
-        self, *, page_size: int = 1000, consistency: str | None = None
-    ) -> Iterator[DeletedRepository]:
+        self, *, page_size: int = 1000, consistency: Consistency | None = None
+    ) -> Listing[DeletedRepository]:
         """Deleted repositories that can still be had back, in order of their ids."""
-        request = pb.ListDeletedRepositoriesRequest(
-            page_size=page_size, consistency=self._session.wanted_of_all(consistency)
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListDeletedRepositoriesResponse,
+            "RepositoryService/ListDeletedRepositories",
+            lambda: pb.ListDeletedRepositoriesRequest(
+                page_size=page_size,
+            ),
+            lambda answer: map(codecs.deleted_repository, answer.repositories),
+            consistency,
         )
-        while True:
-            answer = self._transport.unary(
-                pb.ListDeletedRepositoriesResponse,
-                "RepositoryService/ListDeletedRepositories",
-                request,
-            )
-            for message in answer.repositories:
-                yield codecs.deleted_repository(message)
-            if not answer.next_page_token:
-                return
-            request.page_token = answer.next_page_token
+        return Listing(call)
 
-    def size(self, path: str, *, consistency: str | None = None) -> RepositorySize:
+    def size(self, path: str, *, consistency: Consistency | None = None) -> RepositorySize:
         """What a repository takes, as the node that is asked stores it.
 
         Raises:
@@ -298,7 +299,7 @@ class Repositories:
         self._session.saw(path, answer.revision)
         return codecs.repository_size(answer)
 
-    def checksum(self, path: str, *, consistency: str | None = None) -> RepositoryChecksum:
+    def checksum(self, path: str, *, consistency: Consistency | None = None) -> RepositoryChecksum:
         """The digest of all refs.
 
         Raises:
@@ -314,7 +315,11 @@ class Repositories:
         return RepositoryChecksum(answer.checksum, codecs.revision(answer.revision))
 
     def fsck(
-        self, path: str, *, timeout_s: float = _FSCK_TIMEOUT_S, consistency: str | None = None
+        self,
+        path: str,
+        *,
+        timeout_s: float = _FSCK_TIMEOUT_S,
+        consistency: Consistency | None = None,
     ) -> FsckReport:
         """Reads and checks every object on the node that is asked; takes minutes for large ones.
 
@@ -338,10 +343,10 @@ class Repositories:
         path: str,
         commit: str | bytes = b"HEAD",
         *,
-        kind: str = "tar",
+        kind: ArchiveKind = "tar",
         folder: str | bytes = b"",
         prefix: str | bytes = b"",
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> Iterator[bytes]:
         """The files of a commit in chunks; only a loop that ends without an error saw all of it.
 
@@ -357,7 +362,7 @@ class Repositories:
         request = pb.GetArchiveRequest(
             path=path,
             commit=codecs.to_bytes(commit),
-            format=codecs.choice("kind", _ARCHIVES, kind),
+            format=choice("kind", _ARCHIVES, kind),
             folder=codecs.to_bytes(folder),
             prefix=codecs.to_bytes(prefix),
             consistency=self._session.wanted(path, consistency),
@@ -384,7 +389,7 @@ class Repositories:
         refs: Sequence[str | bytes] = (),
         *,
         exclusions: Sequence[str | bytes] = (),
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> Iterator[bytes]:
         """Refs with their history as a git bundle, in chunks; only a loop that ends without an
         error saw all of it.

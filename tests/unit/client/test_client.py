@@ -59,7 +59,7 @@ def test_every_method_of_the_api_is_called() -> None:
 
 def test_the_package_shows_what_it_offers() -> None:
     shown = [name for name in dir(quorepo) if not name.startswith("_")]
-    assert shown == ["Client", "aio", "errors", "types"]
+    assert shown == ["Client", "Listing", "aio", "errors", "types"]
     assert all(getattr(quorepo, name) for name in shown)
 
 
@@ -269,6 +269,7 @@ def test_commits_are_repeated_taken_back_and_replayed(client: quorepo.Client, pa
     write(client, path, "c", b"c\n")
     replayed = client.operations.rebase(path, "topic", "main", committer=ADA)
     assert client.commits.is_ancestor(path, "main", replayed.oid)
+    assert (replayed.commits_replayed, replayed.commits_dropped) == (1, 0)
     picked = client.operations.cherry_pick(path, "main", topic.commit_oid, committer=ADA)
     assert [entry.path for entry in client.commits.tree(path, "main")] == [b"a", b"b", b"c"]
     client.operations.revert(path, "main", picked.commit_oid, author=ADA)

@@ -120,3 +120,11 @@ def test_an_operation_is_found_whichever_endpoint_has_its_turn(
         ):
             name = one.imports.start(path, source.url("app.git")).name
             assert [both.imports.wait(name).state for _ in range(4)] == ["done"] * 4
+
+
+def test_operations_come_in_pages(client: quorepo.Client, source: Backend, path: str) -> None:
+    for name in ("a", "b"):
+        client.imports.wait(client.imports.start(f"{path}/{name}", source.url("app.git")).name)
+    first = next(client.imports.pages(page_size=1))
+    (rest,) = client.imports.pages(first.next_token)
+    assert [*first.items, *rest.items] == client.imports.list()

@@ -1,0 +1,101 @@
+"""What every listing returns: its rows one by one, or its pages with their tokens."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import AsyncGenerator, Callable, Iterable
+from typing import Any, Generic, TypeVar
+
+from google.protobuf.message import Message
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.literals import Consistency
+from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.types import Page
+
+__all__ = ["Listing", "PagedCall"]
+
+_Row = TypeVar("_Row")
+_Answer = TypeVar("_Answer", bound=Message)
+
+# Callers often stop within the short first page. The others are served faster by large pages.
+_LATER_PAGE_SIZE = 1000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PagedCall(Generic[_Answer, _Row]):
+    """A method of the API that answers in pages."""
+
+    transport: Transport
+    session: Session
+    kind: type[_Answer]
+    method: str
+    request: Callable[[], Any]  # called for the first page: a listing raises only when it is read
+    rows: Callable[[_Answer], Iterable[_Row]]
+    consistency: Consistency | None
+
+    async def pages(self, token: str, later_size: int = 0) -> AsyncGenerator[Page[_Row], None]:
+        """`later_size` holds after the first page, unless the request names a size."""
+        request = self.request()
+        request.page_token = token
+        while True:
+            page = await self._page(request)
+            yield page
+            if not page.next_token:
+                break
+            request.page_token = page.next_token
+            request.page_size = request.page_size or later_size
+        if page.truncated_by:  # no other listing is ever cut
+            raise codecs.limit_met("the list of changed paths", page.truncated_by)
+
+    async def all_rows(self) -> AsyncGenerator[_Row, None]:
+        """The rows of all pages."""
+        async for page in self.pages("", _LATER_PAGE_SIZE):
+            for row in page.items:
+                yield row
+
+    async def _page(self, request: Any) -> Page[_Row]:
+        repository = getattr(request, "repository", None)
+        request.consistency.CopyFrom(
+            self.session.wanted_of_all(self.consistency)
+            if repository is None
+            else self.session.wanted(repository, self.consistency)
+        )
+        answer: Any = await self.transport.unary(self.kind, self.method, request)
+        if repository is not None:
+            self.session.saw(repository, answer.revision)
+        truncated_by = getattr(answer, "truncated_by", "")
+        return Page(tuple(self.rows(answer)), answer.next_page_token, truncated_by)
+
+
+class Listing(AsyncGenerator[_Row, None]):
+    """A generator of rows that asks for each page when it gets there."""
+
+    def __init__(self, call: PagedCall[Any, _Row]) -> None:
+        self._call = call
+        self._rows = call.all_rows()
+
+    def pages(self, token: str | None = None) -> AsyncGenerator[Page[_Row], None]:
+        """The pages, one call each, however many rows were read. There is at least one page.
+
+        Args:
+            token: `next_token` of a page of a listing with the same arguments, from any client;
+                None or empty: from the beginning.
+
+        Raises:
+            InvalidArgument: the token belongs to another listing.
+        """
+        return self._call.pages(token or "")
+
+    async def __anext__(self) -> _Row:
+        return await self._rows.__anext__()
+
+    async def asend(self, value: None, /) -> _Row:
+        return await self._rows.asend(value)
+
+    async def athrow(self, *error: Any) -> _Row:
+        return await self._rows.athrow(*error)
+
+    async def aclose(self) -> None:
+        await self._rows.aclose()

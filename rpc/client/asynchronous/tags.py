@@ -1,0 +1,58 @@
+"""`client.tags`: annotated tags. `client.refs` lists tags and `client.operations` makes them."""
+
+from __future__ import annotations
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.literals import Consistency
+from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.types import SignedBytes, Tag
+from quorepo.v1 import commit_pb2 as pb
+
+__all__ = ["Tags"]
+
+
+class Tags:
+    """Calls of CommitService about tags. All raise `quorepo.errors.ApiError`."""
+
+    def __init__(self, transport: Transport, session: Session) -> None:
+        self._transport = transport
+        self._session = session
+
+    async def get(
+        self, repository: str, tag: str | bytes, *, consistency: Consistency | None = None
+    ) -> Tag:
+        """An annotated tag by its name or its object id.
+
+        Raises:
+            NotFound
+            InvalidArgument: it is a lightweight tag, or no tag.
+        """
+        request = pb.GetTagRequest(
+            repository=repository,
+            tag=codecs.to_bytes(tag),
+            consistency=self._session.wanted(repository, consistency),
+        )
+        answer = await self._transport.unary(pb.GetTagResponse, "CommitService/GetTag", request)
+        self._session.saw(repository, answer.revision)
+        return codecs.tag(answer.tag)
+
+    async def signed_bytes(
+        self, repository: str, tag: str | bytes, *, consistency: Consistency | None = None
+    ) -> SignedBytes:
+        """The signature of an annotated tag and the bytes that it signs; nothing is verified.
+
+        Raises:
+            NotFound, LimitExceeded
+            InvalidArgument: it is a lightweight tag, or no tag.
+        """
+        request = pb.GetSignedBytesRequest(
+            repository=repository,
+            tag=codecs.to_bytes(tag),
+            consistency=self._session.wanted(repository, consistency),
+        )
+        answer = await self._transport.unary(
+            pb.GetSignedBytesResponse, "CommitService/GetSignedBytes", request
+        )
+        self._session.saw(repository, answer.revision)
+        return SignedBytes(answer.oid, answer.payload, answer.signature)

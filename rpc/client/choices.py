@@ -1,0 +1,66 @@
+"""Checks the modes and kinds that a caller names, before a call is made."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Iterable, Mapping
+from typing import TypeVar, get_args
+
+from quorepo.rpc.client.errors import InvalidArgument
+from quorepo.rpc.client.literals import Consistency, FileActionKind
+from quorepo.rpc.client.types import FileAction
+
+__all__ = ["check_actions", "check_consistency", "choice"]
+
+_Value = TypeVar("_Value")
+
+_CONSISTENCIES = get_args(Consistency)
+_ACTION_KINDS = get_args(FileActionKind)
+_FILE_MODES = (0o100644, 0o100755, 0o120000)
+
+
+class _WrongKind(InvalidArgument, ValueError):
+    """A ValueError too: released versions raised that for a wrong kind of file action."""
+
+
+def choice(what: str, values: Mapping[str, _Value], asked: str) -> _Value:
+    """The value that a word stands for. Raises InvalidArgument."""
+    if asked not in values:
+        raise _refusal(_none_of(what, asked, values))
+    return values[asked]
+
+
+def check_consistency(asked: str | None) -> None:
+    """Warns of an unknown word. It is no error because released versions took it."""
+    if asked and asked not in _CONSISTENCIES:
+        _warn(f"{_none_of('consistency', asked, _CONSISTENCIES)}; taken as 'linearizable'")
+
+
+def check_actions(actions: Iterable[FileAction]) -> None:
+    """Raises InvalidArgument. A kind in capitals only warns, because released versions took it."""
+    for action in actions:
+        if action.kind not in _ACTION_KINDS:
+            text = _none_of("kind", action.kind, _ACTION_KINDS)
+            if action.kind.lower() not in _ACTION_KINDS:
+                raise _refusal(f"{action.path!r}: {text}", _WrongKind)
+            _warn(f"{text}; taken as {action.kind.lower()!r}")
+        if action.mode and action.mode not in _FILE_MODES:
+            known = ", ".join(oct(mode) for mode in _FILE_MODES)
+            raise _refusal(f"{action.path!r}: mode {oct(action.mode)} is none of {known}")
+
+
+def _none_of(what: str, asked: str, words: Iterable[str]) -> str:
+    return f"{what} {asked!r} is none of {', '.join(repr(word) for word in words if word)}"
+
+
+def _refusal(text: str, kind: type[InvalidArgument] = InvalidArgument) -> InvalidArgument:
+    return kind(f"{text}; nothing was tried", reason="INVALID_ARGUMENT", code="INVALID_ARGUMENT")
+
+
+def _warn(text: str) -> None:
+    """The warning points at the first line outside the client."""
+    level, frame = 1, inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith(f"{__package__}."):
+        level, frame = level + 1, frame.f_back
+    warnings.warn(text, stacklevel=level)

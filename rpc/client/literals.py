@@ -1,0 +1,58 @@
+"""The words that name modes and kinds, as types.
+
+A newer node may answer with a value that is not listed here; that is no error.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+__all__ = [
+    "ArchiveKind",
+    "ChangeStatus",
+    "CommitOrder",
+    "Consistency",
+    "EventKind",
+    "FileActionKind",
+    "JoinTokenState",
+    "MembershipKind",
+    "MembershipState",
+    "MergeMode",
+    "MergeOutcome",
+    "ObjectFormat",
+    "ObjectType",
+    "OperationState",
+    "PackFaultKind",
+    "RefOrder",
+    "RefUpdateStatus",
+]
+
+# What calls take.
+ArchiveKind = Literal["tar", "tar.gz", "zip"]
+CommitOrder = Literal["date", "topological"]
+Consistency = Literal["session", "linearizable", "local"]
+FileActionKind = Literal["create", "update", "write", "delete", "move", "chmod"]
+MergeMode = Literal["", "fast-forward-only", "merge-commit", "squash"]
+ObjectFormat = Literal["sha1", "sha256"]
+RefOrder = Literal["name", "date"]
+
+# What calls return.
+ChangeStatus = Literal["added", "modified", "deleted", "renamed", "copied", "type_changed"]
+EventKind = Literal[
+    "repository_created",
+    "refs_changed",
+    "repository_deleted",
+    "repository_undeleted",
+    "repository_forked",
+    "head_changed",
+    "repository_updated",
+    "packs_changed",
+]
+JoinTokenState = Literal["open", "used", "expired"]
+MembershipKind = Literal["add", "promote", "remove", "replace"]
+MembershipState = Literal["running", "cancelling", "done", "cancelled"]
+MergeOutcome = Literal["up_to_date", "fast_forward", "commit"]
+ObjectType = Literal["commit", "tree", "blob", "tag"]
+OperationState = Literal["running", "done", "failed", "cancelled"]
+PackFaultKind = Literal["damaged", "missing", "diverged"]
+RefUpdateStatus = Literal["ok", "stale", "name_conflict"]

@@ -1,0 +1,153 @@
+"""The client's data classes have the fields of their messages, and the words of their enums."""
+
+from __future__ import annotations
+
+import dataclasses
+import typing
+from typing import Any
+
+import pytest
+from google.protobuf import descriptor_pool
+from google.protobuf.message_factory import GetMessageClass
+
+from quorepo import errors, types
+from quorepo.rpc.client import cluster_types, codecs
+from quorepo.rpc.client.by_name import taken
+from quorepo.v1 import cluster_pb2
+
+CLASSES = {
+    name: kind
+    for module in (types, errors)
+    for name in module.__all__
+    if dataclasses.is_dataclass(kind := getattr(module, name)) and kind is not types.Page
+}
+# Where a class has another name than its messages.
+MESSAGES = {
+    "BatchBlob": "BatchGetBlobsResponse.Blob",
+    "BlameHunk": "BlameResponse.Hunk",
+    "Blob": "GetBlobResponse",
+    "BranchResult": "CreateBranchResponse DeleteBranchResponse DeleteTagResponse RebaseResponse",
+    "ClusterHistory": "ListMembershipChangesResponse",
+    "ClusterStatus": "GetStatusResponse",
+    "CommitResult": "CommitFilesResponse CherryPickResponse RevertResponse",
+    "CommitStats": "GetCommitStatsResponse",
+    "Conflict": "MergeConflict.Conflict",
+    "DefaultBranch": "GetDefaultBranchResponse",
+    "Deletion": "DeleteRepositoryResponse",
+    "DiffStats": "GetDiffStatsResponse",
+    "DivergingCounts": "CountDivergingCommitsResponse",
+    "FileAction": "CommitFilesRequest.Action",
+    "FilePatch": "FileChange",
+    "ForkedRepository": "ForkRepositoryResponse",
+    "FoundObject": "CheckObjectsExistResponse.Object",
+    "FsckProblem": "FsckRepositoryResponse.Problem",
+    "FsckReport": "FsckRepositoryResponse",
+    "LeaderTransfers": "TransferLeaderResponse",
+    "MembershipAnswer": "MembershipResponse",
+    "MergeCheck": "MergeCheckResponse",
+    "MergeResult": "MergeResponse",
+    "Mismatch": "ReferenceMismatch.Mismatch",
+    "NewJoinToken": "CreateJoinTokenResponse",
+    "NodeInfo": "GetNodeResponse",
+    "RefChange": "Event.RefChange",
+    "RefTransaction": "UpdateRefsRequest",
+    "RefTransactionOutcome": "BatchUpdateRefsItem",
+    "RenamedRepository": "RenameRepositoryResponse",
+    "RepositoryChecksum": "GetRepositoryChecksumResponse",
+    "RepositorySize": "GetRepositorySizeResponse",
+    "SearchMatch": "SearchContentResponse.Match",
+    "SearchResult": "SearchContentResponse",
+    "SignedBytes": "GetSignedBytesResponse",
+    "TagResult": "CreateTagResponse",
+    "Verification": "VerifyResponse",
+}
+# Fields of the message, and the field of the class that tells the same.
+TOLD_AS = {
+    "BatchBlob": {"index": "asked", "path": "asked", "missing": "oid", "content_left_out": "data"},
+    "BlameHunk": {"commit_oid": "commit"},
+    "BranchResult": {"commit_oid": "oid"},
+    "DiffOptions": {"no_renames": "renames", "paths": None},  # an argument of the methods
+    "DivergingCounts": {"left_count": "left", "right_count": "right"},
+    "FileAction": {"has_content": "content"},
+    "FileChange": {"patch_left_out": "left_out", "patch": None},  # in FilePatch
+    "FilePatch": {field.name: "change" for field in dataclasses.fields(types.FileChange)},
+    "MergeCheck": {"conflicts": "conflict_paths"},
+    "RefTransactionOutcome": {"response": "results"},
+    "RefUpdate": {"expected_old_oid": "expected_oid", "any_old": "expected_oid"},
+    "RefUpdateResult": {"actual_old_oid": "actual_oid"},
+    "Signature": {"utc_offset_minutes": "time"},
+}
+# The revision of these reads goes to the session: the same content is equal at any revision.
+for _name in (
+    "Blob",
+    "CommitStats",
+    "DefaultBranch",
+    "DiffStats",
+    "DivergingCounts",
+    "MergeCheck",
+    "SearchResult",
+    "SignedBytes",
+):
+    TOLD_AS.setdefault(_name, {})["revision"] = None
+OF_ANOTHER_MESSAGE = {
+    "Event": "cursor",
+    "PackChange": "revision",
+    "RefTransactionOutcome": "revision",
+}
+
+
+def messages(name: str) -> list[Any]:
+    find = descriptor_pool.Default().FindMessageTypeByName
+    return [find(f"quorepo.v1.{one}") for one in MESSAGES.get(name, name).split()]
+
+
+def words(hint: Any) -> set[str]:
+    return {hint} if isinstance(hint, str) else set().union(*map(words, typing.get_args(hint)))
+
+
+@pytest.mark.parametrize("name", CLASSES)
+def test_a_class_has_the_fields_and_words_of_its_messages(name: str) -> None:
+    hints = typing.get_type_hints(CLASSES[name], localns={"ApiError": errors.ApiError})
+    fields = [field for message in messages(name) for field in message.fields]
+    told = {TOLD_AS.get(name, {}).get(field.name, field.name) for field in fields}
+    assert set(hints) == {*told, OF_ANOTHER_MESSAGE.get(name)} - {None}
+    for field in fields:
+        if field.enum_type is not None and field.name in hints:
+            unspecified, *values = (value.name.lower() for value in field.enum_type.values)
+            prefix = unspecified.removesuffix("unspecified")
+            assert words(hints[field.name]) - {""} == {one.removeprefix(prefix) for one in values}
+
+
+def filled(descriptor: Any) -> Any:
+    """A message in which no field has its default."""
+    values = {}
+    for field in descriptor.fields:
+        plain = {field.TYPE_STRING: "x", field.TYPE_BYTES: b"x", field.TYPE_BOOL: True}
+        value = filled(field.message_type) if field.message_type else plain.get(field.type, 1)
+        values[field.name] = [value] if field.is_repeated else value
+    return GetMessageClass(descriptor)(**values)
+
+
+# Of the classes with defaults, where a field that the codec forgets is no error.
+CODECS = {
+    "BlobInfo": codecs.blob_info,
+    "Commit": codecs.commit,
+    "Event": lambda message: codecs.event(b"cursor", message),
+    "FileChange": codecs.file_change,
+    "MergeCheck": codecs.merge_check,
+    "Ref": codecs.ref,
+    "TreeEntry": codecs.tree_entry,
+}
+
+
+@pytest.mark.parametrize("name", [*CODECS, *cluster_types.__all__])
+def test_every_field_is_taken_from_the_message(name: str) -> None:
+    message = filled(messages(name)[0])
+    made = CODECS[name](message) if name in CODECS else taken(CLASSES[name], message)
+    assert [field for field, value in dataclasses.asdict(made).items() if not value] == []
+
+
+@pytest.mark.parametrize("age", [None, 0])
+def test_an_optional_number_tells_zero_from_nothing(age: int | None) -> None:
+    message = cluster_pb2.ServingStatus(state_age_ms=age)
+    assert taken(types.ServingStatus, message).state_age_ms == age
