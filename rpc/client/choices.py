@@ -11,7 +11,7 @@ from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Consistency, FileActionKind
 from quorepo.rpc.client.types import FileAction
 
-__all__ = ["check_actions", "check_consistency", "choice"]
+__all__ = ["check_action", "check_consistency", "choice"]
 
 _Value = TypeVar("_Value")
 
@@ -37,17 +37,16 @@ def check_consistency(asked: str | None) -> None:
         _warn(f"{_none_of('consistency', asked, _CONSISTENCIES)}; taken as 'linearizable'")
 
 
-def check_actions(actions: Iterable[FileAction]) -> None:
+def check_action(action: FileAction) -> None:
     """Raises InvalidArgument. A kind in capitals only warns, because released versions took it."""
-    for action in actions:
-        if action.kind not in _ACTION_KINDS:
-            text = _none_of("kind", action.kind, _ACTION_KINDS)
-            if action.kind.lower() not in _ACTION_KINDS:
-                raise _refusal(f"{action.path!r}: {text}", _WrongKind)
-            _warn(f"{text}; taken as {action.kind.lower()!r}")
-        if action.mode and action.mode not in _FILE_MODES:
-            known = ", ".join(oct(mode) for mode in _FILE_MODES)
-            raise _refusal(f"{action.path!r}: mode {oct(action.mode)} is none of {known}")
+    if action.kind not in _ACTION_KINDS:
+        text = _none_of("kind", action.kind, _ACTION_KINDS)
+        if action.kind.lower() not in _ACTION_KINDS:
+            raise _refusal(f"{action.path!r}: {text}", _WrongKind)
+        _warn(f"{text}; taken as {action.kind.lower()!r}")
+    if action.mode and action.mode not in _FILE_MODES:
+        known = ", ".join(oct(mode) for mode in _FILE_MODES)
+        raise _refusal(f"{action.path!r}: mode {oct(action.mode)} is none of {known}")
 
 
 def _none_of(what: str, asked: str, words: Iterable[str]) -> str:

@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Iterator, Sequence
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.choices import check_actions, choice
+from quorepo.rpc.client.choices import check_action, choice
 from quorepo.rpc.client.literals import Consistency, MergeMode
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.transport import Transport
@@ -64,7 +64,10 @@ class Operations:
         Raises:
             ReferenceMismatch: the branch is not at `expected_oid`.
         """
-        check_actions(actions)
+        content_bytes = 0
+        for action in actions:  # one pass for both: a sequence may read its contents from disk
+            check_action(action)
+            content_bytes += len(action.content or b"")
         header = pb.CommitFilesRequest.Header(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
@@ -81,7 +84,7 @@ class Operations:
             "OperationService/CommitFiles",
             header,
             lambda: _messages(header, actions),
-            whole=_whole(header, actions),
+            whole=_whole(header, actions, content_bytes),
             timeout_s=timeout_s,
         )
         self._session.saw(repository, answer.revision)
@@ -348,10 +351,10 @@ class Operations:
 
 
 def _whole(
-    header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction]
+    header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction], content_bytes: int
 ) -> pb.CommitFilesRequest | None:
     """The one message of a small commit; None: it is not small, or has no actions."""
-    if not actions or sum(len(action.content or b"") for action in actions) > _WHOLE_BYTES_MAX:
+    if not actions or content_bytes > _WHOLE_BYTES_MAX:
         return None
     request = pb.CommitFilesRequest(header=header)
     request.header.actions.extend(_action(action) for action in actions)
