@@ -7,6 +7,8 @@ import hashlib
 from collections.abc import Iterator, Sequence
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.choices import check_action, choice
+from quorepo.rpc.client.literals import Consistency, MergeMode
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import (
@@ -62,6 +64,10 @@ class Operations:
         Raises:
             ReferenceMismatch: the branch is not at `expected_oid`.
         """
+        content_bytes = 0
+        for action in actions:  # one pass for both: a sequence may read its contents from disk
+            check_action(action)
+            content_bytes += len(action.content or b"")
         header = pb.CommitFilesRequest.Header(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
@@ -78,7 +84,7 @@ class Operations:
             "OperationService/CommitFiles",
             header,
             lambda: _messages(header, actions),
-            whole=_whole(header, actions),
+            whole=_whole(header, actions, content_bytes),
             timeout_s=timeout_s,
         )
         self._session.saw(repository, answer.revision)
@@ -195,7 +201,7 @@ class Operations:
         branch: str | bytes,
         source: str | bytes,
         *,
-        mode: str = "",
+        mode: MergeMode = "",
         message: str | bytes = b"",
         author: Signature | None = None,
         expected_oid: str | None = None,
@@ -216,14 +222,13 @@ class Operations:
             branch=codecs.to_bytes(branch),
             source=codecs.to_bytes(source),
             expected=codecs.expectation(expected_oid),
-            mode=codecs.choice("mode", _MODES, mode),
+            mode=choice("mode", _MODES, mode),
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
         )
         answer = self._transport.unary(pb.MergeResponse, "OperationService/Merge", request)
         self._session.saw(repository, answer.revision)
-        outcome = pb.MergeResponse.Outcome.Name(answer.outcome).removeprefix("OUTCOME_").lower()
-        return MergeResult(outcome, answer.commit_oid, codecs.revision(answer.revision))
+        return codecs.merge_result(answer)
 
     def merge_check(
         self,
@@ -231,7 +236,7 @@ class Operations:
         target: str | bytes,
         source: str | bytes,
         *,
-        consistency: str | None = None,
+        consistency: Consistency | None = None,
     ) -> MergeCheck:
         """What a merge would meet; writes nothing."""
         request = pb.MergeCheckRequest(
@@ -337,14 +342,19 @@ class Operations:
         )
         answer = self._transport.unary(pb.RebaseResponse, "OperationService/Rebase", request)
         self._session.saw(repository, answer.revision)
-        return BranchResult(answer.commit_oid, codecs.revision(answer.revision))
+        return BranchResult(
+            answer.commit_oid,
+            codecs.revision(answer.revision),
+            answer.commits_replayed,
+            answer.commits_dropped,
+        )
 
 
 def _whole(
-    header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction]
+    header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction], content_bytes: int
 ) -> pb.CommitFilesRequest | None:
     """The one message of a small commit; None: it is not small, or has no actions."""
-    if not actions or sum(len(action.content or b"") for action in actions) > _WHOLE_BYTES_MAX:
+    if not actions or content_bytes > _WHOLE_BYTES_MAX:
         return None
     request = pb.CommitFilesRequest(header=header)
     request.header.actions.extend(_action(action) for action in actions)
