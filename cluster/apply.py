@@ -3,7 +3,7 @@ engine.
 
 One thread per node applies all groups, so that neither SQLite nor the fsync of a promoted pack ever
 holds up heartbeats. It only runs `state.machine` through `StateStore`; what an entry means is
-decided there. Any exception here ends the process without advancing (architecture, invariant 3).
+decided there. Any exception ends the process without advancing (cluster/DESIGN.md, invariant 3).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Whoever has the log has the packs: the gate before the journal (architecture, invariant 2)."""
+"""The gate before the journal: no entry without its packs (cluster/DESIGN.md, invariant 2)."""
 
 from __future__ import annotations
 

@@ -55,7 +55,7 @@ class Levels:
         return common if common > self.cluster else 0
 
     def held_back(self, command: log_pb2.Command) -> Held | None:
-        """Why a command must wait for the members; None when it must not."""
+        """Why the members' levels hold a command back; None when it may be proposed now."""
         needed = level_of(command)
         if needed <= self.cluster or command.WhichOneof("kind") in _ALWAYS:
             return None

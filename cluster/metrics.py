@@ -1,4 +1,4 @@
-"""What the core process counts, in the words of the architecture.
+"""What the core process counts, in the terms of docs/words.md.
 
 One class owns every metric, built on a registry that is passed in, so that two nodes in one test
 process do not collide. The parts feed it; it asks nothing of them. Labels are bounded: groups, node

@@ -1,8 +1,8 @@
 """Packs that the state names and this disk lacks: looked for from time to time, fetched from any
 node that has them.
 
-By invariant 2 a replica never lacks a pack whose entry it applied; this is for a disk that lost
-files, and apply says so at once when it meets such a pack. A lost pack is on record (status,
+A replica holds the packs of every entry that it applied (cluster/DESIGN.md, invariant 2), unless
+its disk lost files. Apply reports such a pack at once. A lost pack is on record (status,
 metric) until it is back. Owns that record. Whether the bytes of a present file are right is not
 looked at here. Must not move folders of repositories that are deleted: apply does.
 """

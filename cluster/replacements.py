@@ -1,4 +1,4 @@
-"""Replacement packs are distrusted: this node's own verdict on each (architecture, invariant 7).
+"""This node's own verdict on each replacement pack (cluster/DESIGN.md, invariant 7).
 
 Whoever proposes ReplacePacks or Prune built the new pack. Before this node says that it holds that
 pack (an answer to StagePack) or takes the entry into its journal (the gate), a worker process

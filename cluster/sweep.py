@@ -5,8 +5,8 @@
                            halves of packs too
     retired/               deleted repositories and packs that consolidation or a prune removed
 
-Never a pack that the pack table names, that an entry in this node's journal names (whoever replays
-or sends that entry needs it: architecture, invariant 2), or that a snapshot on its way waits for.
+Never a pack that the pack table names, that an entry in this node's journal names (replaying or
+sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a snapshot on its way waits for.
 What the journal names is read from the journal, in pieces, on the Raft thread; the last look at it
 and the removal from `HeldPacks` are one errand there, so that no entry comes between. A file that
 is staged again meanwhile is another file, and stays.

@@ -3,7 +3,7 @@
 Owns the retries over the private socket and what a caller may conclude from a failure. Must not
 know HTTP, git or what a command means; of Raft only that a command is ordered once per request id.
 
-A verdict "not applied" speaks for one attempt only (invariant 8 of architecture.md): when an
+A verdict "not applied" speaks for one attempt only (cluster/DESIGN.md, invariant 8): when an
 earlier attempt of the same call broke midway, the call ends with a result or with
 `OutcomeUnknown`, never with "not applied".
 """

@@ -1,4 +1,4 @@
-"""One request of a `git fetch` or `git clone`: the read path of architecture.md.
+"""One request of a `git fetch` or `git clone`: the read path of rpc/DESIGN.md.
 
     parse -> ls-refs: read index, answer from the view
           -> fetch:   local view -> negotiate -> finished answer -> send it

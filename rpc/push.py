@@ -1,4 +1,4 @@
-"""One `git push` from its first byte to its report: the write path of architecture.md.
+"""One `git push` from its first byte to its report: the write path of rpc/DESIGN.md.
 
     read index -> parse the commands -> refuse early what must fail -> stream the pack into
     quarantine -> verify it in a worker -> copy it to a majority -> propose it -> report

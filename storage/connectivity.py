@@ -1,7 +1,7 @@
 """Whether everything that the objects of a push refer to is there, and is what it is taken for.
 
 Owns the set of references that are still open. The store is closed: whatever a stored object
-refers to is stored (invariant 6 of the architecture), so an object that exists needs no walk. Must
+refers to is stored (storage/DESIGN.md, invariant 3), so an object that exists needs no walk. Must
 not know how references are found.
 """
 

@@ -2,7 +2,7 @@
 
 Owns: looking an object up across packs, resolving deltas, keeping packs open within bounds. Must
 not know how a revision came about; which packs exist is decided by the digests it is given, never
-by what lies in a folder (invariant 5 of the architecture).
+by what lies in a folder (storage/DESIGN.md, invariant 4).
 """
 
 from __future__ import annotations

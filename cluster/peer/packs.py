@@ -259,7 +259,7 @@ class PackExchange:
         check_header(header, self._limits.pack_bytes_max)
         already_held = await self._take_in(header, requests)
         if header.replacement:
-            # It is stored but not yet acknowledged (architecture, invariant 7).
+            # It is stored but not yet acknowledged (cluster/DESIGN.md, invariant 7).
             if self._check_replacement is None:
                 raise InvalidArgument("this node takes no packs that replace others")
             await self._check_replacement(header)

@@ -7,8 +7,8 @@ that the caller opened, and touches no file: what has to happen on disk is retur
 `Applied`.
 
 Only typed rejections are results. Any exception means that this replica can't go on: the caller
-rolls back and ends the process, and the entry is applied again after the restart (architecture,
-invariant 3).
+rolls back and ends the process, and the entry is applied again after the restart
+(cluster/DESIGN.md, invariant 3).
 
 Exactly-once. Every command carries a request id and the time a node first saw the request. The
 answer is kept under (request id, repository) until log time has passed `REQUEST_WINDOW_MS` beyond

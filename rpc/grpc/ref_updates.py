@@ -339,7 +339,7 @@ def _refuse_repeated(changes: Sequence[RefChange]) -> None:
 
 
 def _check_objects(view: RepositoryView, changes: Iterable[RefChange]) -> None:
-    """The store is closed (invariant 6): an object that is there brings all that it refers to."""
+    """A stored object brings all that it refers to (storage/DESIGN.md, invariant 3)."""
     for change in changes:
         if change.new is None:
             continue

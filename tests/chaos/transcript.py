@@ -1,4 +1,4 @@
-"""Runs `quorepo` commands against a demo and prints them with what they said, for the manuals."""
+"""Runs `quorepo` commands against a demo and prints them with their output."""
 
 from __future__ import annotations
 
