@@ -31,10 +31,12 @@ from google.protobuf.message import DecodeError
 
 from quorepo.internal.v1 import core_pb2
 
-__all__ = ["MESSAGE_BYTES_MAX", "CoreCalls", "serve_calls"]
+__all__ = ["MESSAGE_BYTES_MAX", "NEXT_STEP_KEY", "NO_MAJORITY_STEP", "CoreCalls", "serve_calls"]
 
 log = logging.getLogger(__name__)
 
+NEXT_STEP_KEY = "next-step-bin"  # in the trailing metadata of a call that the core refuses
+NO_MAJORITY_STEP = "quorepo cluster health"  # what to do where no leader answers
 MESSAGE_BYTES_MAX: Final = 16 * 1024 * 1024
 _HEADER: Final = struct.Struct(">LLB")
 _LENGTH_BYTES: Final = 4

@@ -9,17 +9,22 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import grpc
 
 from quorepo.cluster.admission import Admission
-from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, serve_calls
+from quorepo.cluster.core_calls import (
+    MESSAGE_BYTES_MAX,
+    NEXT_STEP_KEY,
+    NO_MAJORITY_STEP,
+    serve_calls,
+)
 from quorepo.cluster.gate import pack_header
 from quorepo.cluster.group_views import group_status_message, merge_peers, node_view
 from quorepo.cluster.member_calls import MemberCalls
 from quorepo.cluster.peer.packs import PackExchange
-from quorepo.cluster.proposals import ProposalDriver
+from quorepo.cluster.proposals import Answer, ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome, PackNeed
 from quorepo.cluster.replacements import ReplacementChecks, replacement_of
@@ -44,8 +49,23 @@ _STOP_GRACE_S = 1.0
 _REPLACEMENT_DEADLINE_S_MAX = 7200.0  # every replica reads the whole pack
 _OUTCOMES = {
     Outcome.APPLIED: core_pb2.OUTCOME_APPLIED,
-    Outcome.NOT_APPLIED: core_pb2.OUTCOME_NOT_APPLIED,
     Outcome.UNKNOWN: core_pb2.OUTCOME_UNKNOWN,
+}
+_TRY_AGAIN = "try again"
+_UPGRADE = "install the newer quorepo on the nodes that quorepo node list shows with an older level"
+# The message and the next step for each reason of the engine (`raft.interface.Proposal`).
+_REASONS = {
+    "no-leader": ("no leader", NO_MAJORITY_STEP),
+    "not-leader": ("no leader", NO_MAJORITY_STEP),
+    "timeout": ("no leader took it in time", NO_MAJORITY_STEP),
+    "leader-changed": ("no leader: it changed meanwhile", _TRY_AGAIN),
+    "queue-full": ("this cluster is busy: too many writes are waiting", _TRY_AGAIN),
+    "packs-missing": ("the leader does not hold the pack", _TRY_AGAIN),
+    "disk-full": (
+        "the disk of the leader, or of most nodes, is below storage.reserve_bytes",
+        _TRY_AGAIN,
+    ),
+    "stopped": ("this node is shutting down", _TRY_AGAIN),
 }
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -134,23 +154,15 @@ class CoreService(core_pb2_grpc.CoreServicer):
     async def _propose(self, request: core_pb2.ProposeRequest) -> core_pb2.ProposeResponse:
         if self._driver is None or request.group not in self._stores:
             # Nothing was proposed: the edge may tell its client "certainly not applied".
-            return core_pb2.ProposeResponse(
-                outcome=core_pb2.OUTCOME_NOT_APPLIED, reason=self._not_serving(request.group)
-            )
+            return _not_applied(self._not_serving(request.group), _TRY_AGAIN)
         # What is wrong in any state must never get into a log: every replica would end on it.
         check_command(request.command.SerializeToString(deterministic=True), request.group)
         if request.command.WhichOneof("kind") == "prune" and (
             why := await self._why_wrong(request)
         ):
-            return core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_NOT_APPLIED, reason=why)
+            return _not_applied(why, "", core_pb2.OBSTACLE_NEEDED_AGAIN)
         timeout_s = min(request.timeout_ms / 1000, self._deadline_s_max)
-        answer = await self._driver.propose(request.group, request.command, timeout_s)
-        return core_pb2.ProposeResponse(
-            outcome=_OUTCOMES[answer.outcome],
-            result=answer.result,
-            index=answer.index,
-            reason=answer.reason,
-        )
+        return _response(await self._driver.propose(request.group, request.command, timeout_s))
 
     async def _why_wrong(self, request: core_pb2.ProposeRequest) -> str:
         """This node's verdict on a prune before it is proposed: the less time there is between
@@ -160,7 +172,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         try:
             await self._checks.check(request.group, request.command.prune)
         except CorruptPack as error:
-            return f"refused: {error}"
+            return f"{error}; nothing was changed"
         except QuorepoError as error:  # no verdict: the gate of each replica waits for one
             log.info("a prune is proposed unchecked", extra=fields(error=str(error)))
         return ""
@@ -230,7 +242,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         except QuorepoError as error:
             is_final = isinstance(error, Rejected) and not isinstance(error, Unavailable)
             code = grpc.StatusCode.FAILED_PRECONDITION if is_final else grpc.StatusCode.UNAVAILABLE
-            await context.abort(code, str(error))
+            await _refuse(context, code, error)
         return core_pb2.ReplicatePackResponse(replicas=replicas)
 
     async def _replicate_replacement(
@@ -276,7 +288,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         try:
             return await self._members.verify(request)
         except QuorepoError as error:
-            await context.abort(grpc.StatusCode[error.grpc_code], str(error))
+            await _refuse(context, grpc.StatusCode[error.grpc_code], error)
 
     def own_status(self) -> core_pb2.CoreStatus:
         """This node's own view, without asking anybody."""
@@ -297,7 +309,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
                 raise Unavailable(self._not_serving(0))
             return await self.admission.create_token(request)
         except QuorepoError as error:
-            await context.abort(grpc.StatusCode[error.grpc_code], str(error))
+            await _refuse(context, grpc.StatusCode[error.grpc_code], error)
 
     async def GetMetrics(
         self, request: core_pb2.CoreMetricsRequest, context: Context
@@ -308,3 +320,34 @@ class CoreService(core_pb2_grpc.CoreServicer):
         if self._host is None:
             return f"this node does not belong to a cluster yet ({self._describe().phase})"
         return f"this node has no replica of group {group}"
+
+
+def _response(answer: Answer) -> core_pb2.ProposeResponse:
+    if answer.outcome is not Outcome.NOT_APPLIED:
+        return core_pb2.ProposeResponse(
+            outcome=_OUTCOMES[answer.outcome],
+            result=answer.result,
+            index=answer.index,
+            reason=answer.reason,
+        )
+    if answer.needs_level:
+        message = f"{answer.reason}; nothing was changed"
+        return _not_applied(message, _UPGRADE, core_pb2.OBSTACLE_MEMBERS_TOO_OLD)
+    if answer.reason == "too-large":
+        message = "the request is too large for one log entry"
+        return _not_applied(message, "", core_pb2.OBSTACLE_TOO_LARGE)
+    return _not_applied(*_REASONS.get(answer.reason, (answer.reason, _TRY_AGAIN)))
+
+
+def _not_applied(
+    message: str,
+    next_step: str,
+    obstacle: core_pb2.Obstacle.ValueType = core_pb2.OBSTACLE_UNSPECIFIED,
+) -> core_pb2.ProposeResponse:
+    return core_pb2.ProposeResponse(
+        outcome=core_pb2.OUTCOME_NOT_APPLIED, obstacle=obstacle, reason=message, next_step=next_step
+    )
+
+
+async def _refuse(context: Context, code: grpc.StatusCode, error: QuorepoError) -> NoReturn:
+    await context.abort(code, str(error), ((NEXT_STEP_KEY, error.next_step.encode()),))

@@ -64,20 +64,19 @@ class Levels:
         if older:
             names = ", ".join(f"{name} ({told(self._versions[name])[0]})" for name in older)
             return Held(
-                f"level: this needs level {needed} of every member, and {names} run an older "
-                "quorepo",
+                f"this needs level {needed} of every member, and {names} run an older quorepo",
                 passes=False,
             )
         silent = [name for name in self._silent if name != leaving]
         if not self._told or silent:
             who = ", ".join(silent) or "the members"
             return Held(
-                f"level: this needs level {needed} of every member, and {who} did not tell yet "
+                f"this needs level {needed} of every member, and {who} did not tell yet "
                 "which quorepo they run",
                 passes=True,
             )
         # Everybody else knows it; the one that holds the level down is what this gets rid of.
-        return None if leaving else Held("level: the cluster's level is about to rise", passes=True)
+        return None if leaving else Held("the cluster's level is about to rise", passes=True)
 
 
 # Proposed because of what the members told, or after what needed the same.

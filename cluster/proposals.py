@@ -54,6 +54,7 @@ class Answer:
     result: log_pb2.Result | None = None
     index: int = 0
     reason: str = ""
+    needs_level: bool = False  # the members' level held the last attempt back
 
 
 class PackStager(Protocol):
@@ -156,6 +157,7 @@ class ProposalDriver:
     async def _propose(self, group: int, command: log_pb2.Command, deadline: float) -> Answer:
         payload = command.SerializeToString(deterministic=True)
         certain = True
+        held = None
         reason = "no leader"
         started = time.monotonic()
         while (left := deadline - time.monotonic()) > 0:
@@ -181,7 +183,7 @@ class ProposalDriver:
                 await self._replicate_again(group, command, deadline)
             await asyncio.sleep(_RETRY_INTERVAL_S)
         outcome = Outcome.NOT_APPLIED if certain else Outcome.UNKNOWN
-        return Answer(outcome, reason=reason)
+        return Answer(outcome, reason=reason, needs_level=held is not None)
 
     async def _replicate_again(self, group: int, command: log_pb2.Command, deadline: float) -> None:
         """A new leader may lack the packs: brings them there before the next attempt."""
@@ -299,7 +301,7 @@ class ProposalDriver:
             wanted = replica.stores_packs and replica.replica_id not in holders
             if wanted and replica.replica_id not in tasks:
                 task: asyncio.Task[object] = asyncio.create_task(
-                    self._stage(PeerAddress(replica.node, replica.peer_address), header)
+                    self._stager.stage(PeerAddress(replica.node, replica.peer_address), header)
                 )
                 tasks[replica.replica_id] = task
                 self._background.add(task)
@@ -309,13 +311,10 @@ class ProposalDriver:
         """A replica that is a little behind can't judge a replacement yet."""
         for _ in range(_REPLACEMENT_ATTEMPTS - 1):
             try:
-                await self._stage(peer, header)
+                await self._stager.stage(peer, header)
                 return
             except Unavailable:
                 await asyncio.sleep(_REPLACEMENT_RETRY_S)
-        await self._stage(peer, header)
-
-    async def _stage(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
         await self._stager.stage(peer, header)
 
     def _finished(self, task: asyncio.Task[object]) -> None:

@@ -19,10 +19,9 @@ from typing import Any, Protocol, TypeVar
 import grpc
 import grpc.aio
 
-from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, CoreCalls
+from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, NEXT_STEP_KEY, NO_MAJORITY_STEP, CoreCalls
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
 from quorepo.rpc.core_batches import ProposalBatches
-from quorepo.rpc.core_member_calls import MemberCallsClient
 from quorepo.rpc.proposals_config import ProposalsSection
 from quorepo.rpc.record import current_change
 from quorepo.rpc.rejections import (
@@ -59,7 +58,6 @@ __all__ = [
     "check_result",
 ]
 
-NO_MAJORITY_STEP = "quorepo cluster health"  # what to do where no leader answers
 PROPOSE_TIMEOUT_S = 10.0  # for a command to be applied, where the caller has no deadline
 _RETRY_PAUSE_S = 0.05
 _REPLACEMENT_PAUSE_S = 2.0
@@ -128,7 +126,7 @@ class Core(Protocol):
         """Prometheus text of the core process."""
 
 
-class CoreClient(MemberCallsClient):
+class CoreClient:
     """A `Core` reached over the node's private unix socket; survives restarts of the core."""
 
     def __init__(self, socket_path: Path | str, proposals: ProposalsSection | None = None) -> None:
@@ -175,10 +173,7 @@ class CoreClient(MemberCallsClient):
         doubt = ""  # why an earlier attempt may yet be applied
         while True:
             response: core_pb2.ProposeResponse | None = None
-            reason = ""
-            if not await self._connected(deadline):
-                reason = "this node's core is not running"
-            else:
+            if await self._connected(deadline):
                 request = core_pb2.ProposeRequest(
                     group=group, command=command, timeout_ms=deadline.left_ms()
                 )
@@ -188,25 +183,23 @@ class CoreClient(MemberCallsClient):
                         request, deadline.left_s() + _ANSWER_MARGIN_S
                     )
                     failpoint("edge.propose.after_answer")
-                except InvalidArgument as error:
-                    if not doubt:
+                except InvalidArgument:
+                    if not doubt:  # else an earlier attempt may still be applied
                         raise
-                    reason = error.message
                 except grpc.aio.AioRpcError as error:
                     refused = _refusal(error)
                     if refused is not None and not doubt:
                         raise refused from error
-                    reason = doubt = error.details() or error.code().name.lower()
+                    doubt = error.details() or error.code().name.lower()
             if response is not None:
-                reason = response.reason
                 if response.outcome == core_pb2.OUTCOME_APPLIED:
                     return check_result(response.result)
                 if response.outcome != core_pb2.OUTCOME_NOT_APPLIED:
-                    doubt = reason or "the core does not know"
+                    doubt = response.reason or "the core does not know"
                 elif not doubt:
-                    raise _not_applied(reason)
+                    raise _not_applied(response)
             if deadline.left_s() <= _RETRY_PAUSE_S:
-                raise _unresolved(doubt, reason)
+                raise _unresolved(doubt)
             await asyncio.sleep(_RETRY_PAUSE_S)
 
     async def _propose_once(
@@ -340,6 +333,59 @@ class CoreClient(MemberCallsClient):
         response = await self._until_answered(call, timeout_s)
         return response.text
 
+    async def identify_node(
+        self, node: str, peer_address: str, timeout_s: float
+    ) -> core_pb2.IdentifyNodeResponse:
+        """Who waits at an address of the peer network; `problem` says when nobody does.
+
+        Raises:
+            Unavailable: no core within `timeout_s`.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.IdentifyNodeResponse:
+            answer: core_pb2.IdentifyNodeResponse = await self._stub.IdentifyNode(
+                core_pb2.IdentifyNodeRequest(
+                    node=node, peer_address=peer_address, timeout_ms=deadline.left_ms()
+                ),
+                timeout=deadline.left_s() + _ANSWER_MARGIN_S,
+            )
+            return answer
+
+        return await self._until_answered(call, timeout_s)
+
+    async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
+        """Starts every node's pass over its packs, or tells of it. Raises Unavailable."""
+
+        async def call(deadline: _Deadline) -> core_pb2.CoreVerifyResponse:
+            answer: core_pb2.CoreVerifyResponse = await self._stub.Verify(
+                core_pb2.CoreVerifyRequest(start=start),
+                timeout=deadline.left_s() + _ANSWER_MARGIN_S,
+            )
+            return answer
+
+        return await self._until_answered(call, timeout_s)
+
+    async def transfer_leader(
+        self, group: int, to_node: str, timeout_s: float
+    ) -> core_pb2.CoreTransferResponse:
+        """Hands a leadership over, through whichever node leads; `problem` says when it did not
+        work.
+
+        Raises:
+            Unavailable: no core within `timeout_s`.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.CoreTransferResponse:
+            answer: core_pb2.CoreTransferResponse = await self._stub.TransferLeader(
+                core_pb2.CoreTransferRequest(
+                    group=group, to_node=to_node, timeout_ms=deadline.left_ms()
+                ),
+                timeout=deadline.left_s() + _ANSWER_MARGIN_S,
+            )
+            return answer
+
+        return await self._until_answered(call, timeout_s)
+
     async def _connected(self, deadline: _Deadline) -> bool:
         """Waits for the core. False at the deadline: then nothing was sent, which is certain."""
         if self._calls.is_connected:
@@ -360,7 +406,7 @@ class CoreClient(MemberCallsClient):
         deadline = _Deadline(timeout_s)
         while True:
             if not await self._connected(deadline):
-                raise Unavailable("this node's core is not running", next_step="try again")
+                raise _no_core()
             try:
                 return await call(deadline)
             except grpc.aio.AioRpcError as error:
@@ -393,43 +439,23 @@ class _Deadline:
         return max(1, int(self.left_s() * 1000))
 
 
-def _unresolved(doubt: str, reason: str) -> QuorepoError:
+def _unresolved(doubt: str) -> QuorepoError:
     if doubt:
         return OutcomeUnknown(
             f"the outcome is not known: {doubt}", next_step="look at the refs, or repeat it"
         )
-    return _not_applied(reason)
+    return _no_core()
 
 
-def _not_applied(reason: str) -> QuorepoError:
-    """Certain. The reasons are the engine's words, see cluster/raft/interface.py."""
-    if reason == "too-large":
-        return LimitExceeded(
-            "the request is too large for one log entry", limit="raft.command_bytes_max"
-        )
-    if reason.startswith("level: "):
-        return MembersTooOld(
-            f"{reason.removeprefix('level: ')}; nothing was changed",
-            next_step="install the newer quorepo on the nodes that quorepo node list shows with an "
-            "older level",
-        )
-    if reason.startswith("refused: "):
-        return NeededAgain(f"{reason.removeprefix('refused: ')}; nothing was changed")
-    step = NO_MAJORITY_STEP if reason in _WITHOUT_A_LEADER else "try again"
-    return Unavailable(_REASONS.get(reason, reason or "not applied"), next_step=step)
+def _no_core() -> Unavailable:
+    return Unavailable("this node's core is not running", next_step="try again")
 
 
-_WITHOUT_A_LEADER = ("no-leader", "not-leader", "timeout")
-_REASONS = {
-    "no-leader": "no leader",
-    "not-leader": "no leader",
-    "leader-changed": "no leader: it changed meanwhile",
-    "queue-full": "this cluster is busy: too many writes are waiting",
-    "packs-missing": "the leader does not hold the pack",
-    "disk-full": "the disk of the leader, or of most nodes, is below storage.reserve_bytes",
-    "stopped": "this node is shutting down",
-    "timeout": "no leader took it in time",
-}
+def _not_applied(response: core_pb2.ProposeResponse) -> QuorepoError:
+    if response.obstacle == core_pb2.OBSTACLE_TOO_LARGE:
+        return LimitExceeded(response.reason, limit="raft.command_bytes_max")
+    kind = _OBSTACLES.get(response.obstacle, Unavailable)
+    return kind(response.reason, next_step=response.next_step)
 
 
 def _refusal(error: grpc.aio.AioRpcError) -> QuorepoError | None:
@@ -441,14 +467,15 @@ def _refusal(error: grpc.aio.AioRpcError) -> QuorepoError | None:
     kind = _REFUSALS.get(code)
     if kind is None:
         return None
-    # What to do comes last in what the core says, after this.
-    what, unchanged, next_step = details.partition(_UNCHANGED)
-    return kind(what + unchanged.removesuffix("; "), next_step=next_step)
+    told = (error.trailing_metadata() or {}).get(NEXT_STEP_KEY)
+    next_step = told.decode() if isinstance(told, bytes) else ""
+    return kind(details.removesuffix(f"; {next_step}"), next_step=next_step)
 
 
-_UNCHANGED = "; nothing was changed; "
-
-
+_OBSTACLES: dict[int, type[QuorepoError]] = {
+    core_pb2.OBSTACLE_MEMBERS_TOO_OLD: MembersTooOld,
+    core_pb2.OBSTACLE_NEEDED_AGAIN: NeededAgain,
+}
 _REFUSALS: dict[grpc.StatusCode, type[QuorepoError]] = {
     grpc.StatusCode.INVALID_ARGUMENT: InvalidArgument,
     grpc.StatusCode.NOT_FOUND: NotFound,

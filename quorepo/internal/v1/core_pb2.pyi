@@ -45,6 +45,34 @@ OUTCOME_UNKNOWN: Outcome.ValueType  # 3
 """it may be applied, now or later; ask again with the same request id"""
 Global___Outcome: _TypeAlias = Outcome  # noqa: Y015
 
+class _Obstacle:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _ObstacleEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Obstacle.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    OBSTACLE_UNSPECIFIED: _Obstacle.ValueType  # 0
+    """it passes: the same command may succeed later"""
+    OBSTACLE_TOO_LARGE: _Obstacle.ValueType  # 1
+    """for one log entry"""
+    OBSTACLE_MEMBERS_TOO_OLD: _Obstacle.ValueType  # 2
+    """the command needs a higher level"""
+    OBSTACLE_NEEDED_AGAIN: _Obstacle.ValueType  # 3
+    """a prune would drop an object that a ref reaches"""
+
+class Obstacle(_Obstacle, metaclass=_ObstacleEnumTypeWrapper):
+    """Why a command was not applied. The edge chooses the client's error by it, never by a text."""
+
+OBSTACLE_UNSPECIFIED: Obstacle.ValueType  # 0
+"""it passes: the same command may succeed later"""
+OBSTACLE_TOO_LARGE: Obstacle.ValueType  # 1
+"""for one log entry"""
+OBSTACLE_MEMBERS_TOO_OLD: Obstacle.ValueType  # 2
+"""the command needs a higher level"""
+OBSTACLE_NEEDED_AGAIN: Obstacle.ValueType  # 3
+"""a prune would drop an object that a ref reaches"""
+Global___Obstacle: _TypeAlias = Obstacle  # noqa: Y015
+
 @_typing.final
 class ProposeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -79,10 +107,14 @@ class ProposeResponse(_message.Message):
     RESULT_FIELD_NUMBER: _builtins.int
     INDEX_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
+    OBSTACLE_FIELD_NUMBER: _builtins.int
+    NEXT_STEP_FIELD_NUMBER: _builtins.int
     outcome: Global___Outcome.ValueType
     index: _builtins.int
     reason: _builtins.str
     """for people, when not applied"""
+    obstacle: Global___Obstacle.ValueType
+    next_step: _builtins.str
     @_builtins.property
     def result(self) -> _log_pb2.Result: ...
     def __init__(
@@ -92,10 +124,12 @@ class ProposeResponse(_message.Message):
         result: _log_pb2.Result | None = ...,
         index: _builtins.int = ...,
         reason: _builtins.str = ...,
+        obstacle: Global___Obstacle.ValueType = ...,
+        next_step: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["result", b"result"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "outcome", b"outcome", "reason", b"reason", "result", b"result"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "next_step", b"next_step", "obstacle", b"obstacle", "outcome", b"outcome", "reason", b"reason", "result", b"result"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

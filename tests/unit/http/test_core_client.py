@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import tempfile
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -14,13 +14,15 @@ import grpc.aio
 import pytest
 from support.edge import edge_config
 
-from quorepo.cluster.core_service import serve_edge
+from quorepo.cluster.core_service import _refuse, _response, serve_edge
+from quorepo.cluster.proposals import Answer
+from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
 from quorepo.rpc.auth import Authenticator
 from quorepo.rpc.core_client import CoreClient, RepositoryDeleted, Reverify
 from quorepo.rpc.node.edge import open_edge
 from quorepo.rpc.proposals_config import ProposalsSection
-from quorepo.rpc.rejections import RequestExpired
+from quorepo.rpc.rejections import MembersTooOld, RequestExpired
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -32,14 +34,12 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.layout import GroupLayout
 
-Answer = Callable[[core_pb2.ProposeRequest, Any], Awaitable[core_pb2.ProposeResponse]]
-
 COMMAND = log_pb2.Command(version=1, request_id=b"r" * 16)
 APPLIED = core_pb2.ProposeResponse(
     outcome=core_pb2.OUTCOME_APPLIED,
     result=log_pb2.Result(path=log_pb2.PathResult(path="a", repository_id="b")),
 )
-NO_LEADER = core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_NOT_APPLIED, reason="no-leader")
+NO_LEADER = _response(Answer(Outcome.NOT_APPLIED, reason="no-leader"))
 
 
 class ScriptedCore(core_pb2_grpc.CoreServicer):
@@ -86,7 +86,8 @@ class ScriptedCore(core_pb2_grpc.CoreServicer):
     async def CreateJoinToken(
         self, request: core_pb2.CoreJoinTokenRequest, context: Any
     ) -> core_pb2.CoreJoinTokenResponse:
-        raise NotImplementedError
+        error = InvalidArgument("no; not this one", next_step="take näme; or another")
+        await _refuse(context, grpc.StatusCode.INVALID_ARGUMENT, error)
 
     async def IdentifyNode(self, request: Any, context: Any) -> Any:
         return core_pb2.IdentifyNodeResponse(node=request.node, problem="nobody is there")
@@ -216,9 +217,28 @@ async def test_a_rejection_is_the_error_it_stands_for(
 
 
 async def test_a_command_too_large_for_the_log_is_a_limit(socket_path: Path) -> None:
-    too_large = core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_NOT_APPLIED, reason="too-large")
+    too_large = _response(Answer(Outcome.NOT_APPLIED, reason="too-large"))
     _core, error = await propose(socket_path, too_large)
     assert type(error) is LimitExceeded
+
+
+@pytest.mark.parametrize("text", ["level: any words", "refused: any words", "any words"])
+@pytest.mark.parametrize(("needs_level", "kind"), [(True, MembersTooOld), (False, Unavailable)])
+async def test_the_words_of_the_core_do_not_choose_the_error(socket_path, text, needs_level, kind):
+    answer = Answer(Outcome.NOT_APPLIED, reason=text, needs_level=needs_level)
+    _core, error = await propose(socket_path, _response(answer), timeout_s=30)
+    assert type(error) is kind
+    assert error.message.startswith(text)
+
+
+async def test_a_refusal_keeps_its_next_step(socket_path):
+    async with serving(ScriptedCore(), socket_path):
+        client = CoreClient(socket_path)
+        with pytest.raises(InvalidArgument) as refused:
+            await client.create_join_token("n4", 60, "admin", 30)
+        await client.close()
+    assert refused.value.message == "no; not this one"
+    assert refused.value.next_step == "take näme; or another"
 
 
 async def test_the_other_calls_pass_through(socket_path: Path) -> None:
