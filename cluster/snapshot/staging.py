@@ -144,7 +144,7 @@ class StagedSnapshot:
         """
         connection = connect_reader(self._database, _BUSY_TIMEOUT_S)
         try:
-            check_format(connection, self._database, self._layout.group, older=True)
+            check_format(connection, self._database, self._layout.group)
             yield connection
         except FatalError as error:
             raise InvalidArgument(

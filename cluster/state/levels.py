@@ -79,8 +79,5 @@ def told(registered: str) -> tuple[str, int]:
 
 def cluster_level(connection: sqlite3.Connection) -> int:
     """The level that was reached, in the directory's state."""
-    known = connection.execute("SELECT 1 FROM sqlite_master WHERE name = 'cluster_level'")
-    if known.fetchone() is None:  # written by an older program
-        return LEVEL_MIN
     row = connection.execute("SELECT level FROM cluster_level").fetchone()
     return LEVEL_MIN if row is None else int(row[0])

@@ -1,7 +1,6 @@
 """Reading what the directory says of the members, and the configurations a group had.
 
 Functions over a connection, for the core (StateStore.read) and the edge (StateReader.read) alike.
-A state that an older program wrote may lack the tables: it says nothing then.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ _COLUMNS = (
 
 
 class ChangeRow(NamedTuple):
-    """A change of the members; see additions.sql."""
+    """A change of the members; see schema.sql."""
 
     change_id: bytes
     kind: int
@@ -72,7 +71,7 @@ class ConfigurationRow(NamedTuple):
 
 
 class JoinTokenRow(NamedTuple):
-    """A join token as the directory knows it; see additions.sql."""
+    """A join token as the directory knows it; see schema.sql."""
 
     token_digest: bytes
     node: str
@@ -97,8 +96,6 @@ def intentions(connection: sqlite3.Connection) -> Intentions:
     """The running change and the marks of all nodes."""
     nodes = connection.execute("SELECT name, replica_id, version FROM nodes").fetchall()
     registered, level = tuple(nodes), cluster_level(connection)
-    if not _known(connection):
-        return Intentions(None, frozenset(), frozenset(), level, registered)
     marks = connection.execute("SELECT name, draining, keep_learner FROM node_marks").fetchall()
     return Intentions(
         running_change(connection),
@@ -111,8 +108,6 @@ def intentions(connection: sqlite3.Connection) -> Intentions:
 
 def running_change(connection: sqlite3.Connection) -> ChangeRow | None:
     """The change that is under way."""
-    if not _known(connection):
-        return None
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM membership_changes WHERE state IN (?, ?)",  # noqa: S608
         (RUNNING, CANCELLING),
@@ -122,8 +117,6 @@ def running_change(connection: sqlite3.Connection) -> ChangeRow | None:
 
 def change_by_id(connection: sqlite3.Connection, change_id: bytes) -> ChangeRow | None:
     """A change that is remembered."""
-    if not _known(connection):
-        return None
     row = connection.execute(
         f"SELECT {_COLUMNS} FROM membership_changes WHERE change_id = ?",  # noqa: S608
         (change_id,),
@@ -133,8 +126,6 @@ def change_by_id(connection: sqlite3.Connection, change_id: bytes) -> ChangeRow 
 
 def changes(connection: sqlite3.Connection, limit: int) -> list[ChangeRow]:
     """The newest changes, the newest first."""
-    if not _known(connection):
-        return []
     rows = connection.execute(
         f"SELECT {_COLUMNS} FROM membership_changes"  # noqa: S608
         " ORDER BY begun_index DESC LIMIT ?",
@@ -145,8 +136,6 @@ def changes(connection: sqlite3.Connection, limit: int) -> list[ChangeRow]:
 
 def configurations(connection: sqlite3.Connection, limit: int) -> list[ConfigurationRow]:
     """The newest configurations of the group, the newest first."""
-    if not _known(connection):
-        return []
     rows = connection.execute(
         "SELECT log_index, time_ms, configuration FROM configurations"
         " ORDER BY log_index DESC LIMIT ?",
@@ -160,19 +149,8 @@ def configurations(connection: sqlite3.Connection, limit: int) -> list[Configura
 
 def join_tokens(connection: sqlite3.Connection) -> list[JoinTokenRow]:
     """The tokens that are remembered, the newest first."""
-    if not _known(connection):
-        return []
     rows = connection.execute(
         "SELECT token_digest, node, expires_ms, actor, created_ms, used_by, used_ms"
         " FROM join_tokens ORDER BY created_ms DESC, token_digest"
     ).fetchall()
     return [JoinTokenRow._make(row) for row in rows]
-
-
-def _known(connection: sqlite3.Connection) -> bool:
-    return (
-        connection.execute(
-            "SELECT 1 FROM sqlite_master WHERE name = 'membership_changes'"
-        ).fetchone()
-        is not None
-    )

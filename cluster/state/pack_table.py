@@ -26,13 +26,7 @@ class PackPlace(NamedTuple):
     index_bytes: int
 
 
-# Tombstones that can be taken back; before format 2 there were none (a copy may come from a node
-# that was not upgraded yet).
-_KEPT = {True: "r.purge_ms > (SELECT log_time_ms FROM position)", False: "FALSE"}
-
-
-def _kept(connection: sqlite3.Connection) -> str:
-    return _KEPT[connection.execute("PRAGMA user_version").fetchone()[0] >= 2]
+_KEPT = "r.purge_ms > (SELECT log_time_ms FROM position)"  # tombstones that can be taken back
 
 
 def live_packs(
@@ -44,7 +38,7 @@ def live_packs(
     rows = connection.execute(
         "SELECT p.repository_id, r.object_format, p.digest, p.index_digest, p.pack_bytes,"  # noqa: S608
         " p.index_bytes FROM packs AS p JOIN repositories AS r USING (repository_id)"
-        f" WHERE r.deleted_ms IS NULL OR r.deleted_ms > ? OR {_kept(connection)}"
+        f" WHERE r.deleted_ms IS NULL OR r.deleted_ms > ? OR {_KEPT}"
         " ORDER BY p.repository_id, p.added_counter, p.digest",
         (horizon,),
     )
@@ -59,7 +53,7 @@ def count_live_packs(connection: sqlite3.Connection) -> int:
     """How many `live_packs` gives."""
     (count,) = connection.execute(
         "SELECT count(*) FROM packs AS p JOIN repositories AS r USING (repository_id)"  # noqa: S608
-        f" WHERE r.deleted_ms IS NULL OR {_kept(connection)}"
+        f" WHERE r.deleted_ms IS NULL OR {_KEPT}"
     ).fetchone()
     return int(count)
 
@@ -90,7 +84,7 @@ def disposable_repositories(
         "SELECT r.repository_id FROM repositories AS r JOIN transactions AS t"  # noqa: S608
         " ON t.repository_id = r.repository_id AND t.kind = 'delete'"
         " WHERE r.deleted_ms IS NOT NULL AND r.deleted_ms <= ?"
-        f" AND ({_kept(connection)}) IS NOT TRUE"
+        f" AND ({_KEPT}) IS NOT TRUE"
         " GROUP BY r.repository_id HAVING max(t.log_index) < ?",
         (horizon_ms, first_index),
     )

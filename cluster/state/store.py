@@ -31,13 +31,11 @@ from typing import Protocol, TypeVar
 
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import (
-    add_tables,
     check_format,
     connect_reader,
     connect_writer,
     fatal_from_os,
     fatal_from_sqlite,
-    upgrade,
 )
 from quorepo.cluster.state.effects import Applied
 from quorepo.cluster.state.export import export_lines
@@ -127,9 +125,7 @@ class StateStore:
             path = state_path(layout, generation)
             connection = connect_writer(path)
             try:
-                upgrade(connection)
                 check_format(connection, path, group)
-                add_tables(connection)
                 store = cls(layout, group, generation, connection)
                 store.sync()
                 remove_stale(layout, generation)

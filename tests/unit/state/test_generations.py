@@ -100,6 +100,7 @@ def change(path: Path, statement: str) -> None:
     [
         (f"PRAGMA user_version={FORMAT_VERSION + 1}", f"newer state format {FORMAT_VERSION + 1}"),
         ("PRAGMA user_version=0", "unknown state format 0"),
+        ("PRAGMA user_version=1", "unknown state format 1"),
         ("PRAGMA application_id=0", "not a quorepo state file"),
         ("UPDATE position SET group_id = 2", "group 2, not of group 1"),
     ],
