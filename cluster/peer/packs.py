@@ -33,7 +33,6 @@ from quorepo.cluster.peer.pack_files import (
     is_on_disk,
     sweep_temporary,
 )
-from quorepo.cluster.peer.pack_limits import PackLimits
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.errors import (
     CorruptPack,
@@ -47,7 +46,7 @@ from quorepo.storage.layout import GroupLayout
 from quorepo.storage.logs import Work, fields, work_for
 from quorepo.storage.pack_roots import ROOTS_OBJECTS_MIN
 
-__all__ = ["PackExchange", "sweep_temporary"]
+__all__ = ["PackExchange", "PackLimits", "sweep_temporary"]
 
 log = logging.getLogger(__name__)
 
@@ -60,6 +59,21 @@ _LACKS_IT = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.DATA_LOSS)
 _PACED_TIMEOUT_S = 6 * 3600.0
 # A pack with a smaller index has too few objects for any derived file: each takes 28 bytes there.
 _DERIVED_INDEX_BYTES_MIN = 28 * ROOTS_OBJECTS_MIN
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class PackLimits:
+    """Bounds of the pack exchange."""
+
+    chunk_bytes: int = 256 * 1024  # measured: 1 MiB messages delay small calls, 64 KiB cost CPU
+    batch_bytes: int = 1024 * 1024  # per hop to a thread; a transfer has two batches in memory
+    pack_bytes_max: int = 64 * 1024**3
+    transfer_timeout_s: float = 30.0  # for a transfer of no size ...
+    transfer_bytes_per_s_min: int = 1024 * 1024  # ... and this much slower with size
+    fetch_rounds_max: int = 3
+    retry_interval_s: float = 0.2
+    drain_bytes_max: int = 64 * 1024 * 1024  # read and thrown away of a pack that is not wanted
+    threads: int = 8  # mostly waiting in fsync
 
 
 class PackExchange:

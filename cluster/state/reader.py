@@ -31,17 +31,19 @@ from quorepo.cluster.state.lookups import (
     result_in,
     snapshot_in,
 )
-from quorepo.cluster.state.reader_history import HistoryReads
-from quorepo.cluster.state.reader_upkeep import UpkeepReads
 from quorepo.cluster.state.rows import (
     NodeRow,
     PackRow,
+    PackUse,
     PathRow,
+    PruneNews,
+    PruneRoots,
     RefChangeRow,
     RefRow,
     RepositoryChanges,
     RepositoryRow,
     RepositorySnapshot,
+    TransactionRow,
     repository_row,
 )
 from quorepo.cluster.wrong_disk import refuse_wrong_disk
@@ -56,7 +58,7 @@ T = TypeVar("T")
 _IDLE_CONNECTIONS_MAX = 8
 
 
-class StateReader(HistoryReads, UpkeepReads):
+class StateReader:
     """Read access to the state of one group. Thread-safe; every call reads one committed snapshot.
 
     Every method raises Unavailable when this node has no state of the group (yet) or SQLite is
@@ -297,6 +299,102 @@ class StateReader(HistoryReads, UpkeepReads):
         return None if row[0] is None else log_pb2.Configuration.FromString(row[0])
 
     # ---- connections
+
+    def transactions(self, after_index: int, limit: int) -> tuple[list[TransactionRow], int, int]:
+        """All repositories' transactions behind a log index, in log order.
+
+        Returns: at most `limit` of them, and the log index and log time (Unix ms) up to which
+        there are no others: those of the last one, or of the state when it was the last.
+        """
+        with self._reading() as (_, connection):
+            rows = connection.execute(
+                "SELECT t.log_index, t.repository_id, r.incarnation, t.counter, t.kind, t.time_ms,"
+                " t.actor, t.request_id FROM transactions AS t JOIN repositories AS r"
+                " USING (repository_id) WHERE t.log_index > ? ORDER BY t.log_index LIMIT ?",
+                (after_index, limit),
+            ).fetchall()
+            found = [TransactionRow._make(row) for row in rows]
+            if len(found) == limit:
+                return found, found[-1].log_index, found[-1].time_ms
+            index, time_ms = connection.execute(
+                "SELECT applied_index, log_time_ms FROM position"
+            ).fetchone()
+        return found, index, time_ms
+
+    def changes_of(
+        self, repository_id: str, counter: int, after_position: int, limit: int
+    ) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
+        """(position, name, old, new) of one transaction's ref changes behind a position."""
+        with self._reading() as (_, connection):
+            return connection.execute(
+                "SELECT position, name, old_oid, new_oid FROM ref_changes WHERE repository_id = ?"
+                " AND counter = ? AND position > ? ORDER BY position LIMIT ?",
+                (repository_id, counter, after_position, limit),
+            ).fetchall()
+
+    def pack_use(self, after: str = "", limit: int = 1000, packs_min: int = 2) -> list[PackUse]:
+        """By repository id, from behind `after`: living repositories of at least so many packs."""
+        with self._reading() as (_, connection):
+            rows = connection.execute(
+                "SELECT repository_id, count(*), sum(pack_bytes),"
+                " sum(max(0, pack_bytes - thin_bytes - 32)), counter FROM packs"
+                " JOIN repositories USING (repository_id)"
+                " WHERE repository_id > ? AND deleted_ms IS NULL"
+                " GROUP BY repository_id HAVING count(*) >= ? ORDER BY repository_id LIMIT ?",
+                (after, packs_min, limit),
+            ).fetchall()
+        return [PackUse._make(row) for row in rows]
+
+    def prune_roots(self, repository_id: str, since_ms: int) -> PruneRoots | None:
+        """What refs point to, and pointed to at log time `since_ms` or later. None: unknown id."""
+        with self._reading() as (_, connection):
+            row = repository_in(connection, repository_id)
+            if row is None:
+                return None
+            recent = connection.execute(
+                "SELECT DISTINCT c.old_oid FROM transactions AS t"
+                " JOIN ref_changes AS c USING (repository_id, counter)"
+                " WHERE t.repository_id = ? AND t.time_ms >= ? AND c.old_oid IS NOT NULL"
+                " ORDER BY c.old_oid",
+                (repository_id, since_ms),
+            ).fetchall()
+            # SQLite sorts them: `sorted` of a million holds up every thread, Raft's too.
+            tips = connection.execute(
+                "SELECT oid FROM refs WHERE repository_id = ?1"
+                " UNION SELECT ?2 WHERE ?2 IS NOT NULL ORDER BY 1",
+                (repository_id, row.detached_head),
+            ).fetchall()
+            return PruneRoots(
+                counter=row.counter,
+                prune_epoch=row.prune_epoch,
+                deleted=row.deleted,
+                tips=tuple(oid for (oid,) in tips),
+                recent=tuple(oid for (oid,) in recent),
+                packs=tuple(packs_in(connection, repository_id)),
+            )
+
+    def prune_news(self, repository_id: str, after_counter: int) -> PruneNews | None:
+        """What may need other objects than at revision `after_counter`. None: unknown id.
+
+        A ref, or a detached HEAD, points to what it pointed to then or to one of `roots`; so did
+        every one in between.
+        """
+        with self._reading() as (_, connection):
+            row = repository_in(connection, repository_id)
+            if row is None:
+                return None
+            roots = connection.execute(
+                "SELECT DISTINCT new_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"
+                " AND new_oid IS NOT NULL ORDER BY new_oid",
+                (repository_id, after_counter),
+            ).fetchall()
+            return PruneNews(
+                counter=row.counter,
+                prune_epoch=row.prune_epoch,
+                deleted=row.deleted,
+                roots=tuple(oid for (oid,) in roots),
+                packs=tuple(pack.digest for pack in packs_in(connection, repository_id)),
+            )
 
     @contextlib.contextmanager
     def _reading(self) -> Iterator[tuple[int, sqlite3.Connection]]:

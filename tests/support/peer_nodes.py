@@ -18,8 +18,7 @@ from quorepo.cluster.metrics import ClusterMetrics
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, PeerClients
 from quorepo.cluster.peer.held import HeldPacks
-from quorepo.cluster.peer.pack_limits import PackLimits
-from quorepo.cluster.peer.packs import PackExchange
+from quorepo.cluster.peer.packs import PackExchange, PackLimits
 from quorepo.cluster.peer.roster import Roster
 from quorepo.cluster.peer.server import PeerServer
 from quorepo.cluster.peer.transport import PeerTransport, TransportLimits

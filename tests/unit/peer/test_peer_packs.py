@@ -17,7 +17,7 @@ from support.peer_nodes import Lab, Node, Pack, make_pack, wait_until
 from quorepo.cluster.peer import derived_files
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.peer.held import PackLost
-from quorepo.cluster.peer.pack_limits import PackLimits
+from quorepo.cluster.peer.packs import PackLimits
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.errors import FatalError, InvalidArgument, NotFound, StorageFull, Unavailable
