@@ -25,7 +25,7 @@ class Failing:
 
 
 class Context:
-    async def abort(self, code: grpc.StatusCode, details: str) -> None:
+    async def abort(self, code: grpc.StatusCode, details: str, metadata=()) -> None:
         raise AssertionError(code)
 
 
