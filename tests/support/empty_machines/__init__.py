@@ -1,0 +1,98 @@
+"""Machines on which root can install quorepo: each has its own /etc, /opt, /usr/local and /var.
+
+The machines differ from real ones in three ways. The scripts beside this file take the place of
+sshd and systemd. pip reaches no registry and finds the dependencies of the tests' environment
+installed. All machines share /opt/quorepo, so one installation serves them all.
+"""
+
+import contextlib
+import os
+import shutil
+import stat
+import subprocess
+import sys
+import sysconfig
+from pathlib import Path
+
+from support.git import ENVIRONMENT
+from support.machines import Machines, can_make_machines
+from support.waiting import PATIENCE_S, eventually
+
+__all__ = ["CHECKOUT", "HOME", "can_make_empty_machines", "empty_machines", "run_shell"]
+
+CHECKOUT = "/run/shared/checkout"
+HOME = "/var/root"
+_HERE = Path(__file__).parent
+_ROOT = _HERE.parents[2]
+_PYTHON = Path(sys.executable).resolve()
+_LIBRARIES = Path(sysconfig.get_path("purelib"))
+_ENVIRONMENT = {
+    **{k: v for k, v in ENVIRONMENT.items() if k != "GIT_CONFIG_GLOBAL"},
+    "PATH": "/run/shared/bin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
+    "HOME": HOME,
+    "PIP_CONFIG_FILE": os.devnull,
+    "PIP_NO_INDEX": "1",
+    "PIP_NO_BUILD_ISOLATION": "0",  # pip reads this as the value of "build isolation"
+}
+
+
+def can_make_empty_machines():
+    """The nodes do not run as root, so other users must be able to reach the interpreter."""
+    return can_make_machines() and all(p.stat().st_mode & stat.S_IXOTH for p in _PYTHON.parents)
+
+
+@contextlib.contextmanager
+def empty_machines(root, names):
+    """`Machines` with the host names NAME.example.com, for `run_shell`."""
+    shared = root / "shared"
+    with Machines(root, names) as machines, contextlib.ExitStack() as stack:
+        stack.enter_context(machines.told_on_failure())
+        _fill(shared, machines.addresses)
+        for name in names:
+            host = f"{name}.example.com"
+            boot = [_HERE / "boot", shared, machines.folder(name), _LIBRARIES, host]
+            machines.start(name, ["sh", *map(str, boot)])
+            process, booted = machines.processes[name], shared / f"{host}.pid"
+            eventually(lambda p=process, b=booted: p.poll() is not None or b.exists(), what=host)
+            assert process.poll() is None
+            log = root / f"{name}.log"  # from now on a failure shows the node's log
+            log.unlink()
+            log.symlink_to(machines.folder(name) / "log" / "quorepo")
+            stack.callback(run_shell, machines, name, "systemctl kill --signal KILL quorepo")
+        yield machines
+
+
+def _fill(shared, addresses):
+    """Writes what every machine sees as /run/shared."""
+    (shared / "bin").mkdir(parents=True)
+    for name in ("ssh", "systemctl"):
+        shutil.copy(_HERE / name, shared / "bin")
+    (shared / "bin" / "python3").symlink_to(_PYTHON)
+    hosts = "".join(f"{address} {name}.example.com\n" for name, address in addresses.items())
+    (shared / "hosts").write_text(f"127.0.0.1 localhost\n{hosts}")
+
+    ignore = shutil.ignore_patterns("__pycache__")
+    for name in ("quorepo", "cluster", "storage", "rpc", "deploy"):
+        shutil.copytree(_ROOT / name, shared / "checkout" / name, symlinks=True, ignore=ignore)
+    for name in ("pyproject.toml", "README.md", "LICENSE"):
+        shutil.copy(_ROOT / name, shared / "checkout")
+
+    (shared / "dependencies").mkdir()
+    for path in _LIBRARIES.iterdir():
+        if "quorepo" not in path.name and path.name.partition("-")[0] != "pip":
+            (shared / "dependencies" / path.name).symlink_to(f"/run/libraries/{path.name}")
+    installed = Path(sysconfig.get_path("purelib", "venv", {"base": shared / "installation"}))
+    installed.mkdir(parents=True)
+    (installed / "dependencies.pth").write_text("/run/shared/dependencies\n")
+
+
+def run_shell(machines, name, command, folder=HOME):
+    """Runs a command line as root on a machine; returns all that it printed. It must succeed."""
+    enter = ["nsenter", "--target", str(machines.processes[name].pid), "--mount", "--net", "--uts"]
+    done = subprocess.run(
+        [*enter, "bash", "-e", "-o", "pipefail", "-c", f"cd {folder}\n{command}"],
+        stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True,
+        env=_ENVIRONMENT, timeout=2 * PATIENCE_S, check=False,
+    )  # fmt: skip
+    assert done.returncode == 0, f"{name}: {command}\nexit code {done.returncode}\n{done.stdout}"
+    return done.stdout
