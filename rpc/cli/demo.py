@@ -76,11 +76,12 @@ def command(
     from quorepo.rpc.node.fitness import refuse_unfit
     from quorepo.storage.errors import ConfigError, Unavailable
 
-    if data_dir is None:
+    if data_dir is None and ephemeral:
         # A demo of its own place: --ephemeral must never remove what an earlier demo kept.
-        data_dir = (
-            Path(tempfile.mkdtemp(prefix="quorepo-demo-")) if ephemeral else Path(_DEFAULT_DATA_DIR)
-        )
+        # The folder holds keys, so it also goes when the start is refused.
+        folder = tempfile.TemporaryDirectory(prefix="quorepo-demo-", ignore_cleanup_errors=True)
+        data_dir = Path(click.get_current_context().with_resource(folder))
+    data_dir = data_dir or Path(_DEFAULT_DATA_DIR)
     try:
         refuse_unfit(data_dir / "n1")  # a trial may be in memory; what prevents a node is told once
         layout = prepare(

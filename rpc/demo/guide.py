@@ -9,18 +9,32 @@ import itertools
 import shlex
 import shutil
 import sys
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from quorepo.rpc.demo.layout import DemoLayout, DemoNode
 
-__all__ = ["guide", "quorepo_command"]
+__all__ = ["guide", "majority_hint", "quorepo_command"]
 
 _COMMIT = "-c user.name=demo -c user.email=demo@example.com commit -q --allow-empty"
 
 
-def guide(layout: DemoLayout, pids: Sequence[int], leader: str, seconds: float) -> str:
-    """The text; `leader` is the node that leads the storage group now, empty when not known."""
+def guide(
+    layout: DemoLayout,
+    pids: Sequence[int],
+    leader: str,
+    seconds: float,
+    *,
+    added: Collection[str] = (),
+    stopped: Sequence[DemoNode] = (),
+) -> str:
+    """The text.
+
+    Args:
+        leader: The node that leads the storage group now; empty when not known.
+        added: The nodes that are or were members; the text does not add them again.
+        stopped: The members that the user added in an earlier run and that are not running.
+    """
     token = layout.admin_token
     first = layout.nodes[0]
     other = layout.nodes[1 % len(layout.nodes)]
@@ -32,6 +46,7 @@ def guide(layout: DemoLayout, pids: Sequence[int], leader: str, seconds: float) 
     ssh = _over_ssh(first, name) if first.has_ssh else ""
     command = f"{quorepo_command()} --token-file {_shown(layout.token_path)}"
     stays = "its data is removed" if layout.ephemeral else "the data stays"
+    kill = _kill_the_leader(layout, pids, leader, command, name)
     return f"""
 quorepo demo: {len(layout.nodes)} node(s) ready after {seconds:.1f} s
 
@@ -48,9 +63,34 @@ quorepo demo: {len(layout.nodes)} node(s) ready after {seconds:.1f} s
 {ssh}
   Look at the cluster:
     {command} --endpoint {first.grpc} status
-{_kill_the_leader(layout, pids, leader, command, name)}{_add_a_node(layout, command)}
+{_start_members(stopped, first, command)}{kill}{_add_a_node(layout, command, added)}
   Data, configuration, logs and tokens: {_shown(layout.root)}
   Ctrl-C stops every node; {stays}.
+"""
+
+
+def majority_hint(stopped: Sequence[DemoNode]) -> str:
+    """For a demo whose own nodes may be too few to become ready."""
+    lines = "\n".join(f"    {shlex.join(node.argv)} &" for node in stopped)
+    return f"""\
+quorepo demo: not running: {", ".join(node.name for node in stopped)}
+  If these nodes are still members, a majority needs them. Start them in another terminal:
+{lines}"""
+
+
+def _start_members(stopped: Sequence[DemoNode], asked: DemoNode, command: str) -> str:
+    if not stopped:
+        return ""
+    count = "1 member is" if len(stopped) == 1 else f"{len(stopped)} members are"
+    lines = "\n".join(
+        f"    {shlex.join(node.argv)} &\n"
+        f"    {command} --endpoint {asked.grpc} node wait {node.name}"
+        for node in stopped
+    )
+    return f"""
+  {count} not running: {", ".join(node.name for node in stopped)}.
+  Start the nodes that you added before you kill a node, or the majority may be lost:
+{lines}
 """
 
 
@@ -92,8 +132,9 @@ def _kill_the_leader(
 """
 
 
-def _add_a_node(layout: DemoLayout, command: str) -> str:
-    if not layout.spares:
+def _add_a_node(layout: DemoLayout, command: str, added: Collection[str]) -> str:
+    spares = [node for node in layout.spares if node.name not in added]
+    if not spares:
         return ""
     # Any of them: one may have been killed a moment ago.
     command += "".join(f" --endpoint {node.grpc}" for node in layout.nodes)
@@ -101,7 +142,7 @@ def _add_a_node(layout: DemoLayout, command: str) -> str:
         f"    {shlex.join(node.argv)} &\n"
         f"    {command} node add {node.name} --peer-address {node.peer} "
         "--wait 60 --yes"
-        for node in layout.spares
+        for node in spares
     )
     return f"""
   Add nodes (the demo neither starts nor stops them: `jobs` lists them, `kill %N` ends one):

@@ -23,7 +23,7 @@ import grpc.aio
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from quorepo.rpc.config import split_address
-from quorepo.rpc.demo.guide import guide
+from quorepo.rpc.demo.guide import guide, majority_hint
 from quorepo.rpc.demo.layout import DemoLayout, DemoNode
 from quorepo.rpc.node.pid_file import RunningNode, find_running
 from quorepo.storage.errors import ConfigError, Unavailable
@@ -33,6 +33,7 @@ __all__ = ["READY_WAIT_S", "check_startable", "run_demo"]
 
 READY_WAIT_S = 60.0  # a bound for loaded machines; a few seconds are normal
 _STOP_WAIT_S = 40.0  # two processes of a node may take 15 s each
+_STATUS_WAIT_S = 15.0  # the node first waits for members that do not answer
 _POLL_INTERVAL_S = 0.1
 _LOG_TAIL_LINES = 15
 _LOG_LINE_CHARACTERS_MAX = 500  # a traceback is one line
@@ -54,9 +55,10 @@ def run_demo(layout: DemoLayout, say: Say) -> int:
         Unavailable: the nodes did not become ready; all were stopped again.
     """
     with _lock(layout.root):
-        check_startable(layout.nodes)
+        _refuse_running(layout.nodes)  # before the `try`: running nodes must keep their files
         layout.json_path.unlink(missing_ok=True)
         try:
+            check_startable(layout.nodes)
             asyncio.run(_Demo(layout, say).run())
         finally:
             layout.json_path.unlink(missing_ok=True)  # its process ids mean nothing any more
@@ -71,14 +73,7 @@ def check_startable(nodes: Sequence[DemoNode]) -> None:
     Raises:
         ConfigError
     """
-    running = [(node, found) for node in nodes if (found := find_running(node.pid_file))]
-    if running:
-        who = ", ".join(f"{node.name} (process {found.pid})" for node, found in running)
-        pids = " ".join(str(found.pid) for _node, found in running)
-        raise ConfigError(
-            f"nodes of this demo are running already: {who}; nothing was started",
-            next_step=f"kill {pids}",
-        )
+    _refuse_running(nodes)
     taken = [
         f"{address} ({what} of {node.name})"
         for node in nodes
@@ -91,6 +86,17 @@ def check_startable(nodes: Sequence[DemoNode]) -> None:
         raise ConfigError(
             f"taken already: {taken[0]}{more}; nothing was started",
             next_step=f"stop what listens there, or choose another --base-port{other}",
+        )
+
+
+def _refuse_running(nodes: Sequence[DemoNode]) -> None:
+    running = [(node, found) for node in nodes if (found := find_running(node.pid_file))]
+    if running:
+        who = ", ".join(f"{node.name} (process {found.pid})" for node, found in running)
+        pids = " ".join(str(found.pid) for _node, found in running)
+        raise ConfigError(
+            f"nodes of this demo are running already: {who}; nothing was started",
+            next_step=f"kill {pids}",
         )
 
 
@@ -142,9 +148,9 @@ class _Demo:
             if problem:
                 raise Unavailable(f"node {problem}")
             pids = [self._processes[node.name].pid for node in self._layout.nodes]
-            leader = await self._leader()
+            status = await self._status(self._layout.nodes[0])
             self._layout.write_json(pids)
-            self._say(guide(self._layout, pids, leader, time.monotonic() - started))
+            self._say(self._guide(status, pids, time.monotonic() - started))
             self._watchers = [
                 asyncio.create_task(self._report_end(node)) for node in self._layout.nodes
             ]
@@ -176,6 +182,9 @@ class _Demo:
     async def _wait_ready(self) -> str | None:
         """Empty once every node is ready, else what went wrong; None when told to stop before."""
         self._say(f"quorepo demo: starting {len(self._layout.nodes)} node(s) …")
+        stopped = self._stopped_spares()
+        if len(stopped) >= len(self._layout.nodes):
+            self._say(majority_hint(stopped))
         waits = {asyncio.create_task(self._until_ready(node)): node for node in self._layout.nodes}
         stop = asyncio.create_task(self._stop.wait())
         deadline = time.monotonic() + READY_WAIT_S
@@ -226,30 +235,34 @@ class _Demo:
 
     async def _is_drained(self, node: DemoNode) -> bool:
         """One that was drained before the last stop still is: it serves clones, and no pushes."""
+        status = await self._status(node, this_node_only=True)
+        return any(found.phase == "drained" for found in status.nodes)
+
+    async def _status(
+        self, node: DemoNode, *, this_node_only: bool = False
+    ) -> cluster_pb2.GetStatusResponse:
+        """The cluster as a node sees it; empty when the node does not answer."""
         metadata = (("authorization", f"Bearer {self._layout.admin_token}"),)
+        request = cluster_pb2.GetStatusRequest(this_node_only=this_node_only)
         async with grpc.aio.insecure_channel(node.grpc, options=_NO_PROXY) as channel:
             stub = cluster_pb2_grpc.ClusterServiceStub(channel)
             with contextlib.suppress(grpc.aio.AioRpcError):
-                status = await stub.GetStatus(
-                    cluster_pb2.GetStatusRequest(this_node_only=True),
-                    timeout=5.0,
-                    metadata=metadata,
-                )
-                return any(found.phase == "drained" for found in status.nodes)
-        return False
+                return await stub.GetStatus(request, timeout=_STATUS_WAIT_S, metadata=metadata)
+        return cluster_pb2.GetStatusResponse()
 
-    async def _leader(self) -> str:
-        """Name of the node that leads the storage group; empty when nobody says."""
-        metadata = (("authorization", f"Bearer {self._layout.admin_token}"),)
-        address = self._layout.nodes[0].grpc
-        async with grpc.aio.insecure_channel(address, options=_NO_PROXY) as channel:
-            stub = cluster_pb2_grpc.ClusterServiceStub(channel)
-            with contextlib.suppress(grpc.aio.AioRpcError):
-                status = await stub.GetStatus(
-                    cluster_pb2.GetStatusRequest(), timeout=5.0, metadata=metadata
-                )
-                return next((g.leader for g in status.groups if g.group == _STORAGE_GROUP), "")
-        return ""
+    def _stopped_spares(self) -> list[DemoNode]:
+        """The nodes that the user once started by hand and that are not running now."""
+        ran = [node for node in self._layout.spares if node.data_dir.exists()]
+        return [node for node in ran if find_running(node.pid_file) is None]
+
+    def _guide(
+        self, status: cluster_pb2.GetStatusResponse, pids: Sequence[int], seconds: float
+    ) -> str:
+        leader = next((g.leader for g in status.groups if g.group == _STORAGE_GROUP), "")
+        members = {replica.node for group in status.groups for replica in group.replicas}
+        added = members | {node.name for node in status.nodes if node.member == "removed"}
+        stopped = [node for node in self._stopped_spares() if node.name in members]
+        return guide(self._layout, pids, leader, seconds, added=added, stopped=stopped)
 
     async def _report_end(self, node: DemoNode) -> None:
         process = self._processes[node.name]

@@ -6,6 +6,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import json
+import os
 import socket
 import stat
 import subprocess
@@ -201,6 +202,28 @@ def test_a_taken_port_is_named_before_anything_starts(tmp_path: Path) -> None:
         check_startable(layout.nodes)
 
 
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ([], "taken already"),
+        (["--data-dir", "named"], "taken already"),
+        (["--ssh-key", __file__], "is no public key"),
+        (["--set", "wrong"], "cannot set"),
+    ],
+)
+def test_a_refused_ephemeral_demo_leaves_no_files(tmp_path, options, words):
+    port = free_base_port(3)
+    demo = [sys.executable, "-m", "quorepo", "demo", "--ephemeral", "--base-port", str(port)]
+    with socket.create_server(("127.0.0.1", port)):
+        result = subprocess.run(
+            [*demo, *options], cwd=tmp_path, env={**os.environ, "TMPDIR": str(tmp_path)},
+            capture_output=True, text=True, check=False,
+        )  # fmt: skip
+    assert result.returncode == 1
+    assert words in result.stderr
+    assert list(tmp_path.iterdir()) == []
+
+
 def test_two_demos_of_one_folder_are_refused(tmp_path: Path) -> None:
     layout = prepare(tmp_path / "d", 1, free_base_port(1))
     with (
@@ -245,6 +268,18 @@ def test_a_node_that_never_gets_ready_is_bounded(
     with pytest.raises(Unavailable, match=r"'n1' was not ready after 0\.5 s"):
         run_demo(stuck, lambda _text: None)
     assert not layout.root.exists(), "ephemeral"
+
+
+def test_a_demo_that_added_nodes_outnumber_says_how_to_start_them(tmp_path):
+    layout = prepare(tmp_path / "d", 1, free_base_port(1))
+    added, unused = layout.spares
+    added.data_dir.mkdir()
+    said = []
+    with pytest.raises(Unavailable):
+        run_demo(failing(layout, "pass"), said.append)
+    assert "not running: n2\n" in said[1]
+    assert f"serve --config {added.config} &" in said[1]
+    assert str(unused.config) not in said[1]
 
 
 def test_the_guide_can_be_copied_and_pasted(tmp_path: Path) -> None:
