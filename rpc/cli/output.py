@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import re
 import sys
+import textwrap
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -19,7 +20,6 @@ import click
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
-    from rich.table import Table
 
 __all__ = [
     "console",
@@ -36,6 +36,7 @@ __all__ = [
     "visible",
 ]
 
+_TITLE_WIDTH = 80
 _PIPE_WIDTH = 400  # a table that is read by a program or a log is not folded at 80 columns
 # What a terminal obeys (C0, DEL, C1) or a reader takes for the end of a line, as JSON writes it.
 _ESCAPED = {
@@ -133,18 +134,21 @@ def draw(made: RenderableType) -> None:
         click.echo(line.rstrip(), color=True)  # rich has decided on colours
 
 
-def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> Table:
+def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) -> RenderableType:
     """The same as something to print with `console` later."""
     from rich.box import SIMPLE_HEAD
+    from rich.console import Group
     from rich.table import Table
     from rich.text import Text
 
-    made = Table(
-        title=visible(title) or None, title_justify="left", box=SIMPLE_HEAD, pad_edge=False
-    )
+    made = Table(box=SIMPLE_HEAD, pad_edge=False)
     for position, column in enumerate(columns):
         numbers = any(isinstance(row[position], int) for row in rows)
         made.add_column(column, justify="right" if numbers else "left", overflow="fold")
     for row in rows:
         made.add_row(*(Text(visible(str(cell))) for cell in row))  # Text: names are no markup
-    return made
+    # rich would fold a title to the width of its table, even in the middle of a cluster's id.
+    lines = textwrap.wrap(
+        visible(title), _TITLE_WIDTH, break_long_words=False, break_on_hyphens=False
+    )
+    return Group(*(Text(line, style="table.title") for line in lines), made)

@@ -68,6 +68,12 @@ def test_status_fits_80_columns_with_real_host_names(
         assert f"{name}.eu-central-1.compute.internal:7421" in wide
 
 
+def test_a_narrow_table_does_not_break_the_id_of_the_cluster(run, monkeypatch):
+    status = answer(node("n1"), leader="n1")
+    tell(monkeypatch, status)
+    assert run("status").stdout.startswith(f"Cluster {status.cluster_id}, as {NAMES[0]} sees it\n")
+
+
 def test_a_node_without_a_leader_is_called_that(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     tell(monkeypatch, answer(node(NAMES[0], ready=False), leader=""))
     (line,) = [line for line in run("status").stdout.splitlines() if f" {NAMES[0]} " in line][:1]
