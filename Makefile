@@ -4,13 +4,21 @@ VENV := .venv
 BIN := $(VENV)/bin
 PROTOS := $(shell find protos -name '*.proto' | sort)
 # However a run ends, by Ctrl-C too, the nodes and workers that it started end with it.
-WHOLE := $(BIN)/python tests/support/leave_nothing.py
+WHOLE = $(BIN)/python tests/support/leave_nothing.py
 # Two files at a time: tests of whole clusters wait a lot.
-PYTEST := $(WHOLE) $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
+PYTEST = $(WHOLE) $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 # Where `make promtool` puts it.
 export PATH := $(PATH):$(CURDIR)/build/prometheus/usr/bin
+LOWEST := build/lowest
+# Together these files use every dependency.
+LOWEST_TESTS := $(addprefix tests/unit/, \
+    rpc/test_cli.py rpc/test_cli_config.py rpc/test_cli_framework.py rpc/test_cli_nodes.py rpc/test_config.py \
+    rpc/test_grpc_every_method.py rpc/test_grpc_merges.py rpc/imports/test_imports.py client/test_endpoints.py \
+    http/test_edge_process.py http/test_git_push.py http/test_listener_tls.py http/test_smart_http.py \
+    ssh/test_git_over_ssh.py ssh/test_ssh_logins.py peer/test_peer_certificates.py \
+    history/test_hunks.py history/test_patterns.py)
 
-.PHONY: demo test test-all test-rest clients test-clients promtool check protos clean simulate
+.PHONY: demo test test-all test-rest test-lowest clients test-clients promtool check protos clean simulate
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -21,6 +29,12 @@ $(VENV)/.dev: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
 	touch $(VENV)/.runtime $@
+
+$(LOWEST)/.installed: pyproject.toml tests/support/lowest_versions.py
+	test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
+	$(LOWEST)/bin/python tests/support/lowest_versions.py > $(LOWEST)/requirements.txt
+	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check -r $(LOWEST)/requirements.txt --editable .
+	touch $@
 
 # Three nodes on localhost that can be pushed to. DEMO_ARGS="--ephemeral --base-port 9000" changes them.
 demo: $(VENV)/.runtime
@@ -38,6 +52,12 @@ test-all: $(VENV)/.dev
 # What `make test` leaves out.
 test-rest: $(VENV)/.dev
 	$(PYTEST) --part rest $(TEST_ARGS)
+
+# Some unit tests with every dependency at its lower bound. LOWEST_TESTS=tests/unit/http runs others.
+# docs/cli.md is not compared there: it has the usage lines of the newest click.
+test-lowest: BIN := $(LOWEST)/bin
+test-lowest: $(LOWEST)/.installed
+	$(PYTEST) $(LOWEST_TESTS) -k "not test_the_reference_is_current" $(TEST_ARGS)
 
 # The clients that the tests drive beside the machine's git, where `go`, `mvn` and `micromamba` can get them.
 clients:

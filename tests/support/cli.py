@@ -172,7 +172,9 @@ def runner(home: Path, address: str) -> Run:
             "XDG_CONFIG_HOME": str(home),
             "NO_COLOR": "1",
         }
-        return CliRunner().invoke(root, arguments, env={**base, **environment})
+        # Before 8.2, click's runner mixes stderr into stdout unless it is told not to.
+        apart = {"mix_stderr": False} if hasattr(CliRunner(), "mix_stderr") else {}
+        return CliRunner(**apart).invoke(root, arguments, env={**base, **environment})
 
     return run
 

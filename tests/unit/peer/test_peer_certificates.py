@@ -192,7 +192,7 @@ def test_a_foreign_key_does_not_issue() -> None:
     ca = x509.load_pem_x509_certificate(authority().certificate_pem)
     with pytest.raises(InvalidSignature):
         certificate.verify_directly_issued_by(ca)
-    with pytest.raises(ValueError, match="PEM"):
+    with pytest.raises(ValueError, match=r"PEM|deserialize key"):
         issue_certificate(Issued(authority().certificate_pem, b"garbage"), "n2", now())
 
 
