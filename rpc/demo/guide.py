@@ -129,6 +129,7 @@ def _kill_the_leader(
 
   Bring it back; it catches up by itself:
     {shlex.join(victim.argv)} &
+    {command} --endpoint {survivor.grpc} node wait {victim.name}
 """
 
 
