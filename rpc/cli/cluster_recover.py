@@ -65,9 +65,12 @@ def recover(
     """
     from quorepo.rpc.cli.output import emit
     from quorepo.rpc.config import load_config
-    from quorepo.storage.errors import FatalError, QuorepoError
+    from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 
-    node = load_config(Path(config))
+    try:
+        node = load_config(Path(config))
+    except ConfigError as error:
+        raise Failure(error.message, next_step=error.next_step) from error
     own = node.node.data_dir
     with contextlib.ExitStack() as stack:
         for data_dir in (own, *compare):

@@ -76,7 +76,7 @@ def test_a_narrow_table_does_not_break_the_id_of_the_cluster(run, monkeypatch):
 
 def test_a_node_without_a_leader_is_called_that(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
     tell(monkeypatch, answer(node(NAMES[0], ready=False), leader=""))
-    (line,) = [line for line in run("status").stdout.splitlines() if f" {NAMES[0]} " in line][:1]
+    (line,) = [row for row in run("status").stdout.splitlines() if row.startswith(f" {NAMES[0]} ")]
     assert "no leader" in line
     assert "serving" not in line
 
@@ -114,7 +114,8 @@ def test_wait_ends_with_what_is_wrong(
     "command",
     [
         ("config", "show"), ("certificate", "show"), ("certificate", "renew"), ("doctor",),
-        ("cluster", "recover", "--dry-run"), ("serve",),
+        ("cluster", "recover", "--dry-run"), ("serve",), ("config", "validate"),
+        ("certificate", "issue", "--node", "n4", "--out", "n4"),
     ],
 )  # fmt: skip
 def test_the_configuration_is_looked_for_where_init_writes_it(
@@ -122,6 +123,6 @@ def test_the_configuration_is_looked_for_where_init_writes_it(
 ) -> None:
     if Path(DEFAULT_CONFIG).exists():
         pytest.skip("a node lives on this machine")
-    told = " ".join(run(*command).output.split())
-    assert run(*command).exit_code != 2
-    assert DEFAULT_CONFIG in told or "Error" not in told
+    result = run(*command)
+    assert result.exit_code not in (0, 2)
+    assert f"cannot read configuration {DEFAULT_CONFIG!r}" in result.stdout + result.stderr
