@@ -181,9 +181,13 @@ def _serves_nothing(node: cluster_pb2.NodeStatus) -> str:
     if node.condition.disk_full:  # it is behind from the next push on
         return f"its disk is full: no free {node.condition.disk_lacks or 'room'}"
     if not node.ready and node.phase not in _DRAINED:
-        phase = node.phase if node.phase != "serving" else ""
-        return phase or "it has no leader, or has not caught up"
+        return _why_not_ready(node)
     return ""
+
+
+def _why_not_ready(node: cluster_pb2.NodeStatus) -> str:
+    phase = node.phase if node.phase != "serving" else ""
+    return phase or "it has no leader, or has not caught up"
 
 
 # ---- the members
@@ -382,7 +386,7 @@ def _of_part(
         yield Problem(
             "node_not_ready",
             "warning",
-            f"{name} answers but does not serve ({node.phase or 'not ready'})",
+            f"{name} answers but does not serve ({_why_not_ready(node)})",
             f"its disk is empty; to take it in again: quorepo node replace {name}"
             if node.phase == WAITS_FOR_REPLACE
             else f"quorepo --endpoint {node.grpc_address} status; it serves once every group has a "

@@ -156,6 +156,11 @@ SITUATIONS = {
         "pushes and clones at n1, n3; nothing at n2 (catching-up)", ONE_MAY_FAIL,
         ["n2 answers but does not serve (catching-up)"],
     ),
+    "a member that is not ready": (
+        node(1, ready=False, phase="serving"), "degraded", {"node_not_ready"},
+        "pushes and clones at n1, n3; nothing at n2 (it has no leader, or has not caught up)",
+        ONE_MAY_FAIL, ["n2 answers but does not serve (it has no leader"],
+    ),
     "another one has an empty disk": (
         node(1, ready=False, phase="waiting to be replaced"), "degraded", {"node_not_ready"},
         "pushes and clones at n1, n3; nothing at n2 (waiting to be replaced)", ONE_MAY_FAIL,
