@@ -64,7 +64,7 @@ def _failure(error: Exception) -> Failure:
         )
     if "nothing was" not in message:
         message += "; nothing was changed"
-    if "nothing was tried" in message:
+    if not error.was_sent:
         return Failure(message, next_step=next_step, exit_code=EXIT_USAGE)
     if isinstance(error, errors.Unavailable):
         step = next_step or "try another node with --endpoint HOST:PORT, or look at the nodes' logs"

@@ -166,9 +166,8 @@ def check_size(request: Message, request_id: str) -> None:
     """Raises LimitExceeded for a message that no node would read."""
     size = request.ByteSize()
     if size > _REQUEST_BYTES_MAX:
-        raise LimitExceeded(
-            f"the request has {size} bytes, at most {_REQUEST_BYTES_MAX} are taken; nothing was "
-            "tried",
+        raise LimitExceeded.unsent(
+            f"the request has {size} bytes, at most {_REQUEST_BYTES_MAX} are taken",
             reason="LIMIT_EXCEEDED",
             code="RESOURCE_EXHAUSTED",
             request_id=request_id,

@@ -54,7 +54,7 @@ def _none_of(what: str, asked: str, words: Iterable[str]) -> str:
 
 
 def _refusal(text: str, kind: type[InvalidArgument] = InvalidArgument) -> InvalidArgument:
-    return kind(f"{text}; nothing was tried", reason="INVALID_ARGUMENT", code="INVALID_ARGUMENT")
+    return kind.unsent(text)
 
 
 def _warn(text: str) -> None:

@@ -7,7 +7,7 @@ changed: `conclusion` is "rejected" (nothing was), "applied" or "unknown".
 from __future__ import annotations
 
 import dataclasses
-from typing import Any, TypeVar
+from typing import Any, Self, TypeVar
 
 import grpc
 from google.protobuf.message import Message
@@ -58,7 +58,10 @@ class ApiError(Exception):
         metadata: of the ErrorInfo.
         request_id: of the call that failed; empty for reads.
         retry_delay_s: after which the node wants to be asked again; None: it did not say.
+        was_sent: False when the client refused the call itself.
     """
+
+    was_sent = True
 
     def __init__(
         self,
@@ -79,6 +82,22 @@ class ApiError(Exception):
         self.next_step = self.metadata.get("next_step", "")
         self.request_id = request_id
         self.retry_delay_s = retry_delay_s
+
+    @classmethod
+    def unsent(
+        cls,
+        message: str,
+        *,
+        reason: str = "INVALID_ARGUMENT",
+        code: str = "INVALID_ARGUMENT",
+        request_id: str = "",
+    ) -> Self:
+        """The error of a call that the client refuses before it asks a node."""
+        error = cls(
+            f"{message}; nothing was tried", reason=reason, code=code, request_id=request_id
+        )
+        error.was_sent = False
+        return error
 
     def _take_details(self, status: status_pb2.Status) -> None:
         """Reads the typed details that belong to this class."""

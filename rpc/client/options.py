@@ -62,7 +62,9 @@ class ClientOptions:
             try:
                 token = self.token_file.read_text(encoding="ascii").strip()
             except (OSError, UnicodeDecodeError) as error:
-                raise _wrong(f"cannot read the token file {str(self.token_file)!r}") from error
+                raise InvalidArgument.unsent(
+                    f"cannot read the token file {str(self.token_file)!r}"
+                ) from error
         return () if token is None else (("authorization", f"Bearer {token}"),)
 
     def credentials(self) -> grpc.ChannelCredentials | None:
@@ -92,30 +94,34 @@ def make_options(
     try:
         addresses = tuple(dict.fromkeys(parse_endpoint(e) for e in listed if e.strip()))
     except ValueError as error:
-        raise _wrong(str(error)) from error
+        raise InvalidArgument.unsent(str(error)) from error
     if not addresses:
-        raise _wrong("no endpoint: give HOST:PORT of at least one node")
+        raise InvalidArgument.unsent("no endpoint: give HOST:PORT of at least one node")
     if token is not None and token_file is not None:
-        raise _wrong("token and token_file were both given")
+        raise InvalidArgument.unsent("token and token_file were both given")
     if token is None and token_file is None:
         token = os.environ.get("QUOREPO_TOKEN", "").strip() or None
     if token is not None and not (token.isascii() and token.isprintable() and token.strip()):
-        raise _wrong("the token is empty or holds strange characters")
+        raise InvalidArgument.unsent("the token is empty or holds strange characters")
     if timeout_s <= 0 or attempt_timeout_s <= 0:
-        raise _wrong("timeout_s and attempt_timeout_s have to be above 0")
+        raise InvalidArgument.unsent("timeout_s and attempt_timeout_s have to be above 0")
     if consistency not in ("session", "linearizable", "local"):
-        raise _wrong(f"consistency {consistency!r} is none of session, linearizable, local")
+        raise InvalidArgument.unsent(
+            f"consistency {consistency!r} is none of session, linearizable, local"
+        )
     ca_file = ca_file or os.environ.get("QUOREPO_CA_FILE") or None
     try:
         ca_pem = None if ca_file is None else Path(ca_file).read_bytes()
     except OSError as error:
-        raise _wrong(f"cannot read the CA file {str(ca_file)!r}: {error.strerror}") from error
+        raise InvalidArgument.unsent(
+            f"cannot read the CA file {str(ca_file)!r}: {error.strerror}"
+        ) from error
     if ca_pem is None:
         if any(needs_tls(entry) for entry in listed):
-            raise _wrong("an https:// endpoint needs TLS: give ca_file")
+            raise InvalidArgument.unsent("an https:// endpoint needs TLS: give ca_file")
         for address in addresses:
             if not stays_here(address):
-                raise _wrong(
+                raise InvalidArgument.unsent(
                     f"{address} is another machine, and without TLS anyone on the way could read "
                     "the token: give ca_file"
                 )
@@ -127,10 +133,4 @@ def make_options(
         consistency=consistency,
         token=token,
         token_file=None if token_file is None else Path(token_file),
-    )
-
-
-def _wrong(message: str) -> InvalidArgument:
-    return InvalidArgument(
-        f"{message}; nothing was tried", reason="INVALID_ARGUMENT", code="INVALID_ARGUMENT"
     )

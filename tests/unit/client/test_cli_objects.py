@@ -152,3 +152,9 @@ def test_which_of_two_deleted_repositories_is_meant_is_asked(run: Run, path: str
     assert refused.exit_code == 1
     assert all(repository_id in refused.stderr for repository_id in ids)
     assert run("repo", "undelete", ids[0]).stdout == f"{path} is back\n"
+
+
+def test_words_in_an_error_do_not_choose_the_exit_code(run, path, commits):
+    missing = run("file", "get", path, "nothing was tried")
+    assert "nothing was tried" in missing.stderr
+    assert missing.exit_code == 1
