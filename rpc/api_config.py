@@ -36,7 +36,8 @@ class ApiSection(Section):
         3 * MIB,
         ge=1,
         le=3 * MIB,
-        description="Largest blob that GetBlob answers in one message; ReadBlob streams the rest.",
+        description="Largest blob that GetBlob answers in one message; ReadBlob streams the rest. "
+        "Also the largest object of GetSignedBytes.",
     )
     diff_files_max: int = Field(
         3000, ge=1, description="Most changed files of one diff; the rest is left out and marked."

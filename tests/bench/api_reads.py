@@ -6,8 +6,8 @@ Three nodes as real processes, one client, one call after the other, all at one 
 nothing. Every question is asked N times of the API (consistency `local`, where not said
 otherwise), of a `git` process per call, and, where that can answer it, of one `git cat-file
 --batch` that stays open: in turn, so that what disturbs one disturbs all. git has a commit-graph.
-Printed are p50 and p99 in milliseconds and calls per second, the ratio of medians, the target that
-issue 5 sets, and whether it was met. `--quick` is for a look: a tenth of the calls.
+Printed are p50 and p99 in milliseconds and calls per second, the ratio of medians, the target,
+and whether it was met. `--quick` is for a look: a tenth of the calls.
 
 No row asks about the same commit, or the same commit and path, twice, so nothing is answered that
 was answered before; what a node keeps of the repository (objects, parsed trees, what differs
