@@ -27,7 +27,7 @@ class _WrongKind(InvalidArgument, ValueError):
 def choice(what: str, values: Mapping[str, _Value], asked: str) -> _Value:
     """The value that a word stands for. Raises InvalidArgument."""
     if asked not in values:
-        raise _refusal(_none_of(what, asked, values))
+        raise InvalidArgument.unsent(_none_of(what, asked, values))
     return values[asked]
 
 
@@ -42,19 +42,15 @@ def check_action(action: FileAction) -> None:
     if action.kind not in _ACTION_KINDS:
         text = _none_of("kind", action.kind, _ACTION_KINDS)
         if action.kind.lower() not in _ACTION_KINDS:
-            raise _refusal(f"{action.path!r}: {text}", _WrongKind)
+            raise _WrongKind.unsent(f"{action.path!r}: {text}")
         _warn(f"{text}; taken as {action.kind.lower()!r}")
     if action.mode and action.mode not in _FILE_MODES:
         known = ", ".join(oct(mode) for mode in _FILE_MODES)
-        raise _refusal(f"{action.path!r}: mode {oct(action.mode)} is none of {known}")
+        raise InvalidArgument.unsent(f"{action.path!r}: mode {oct(action.mode)} is none of {known}")
 
 
 def _none_of(what: str, asked: str, words: Iterable[str]) -> str:
     return f"{what} {asked!r} is none of {', '.join(repr(word) for word in words if word)}"
-
-
-def _refusal(text: str, kind: type[InvalidArgument] = InvalidArgument) -> InvalidArgument:
-    return kind.unsent(text)
 
 
 def _warn(text: str) -> None:
