@@ -32,7 +32,7 @@ from quorepo.cluster.peer.held import HeldPacks
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.raft.replica_log import LogRecord
+from quorepo.cluster.raft.journal import LogEntry
 from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.pack_table import (
     disposable_repositories,
@@ -221,12 +221,12 @@ class Sweeper:
         return removed
 
 
-def _read_log(raft: RaftGroup, scanned: int, bytes_max: int) -> list[LogRecord]:
+def _read_log(raft: RaftGroup, scanned: int, bytes_max: int) -> list[LogEntry]:
     start = max(scanned + 1, raft.log.first_index)
     return raft.log.read(start, raft.log.last_index + 1, bytes_max)
 
 
-def _named_in(records: Sequence[LogRecord]) -> set[bytes]:
+def _named_in(records: Sequence[LogEntry]) -> set[bytes]:
     """The packs that entries add; those that they bring along too, which apply may just write."""
     named: set[bytes] = set()
     for data, index, _ in records:

@@ -23,7 +23,7 @@ from quorepo.cluster.raft.entries import (
     payload_of,
 )
 from quorepo.cluster.raft.interface import PackNeed
-from quorepo.cluster.raft.replica_log import LogRecord
+from quorepo.cluster.raft.journal import LogEntry
 from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
@@ -119,7 +119,7 @@ class Appending(Engine):
             self.leader = node
         self.note_contact(node)
 
-    def _beyond_commit(self, message: Message) -> tuple[int, int, list[LogRecord]]:
+    def _beyond_commit(self, message: Message) -> tuple[int, int, list[LogEntry]]:
         """The append without what is committed here: that part is in every later leader's log
         (Raft 5.4.3) and maybe cut from ours."""
         prev, prev_term, entries = message["prevLogIdx"], message["prevLogTerm"], message["entries"]
@@ -145,7 +145,7 @@ class Appending(Engine):
             index -= 1
         return index
 
-    def _take_entries(self, node: Node, prev: int, entries: Sequence[LogRecord]) -> int:
+    def _take_entries(self, node: Node, prev: int, entries: Sequence[LogEntry]) -> int:
         """Appends what is new; returns up to where the log is the leader's now.
 
         Entries are removed only when they contradict the leader's, never because they lie behind
@@ -205,7 +205,7 @@ class Appending(Engine):
             return ()
         return needs
 
-    def _want_packs_behind(self, node: Node, index: int, entries: Sequence[LogRecord]) -> None:
+    def _want_packs_behind(self, node: Node, index: int, entries: Sequence[LogEntry]) -> None:
         """Entry `index` is held back: the packs of those behind it can come at the same time."""
         needs: list[PackNeed] = []
         for data, behind, _ in entries:

@@ -42,7 +42,7 @@ class ConfigurationHistory:
         """The log was cut from `index` on; returns whether another configuration is in force
         now."""
         before = len(self._known)
-        # The first is committed, so it is never cut (ReplicaLog.truncate_from sees to that).
+        # The first is committed, so it is never cut (GroupLog.truncate_from sees to that).
         while len(self._known) > 1 and self._known[-1][0] >= index:
             del self._known[-1]
         return len(self._known) != before

@@ -19,9 +19,9 @@ import random
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from quorepo.cluster.raft.group_log import GroupLog
 from quorepo.cluster.raft.interface import ApplySink, DiskSpace, PackGate, RaftConfig
 from quorepo.cluster.raft.pin import SyncObj, SyncObjConf
-from quorepo.cluster.raft.replica_log import ReplicaLog
 from quorepo.cluster.raft.stand_ins import EngineTransport, Node, NothingToPoll
 from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
@@ -46,7 +46,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         *,
         group: int,
         replica_id: str,
-        log: ReplicaLog,
+        log: GroupLog,
         applied_index: int,
         config: RaftConfig,
         sink: ApplySink,
@@ -104,7 +104,6 @@ class Engine(SyncObj):  # type: ignore[misc]
         Nothing has looked at that one: autoTick is off, and there is no peer yet. So everything
         that SyncObj.__init__ restores from a journal is restored here.
         """
-        group_log = self.log.for_pysyncobj
         if applied_index > self.log.last_index:
             raise FatalError(
                 f"group {self.group}: the state holds entry {applied_index}, but the journal ends "
@@ -112,12 +111,12 @@ class Engine(SyncObj):  # type: ignore[misc]
                 "empty disk and let it rejoin",
                 exit_code=FatalError.EXIT_IO_ERROR,
             )
-        self._SyncObj__raftLog = group_log
+        self._SyncObj__raftLog = self.log
         # Never raised to the last entry's term, as pysyncobj does: GroupLog refuses a vote file
         # that is older than the log, because this replica may have voted in the terms that the
         # file lost.
-        self._SyncObj__raftCurrentTerm = group_log.getCurrentTerm()
-        self._SyncObj__votedForNodeId = group_log.getVotedForNodeId()
+        self._SyncObj__raftCurrentTerm = self.log.getCurrentTerm()
+        self._SyncObj__votedForNodeId = self.log.getVotedForNodeId()
         # What is applied is committed, and index 1 is the same in every log (entries.FIRST_ENTRY).
         self._SyncObj__raftCommitIndex = max(1, applied_index)
         self._SyncObj__raftLastApplied = applied_index

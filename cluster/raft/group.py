@@ -26,6 +26,7 @@ from quorepo.cluster.raft.deadlines import Deadlines, Wait
 from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import CANDIDATE, LEADER, Node
 from quorepo.cluster.raft.entries import NO_OP, encode_entry
+from quorepo.cluster.raft.group_log import GroupLog
 from quorepo.cluster.raft.heard import Heard
 from quorepo.cluster.raft.interface import (
     ApplySink,
@@ -42,7 +43,6 @@ from quorepo.cluster.raft.log_time import LogTime
 from quorepo.cluster.raft.membership import Membership
 from quorepo.cluster.raft.progress import Flow
 from quorepo.cluster.raft.read_index import ReadIndex
-from quorepo.cluster.raft.replica_log import ReplicaLog
 from quorepo.cluster.raft.replication import Replication
 from quorepo.cluster.raft.snapshots import Snapshots
 from quorepo.cluster.raft.wire import Message
@@ -85,7 +85,7 @@ class RaftGroup(
         group: int,
         replica_id: str,
         start: GroupStart,
-        log: ReplicaLog,
+        log: GroupLog,
         config: RaftConfig,
         sink: ApplySink,
         gate: PackGate,

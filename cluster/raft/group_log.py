@@ -47,7 +47,7 @@ class LogView(Sequence[LogEntry]):
     def __iter__(self) -> Iterator[LogEntry]:
         index = self._start
         while index < self._stop:
-            entries = self._log.entries(index, _VIEW_BYTES, self._stop - index)
+            entries = self._log.read(index, self._stop, _VIEW_BYTES)
             if not entries:
                 return
             yield from entries
@@ -66,11 +66,11 @@ class LogView(Sequence[LogEntry]):
                 raise ValueError(f"a slice of the log cannot have the step {step}")
             if item.stop is None:
                 return LogView(self._log, self._start + start, self._stop)
-            return self._log.entries(self._start + start, sys.maxsize, max(0, stop - start))
+            return self._log.read(self._start + start, self._start + stop, sys.maxsize)
         position = item + len(self) if item < 0 else item
         if not 0 <= position < len(self):
             raise IndexError(f"position {item} of {len(self)} entries")
-        found = self._log.entries(self._start + position, 0, 1)
+        found = self._log.read(self._start + position, self._start + position + 1, 0)
         if not found:
             raise IndexError(f"entry {self._start + position} is not in the log any more")
         return found[0]
@@ -100,7 +100,7 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
         self._first: LogEntry | None = None
         self._last: LogEntry | None = None
         if journal.last_index(group) == 0:
-            self.add(*FOUNDING_ENTRY)
+            self.append(*FOUNDING_ENTRY)
             journal.sync()
         self._check_votes_are_of_this_log()
 
@@ -116,11 +116,7 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
             exit_code=FatalError.EXIT_IO_ERROR,
         )
 
-    # For the engine's own overrides: by Raft index.
-
-    @property
-    def group(self) -> int:
-        return self._group
+    # For the parts of a group: by Raft index.
 
     @property
     def first_index(self) -> int:
@@ -135,45 +131,72 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
     @property
     def last_term(self) -> int:
         """The last entry's term; 0 after `clear`."""
-        return self.term_at(self.last_index) or 0
+        return self._journal.term_at(self._group, self.last_index) or 0
 
     @property
     def durable_index(self) -> int:
         """The last synced entry: all that may be acknowledged or counted for this replica."""
         return self._journal.durable_index(self._group)
 
-    def term_at(self, index: int) -> int | None:
-        """The term of the entry at a Raft index; None when it is not in the log. Reads nothing."""
-        return self._journal.term_at(self._group, index)
+    def has(self, index: int) -> bool:
+        return self.first_index <= index <= self.last_index
 
-    def entries(self, from_index: int, bytes_max: int, count_max: int) -> list[LogEntry]:
-        """Entries from a Raft index on, in order.
+    def term_at(self, index: int) -> int:
+        """The term of an entry, without a read. Raises FatalError if the log lacks the entry."""
+        term = self._journal.term_at(self._group, index)
+        if term is None:
+            raise FatalError(
+                f"entry {index} of group {self._group} is not in the log "
+                f"({self.first_index} to {self.last_index})"
+            )
+        return term
+
+    def read(self, start: int, stop: int, bytes_max: int) -> list[LogEntry]:
+        """Entries from `start` up to, not including, `stop`.
 
         Args:
-            bytes_max: of data in all; the first entry comes however large it is.
-            count_max: entries at most.
-
-        Returns:
-            Empty when `from_index` is behind the last entry or `count_max` is 0.
+            bytes_max: limits the sum of their data; the first entry comes however large it is.
 
         Raises:
-            LookupError: `from_index` is below `first_index`: it was dropped.
+            LookupError: `start` is below `first_index`: it was dropped.
         """
-        return self._journal.read(self._group, from_index, from_index + count_max, bytes_max)
+        return self._journal.read(self._group, start, max(start, stop), bytes_max)
 
-    def truncate_from(self, index: int) -> None:
-        """Removes the entries from a Raft index on; durable with the next `sync`."""
+    def append(self, data: bytes, index: int, term: int) -> None:
+        """Adds an entry after the last one. The journal's next sync makes it durable."""
+        entry = (bytes(data), index, term)
+        self._journal.append(self._group, index, term, entry[0])
+        self._last = entry
+
+    def truncate_from(self, index: int, commit_index: int) -> None:
+        """Removes the entries from `index` on. Raises FatalError when one of them is committed."""
+        if index <= commit_index:
+            raise FatalError(
+                f"group {self._group} was asked to remove entry {index}, but entries up to "
+                f"{commit_index} are committed: two leaders contradict each other, or a replica "
+                "lost what it had acknowledged"
+            )
         self._first = self._last = None
         self._journal.truncate_from(self._group, index)
 
-    def drop_prefix(self, index: int) -> None:
-        """Removes the entries before a Raft index, which must be in the log; durable on return."""
+    def drop_prefix(self, index: int, commit_index: int) -> None:
+        """Removes the entries before `index`, which is committed; durable on return."""
+        if index > commit_index:
+            raise FatalError(
+                f"group {self._group} was asked to cut its log before entry {index}, but only "
+                f"{commit_index} is committed"
+            )
         self._first = None
         self._journal.drop_prefix(self._group, index)
 
-    def restart_at(self, index: int, term: int) -> None:
-        """Forgets all entries and begins with an entry that has an index and a term and says
-        nothing; durable on return."""
+    def restart_at(self, index: int, term: int, commit_index: int) -> None:
+        """Forgets all entries: the log begins with (index, term), of which only the term is known.
+        Durable on return."""
+        if index <= commit_index:
+            raise FatalError(
+                f"group {self._group} was asked to begin its log anew at entry {index}, but "
+                f"{commit_index} is committed"
+            )
         self._first = self._last = None
         self._journal.restart_at(self._group, index, term, FOUNDING_ENTRY[0] + bytes(8))
 
@@ -201,31 +224,24 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
         """Removes the journal's oldest segment if no group needs it; False when it has to stay."""
         return self._journal.free_segment()
 
-    def sync(self) -> None:
-        """Makes everything added and truncated durable, in all groups of the node."""
-        self._journal.sync()
+    # pysyncobj's interface: by position. Its methods that remove entries do not know the commit
+    # index, so the engine refuses every path of pysyncobj that leads to them.
 
-    # pysyncobj's interface: by position.
-
-    def add(self, command: bytes, idx: int, term: int) -> None:
-        """Appends an entry that follows the last one; acknowledge it only once it is synced."""
-        entry = (bytes(command), idx, term)
-        self._journal.append(self._group, idx, term, entry[0])
-        self._last = entry
+    add = append
 
     def clear(self) -> None:
         """Removes all entries; whatever index is added next begins the log."""
-        self.truncate_from(self.first_index)
+        self.truncate_from(self.first_index, commit_index=-1)
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Removes the entries from a position on."""
         if 0 <= entryFrom < len(self):
-            self.truncate_from(self.first_index + entryFrom)
+            self.truncate_from(self.first_index + entryFrom, commit_index=-1)
 
     def deleteEntriesTo(self, entryTo: int) -> None:
         """Removes the entries before a position, which must be there; durable on return."""
         if entryTo > 0:
-            self.drop_prefix(self.first_index + entryTo)
+            self.drop_prefix(self.first_index + entryTo, commit_index=self.last_index)
 
     @overload
     def __getitem__(self, item: int) -> LogEntry: ...

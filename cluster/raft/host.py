@@ -43,7 +43,6 @@ from quorepo.cluster.raft.interface import (
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.poller import Connection, Stoppable
 from quorepo.cluster.raft.read_index import Reads
-from quorepo.cluster.raft.replica_log import GroupLogLike, ReplicaLog
 from quorepo.cluster.raft.status_board import StatusBoard
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import Message, WireError, decode_message, encode_message
@@ -75,7 +74,7 @@ class RaftHost:
         clock_ms: Callable[[], int],
         rng: random.Random,
         monotonic: Callable[[], float] = time.monotonic,
-        open_log: Callable[[int], GroupLogLike] | None = None,
+        open_log: Callable[[int], GroupLog] | None = None,
         space: DiskSpace | None = None,
         snapshots: SnapshotClient | None = None,
     ) -> None:
@@ -106,7 +105,7 @@ class RaftHost:
         self._touched: set[int] = set(groups)  # groups to which something happened
         self._thread = threading.Thread(target=self._run, name="raft", daemon=True)
 
-        def default_log(group: int) -> GroupLogLike:
+        def default_log(group: int) -> GroupLog:
             return GroupLog(journal, group, VoteFile(votes_dir / f"group-{group}.vote"))
 
         self._groups = {
@@ -114,7 +113,7 @@ class RaftHost:
                 group=group,
                 replica_id=replica_id,
                 start=start,
-                log=ReplicaLog(group, (open_log or default_log)(group)),
+                log=(open_log or default_log)(group),
                 config=config,
                 sink=sink,
                 gate=gate,

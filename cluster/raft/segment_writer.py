@@ -45,7 +45,7 @@ class SegmentWriter:
         self._clock_s = clock_s
         self._descriptor: int | None = None
         self._queue: list[bytes] = []
-        self._queued_bytes = 0
+        self.queued_bytes = 0
 
     def open(self, segment: Segment, written_bytes: int, batch: int) -> None:
         """Goes on with `segment`, which has `written_bytes` and ends with batch number `batch`.
@@ -56,10 +56,10 @@ class SegmentWriter:
         self.close()
         with fatal_on_os_error("open", segment.path):
             self._descriptor = os.open(segment.path, os.O_WRONLY)
-        self._segment = segment
+        self.segment = segment
         self._number = segment.header.number
         self._seed = segment.header.seed
-        self._written_bytes = written_bytes
+        self.written_bytes = written_bytes  # without the queue and the zeros at the end
         self._file_bytes = written_bytes
         self._batch = batch
 
@@ -69,15 +69,15 @@ class SegmentWriter:
         Raises FatalError (EXIT_IO_ERROR); the writer must not be used after that.
         """
         assert self._descriptor is not None, "open comes first"
-        if self._file_bytes > self._written_bytes:
-            with fatal_on_os_error("trim", self._segment.path):
+        if self._file_bytes > self.written_bytes:
+            with fatal_on_os_error("trim", self.segment.path):
                 failpoint("journal.trim.before_truncate")
-                os.ftruncate(self._descriptor, self._written_bytes)
+                os.ftruncate(self._descriptor, self.written_bytes)
                 failpoint("journal.trim.before_fsync")
                 os.fsync(self._descriptor)
                 failpoint("journal.trim.done")
-            self._file_bytes = self._written_bytes
-        return self._written_bytes
+            self._file_bytes = self.written_bytes
+        return self.written_bytes
 
     def close(self) -> None:
         """Closes the file without writing. May be called again."""
@@ -85,25 +85,12 @@ class SegmentWriter:
             os.close(self._descriptor)
             self._descriptor = None
 
-    @property
-    def segment(self) -> Segment:
-        return self._segment
-
-    @property
-    def written_bytes(self) -> int:
-        """The length of the segment, without what is queued and without zeros behind it."""
-        return self._written_bytes
-
-    @property
-    def queued_bytes(self) -> int:
-        return self._queued_bytes
-
     def queue(self, kind: Kind, group: int, index: int, term: int, data: bytes) -> Place:
         """Queues a record; returns where it stands after the next `write_batch`."""
-        offset = self._written_bytes + BATCH_BYTES + self._queued_bytes
+        offset = self.written_bytes + BATCH_BYTES + self.queued_bytes
         record = encode_record(self._seed, kind, group, index, term, data)
         self._queue.append(record)
-        self._queued_bytes += len(record)
+        self.queued_bytes += len(record)
         return Place(self._number, offset, len(data))
 
     def write_batch(self) -> None:
@@ -112,19 +99,19 @@ class SegmentWriter:
         Raises FatalError (EXIT_IO_ERROR); the writer must not be used after that.
         """
         assert self._descriptor is not None, "open comes first"
-        path = self._segment.path
+        path = self.segment.path
         begin = encode_batch(
-            self._segment.header, self._batch + 1, self._written_bytes, self._queued_bytes
+            self.segment.header, self._batch + 1, self.written_bytes, self.queued_bytes
         )
         data = b"".join((begin, *self._queue))
-        written_bytes = self._written_bytes + len(data)
+        written_bytes = self.written_bytes + len(data)
         if written_bytes > self._file_bytes:
             # Large batches are few, and would take twice their time to write.
             data += bytes(self._ahead_bytes if 2 * len(data) <= self._ahead_bytes else 0)
-            self._file_bytes = self._written_bytes + len(data)
+            self._file_bytes = self.written_bytes + len(data)
         with fatal_on_os_error("write", path):
             failpoint("journal.sync.before_write")
-            write_fully(self._descriptor, data, self._written_bytes)
+            write_fully(self._descriptor, data, self.written_bytes)
         with fatal_on_os_error("sync", path):
             failpoint("journal.sync.before_fsync")
             started_s = self._clock_s()
@@ -132,8 +119,8 @@ class SegmentWriter:
             took_s = self._clock_s() - started_s
             failpoint("journal.sync.done")
         self._batch += 1
-        self._written_bytes = written_bytes
+        self.written_bytes = written_bytes  # without the queue and the zeros at the end
         self._queue.clear()
-        self._queued_bytes = 0
+        self.queued_bytes = 0
         if self._on_sync is not None:
             self._on_sync(took_s)

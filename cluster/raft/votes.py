@@ -45,35 +45,16 @@ class VoteFile:
         Raises:
             FatalError: damaged or unreadable (EXIT_IO_ERROR), or of a newer format (EXIT_CONFIG).
         """
-        self._path = path
-        self._term = 0
-        self._voted_for: str | None = None
+        self.path = path
+        self.term = 0  # the highest term that this replica has seen
+        self.voted_for: str | None = None  # the replica that got the vote in `term`
         with fatal_on_os_error("read", path):
-            self._exists = path.exists()
-            if self._exists:
+            self.exists = path.exists()
+            if self.exists:
                 sync_directory(path.parent)
-            data = path.read_bytes() if self._exists else None
+            data = path.read_bytes() if self.exists else None
         if data is not None:
-            self._term, self._voted_for = self._decode(data)
-
-    @property
-    def path(self) -> Path:
-        return self._path
-
-    @property
-    def exists(self) -> bool:
-        """Whether anything was ever stored."""
-        return self._exists
-
-    @property
-    def term(self) -> int:
-        """The highest term that this replica has seen; 0 at first."""
-        return self._term
-
-    @property
-    def voted_for(self) -> str | None:
-        """The replica that got the vote in `term`."""
-        return self._voted_for
+            self.term, self.voted_for = self._decode(data)
 
     def store(self, term: int, voted_for: str | None) -> None:
         """Stores both; durable on return. Does nothing when they are stored already.
@@ -83,19 +64,19 @@ class VoteFile:
             and for a
                 second vote in one term.
         """
-        if self._exists and (term, voted_for) == (self._term, self._voted_for):
+        if self.exists and (term, voted_for) == (self.term, self.voted_for):
             return
-        if term < self._term:
-            raise FatalError(f"term {term} is older than term {self._term} in {str(self._path)!r}")
-        if term == self._term and self._voted_for not in (None, voted_for):
+        if term < self.term:
+            raise FatalError(f"term {term} is older than term {self.term} in {str(self.path)!r}")
+        if term == self.term and self.voted_for not in (None, voted_for):
             raise FatalError(
-                f"{voted_for!r} cannot have the vote of term {term} in {str(self._path)!r}: "
-                f"{self._voted_for!r} has it"
+                f"{voted_for!r} cannot have the vote of term {term} in {str(self.path)!r}: "
+                f"{self.voted_for!r} has it"
             )
-        replace_durably(self._path, [_encode(term, voted_for)], REPLACE)
-        self._exists = True
-        self._term = term
-        self._voted_for = voted_for
+        replace_durably(self.path, [_encode(term, voted_for)], REPLACE)
+        self.exists = True
+        self.term = term
+        self.voted_for = voted_for
 
     def _decode(self, data: bytes) -> tuple[int, str | None]:
         body, crc = data[: -_CRC.size], data[-_CRC.size :]
@@ -106,7 +87,7 @@ class VoteFile:
             raise self._damaged("it does not begin as a vote file does")
         if version > FORMAT_VERSION:
             raise FatalError(
-                f"vote file {str(self._path)!r} has format version {version}, and this program "
+                f"vote file {str(self.path)!r} has format version {version}, and this program "
                 f"knows up to {FORMAT_VERSION}; start this node with the release that wrote it, or "
                 "a newer one",
                 exit_code=FatalError.EXIT_CONFIG,
@@ -120,7 +101,7 @@ class VoteFile:
 
     def _damaged(self, what: str) -> FatalError:
         return FatalError(
-            f"vote file {str(self._path)!r} is damaged: {what}; without it this node could vote "
+            f"vote file {str(self.path)!r} is damaged: {what}; without it this node could vote "
             "twice in a term: check the disk, move the data directory away, and let the node "
             "rejoin with an empty one",
             exit_code=FatalError.EXIT_IO_ERROR,

@@ -123,7 +123,7 @@ class Ledger:
             return (0, None)
         if self._vote_inodes.get(group) is not inode:
             vote = VoteFile.__new__(VoteFile)
-            vote._path = cast(Path, name)
+            vote.path = cast(Path, name)
             self._votes[group] = vote._decode(bytes(inode.data[: inode.durable_bytes]))
             self._vote_inodes[group] = inode
         return self._votes[group]

@@ -88,7 +88,7 @@ def _learners_are_counted() -> None:
 
 def _votes_in_memory() -> None:
     def store(self: Any, term: int, voted_for: str | None) -> None:
-        self._exists, self._term, self._voted_for = True, term, voted_for
+        self.exists, self.term, self.voted_for = True, term, voted_for
 
     votes.VoteFile.store = store  # type: ignore[method-assign]
 

@@ -19,7 +19,6 @@ from quorepo.cluster.raft.entries import encode_entry
 from quorepo.cluster.raft.group_log import GroupLog
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.raft.replica_log import ReplicaLog
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.sweep import Retention, Sweeper
 from quorepo.storage.layout import GroupLayout, fsync_dir, fsync_file
@@ -63,7 +62,7 @@ class SweptReplica:
         """A process, on what the disk has."""
         self.journal = Journal.open(self.folder / "journal")
         votes = VoteFile(self.folder / "vote")
-        self.replica_log = ReplicaLog(GROUP, GroupLog(self.journal, GROUP, votes))
+        self.replica_log = GroupLog(self.journal, GROUP, votes)
         self.store = cast(WatchedStore, WatchedStore.open(self.layout))
         self.held = HeldPacks()
 

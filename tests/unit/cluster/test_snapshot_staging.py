@@ -168,7 +168,7 @@ def start_again(layout: GroupLayout) -> tuple[int, int, bytes]:
         finish_interrupted(layout, store, journal)
         log = GroupLog(journal, GROUP, VoteFile(layout.data_dir / "vote"))
         assert log.first_index - 1 <= store.applied_index <= log.last_index
-        if log.term_at(store.applied_index) is not None and store.applied_index:
+        if log.has(store.applied_index) and store.applied_index:
             assert log.term_at(store.applied_index) == store.applied_term
         found = store.applied_index, log.first_index, store.export()
     store.close()

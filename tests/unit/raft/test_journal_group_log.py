@@ -142,24 +142,38 @@ def test_last_and_first_entry_cost_no_read(
         assert (log[0][1], log[-1][1]) == (1, 10)
 
 
-def test_entries_keeps_both_bounds(log: GroupLog) -> None:
+def test_read_keeps_both_bounds(log: GroupLog) -> None:
     fill(log, 20, bytes(10))
-    assert [e[1] for e in log.entries(5, 35, 100)] == [5, 6, 7]
-    assert [e[1] for e in log.entries(5, 1000, 2)] == [5, 6]
-    assert [e[1] for e in log.entries(5, 0, 9)] == [5]
-    assert log.entries(21, 1000, 9) == []
-    assert log.entries(5, 1000, 0) == []
+    assert [e[1] for e in log.read(5, 105, 35)] == [5, 6, 7]
+    assert [e[1] for e in log.read(5, 7, 1000)] == [5, 6]
+    assert [e[1] for e in log.read(5, 14, 0)] == [5]
+    assert log.read(21, 30, 1000) == []
+    assert log.read(5, 5, 1000) == []
     log.deleteEntriesTo(9)
     assert log.first_index == 10
     with pytest.raises(LookupError):
-        log.entries(9, 1000, 1)
+        log.read(9, 10, 1000)
 
 
 def test_terms_are_known_without_reading(log: GroupLog) -> None:
     log.setCurrentTerm(3, None)
     log.add(b"x", 2, 3)
-    assert [log.term_at(index) for index in (0, 1, 2, 3)] == [None, 0, 3, None]
+    terms = [log.term_at(index) if log.has(index) else None for index in (0, 1, 2, 3)]
+    assert terms == [None, 0, 3, None]
     assert log.last_term == 3
+    with pytest.raises(FatalError, match="entry 3 of group 1 is not in the log"):
+        log.term_at(3)
+
+
+def test_no_cut_crosses_the_commit_index(log: GroupLog) -> None:
+    fill(log, 10)
+    with pytest.raises(FatalError, match="remove entry 5"):
+        log.truncate_from(5, commit_index=5)
+    with pytest.raises(FatalError, match="cut its log before entry 6"):
+        log.drop_prefix(6, commit_index=5)
+    with pytest.raises(FatalError, match="anew at entry 5"):
+        log.restart_at(5, 0, commit_index=5)
+    assert (log.first_index, log.last_index) == (1, 10)
 
 
 def test_other_steps_of_a_slice_are_refused(log: GroupLog) -> None:
