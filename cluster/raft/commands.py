@@ -36,7 +36,7 @@ from quorepo.cluster.raft.entries import (
     encode_entry,
 )
 from quorepo.cluster.raft.interface import Outcome, Proposal
-from quorepo.cluster.raft.progress import Progress
+from quorepo.cluster.raft.replication import Progress
 from quorepo.cluster.raft.wire import Message, Refusal
 from quorepo.storage.errors import FatalError
 

@@ -41,9 +41,8 @@ from quorepo.cluster.raft.interface import (
 )
 from quorepo.cluster.raft.log_time import LogTime
 from quorepo.cluster.raft.membership import Membership
-from quorepo.cluster.raft.progress import Flow
 from quorepo.cluster.raft.read_index import ReadIndex
-from quorepo.cluster.raft.replication import Replication
+from quorepo.cluster.raft.replication import Flow, Replication
 from quorepo.cluster.raft.snapshots import Snapshots
 from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError

@@ -11,11 +11,12 @@ invent data.
 
 from __future__ import annotations
 
+import collections
 import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeVar
@@ -25,7 +26,6 @@ from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.engine import Node
 from quorepo.cluster.raft.group import LeaderWait, RaftGroup, Transfer
 from quorepo.cluster.raft.group_log import GroupLog
-from quorepo.cluster.raft.inbox import Inbox
 from quorepo.cluster.raft.interface import (
     AmpleSpace,
     ApplySink,
@@ -41,19 +41,23 @@ from quorepo.cluster.raft.interface import (
     SnapshotClient,
 )
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.raft.poller import Connection, Stoppable
+from quorepo.cluster.raft.poller import Connection, Poller, Stoppable
 from quorepo.cluster.raft.read_index import Reads
-from quorepo.cluster.raft.status_board import StatusBoard
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import Message, WireError, decode_message, encode_message
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["RaftHost"]
+__all__ = ["Inbox", "RaftHost", "StatusBoard"]
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+
+# Indexes in the published status may be this old, since they change with every step; who leads, who
+# is connected and who is a member is told at once.
+_INTERVAL_S = 0.02
 
 
 class RaftHost:
@@ -428,3 +432,128 @@ def _refused(reason: str) -> Future[Proposal]:
     future: Future[Proposal] = Future()
     future.set_result(Proposal(Outcome.NOT_APPLIED, reason=reason))
     return future
+
+
+class Inbox:
+    """Thread-safe but for `take` and `rest`, which are the Raft thread's."""
+
+    def __init__(self) -> None:
+        self.work: collections.deque[
+            tuple[Callable[..., None], tuple[Any, ...], Stoppable | None]
+        ] = collections.deque()
+        self._lock = threading.Lock()
+        self._poller: Poller | None = None  # while there is a thread
+        self._resting = False  # the thread is in the poller, or on its way, with nothing to do
+        self._stopping = False
+        self._ended = False
+
+    def open(self) -> None:
+        """There is a thread from now on."""
+        self._poller = Poller()
+
+    def post(
+        self, action: Callable[..., None], *arguments: Any, waiter: Stoppable | None = None
+    ) -> None:
+        """Has the thread call `action`; when it ends first, `waiter` is stopped in its place."""
+        with self._lock:
+            if not self._ended:
+                self.work.append((action, arguments, waiter))
+                self._wake()
+                return
+        if waiter is not None:
+            waiter.stop()
+
+    def serve(self, connection: Connection) -> None:
+        """Has the thread serve `connection`, which it closes when it ends."""
+        self.post(lambda: self._served().add(connection), waiter=connection)
+
+    def release(self, connection: Connection) -> None:
+        """Closes a connection that was given to `serve`."""
+        self.post(lambda: self._served().remove(connection), waiter=connection)
+
+    def take(self) -> None:
+        """Does what there is now, and nothing that comes meanwhile: it must end under any load."""
+        for _ in range(len(self.work)):
+            action, arguments, _ = self.work.popleft()
+            action(*arguments)
+
+    def rest(self, timeout_s: float) -> bool:
+        """Waits until there is something to do; False: the thread is to end."""
+        with self._lock:
+            if self._stopping:
+                return False
+            self._resting = not self.work
+        # Connections are served under any load too.
+        ready = self._served().wait(timeout_s if self._resting else 0)
+        self._resting = False  # before: what comes by a connection needs no second waking
+        self._served().serve(ready)
+        return True
+
+    def stop(self) -> None:
+        """Ends the `rest` that is under way, or else the next one."""
+        with self._lock:
+            self._stopping = True
+            self._wake()
+
+    def end(self) -> bool:
+        """Stops everybody who still waits; False when that was done before."""
+        with self._lock:
+            if self._ended:
+                return False
+            self._ended = True
+            left = list(self.work)
+            self.work.clear()
+            poller, self._poller = self._poller, None
+        if poller is not None:
+            poller.close()
+        for _, _, waiter in left:
+            if waiter is not None and not waiter.done:
+                waiter.stop()
+        return True
+
+    def _served(self) -> Poller:
+        assert self._poller is not None, "open comes first"
+        return self._poller
+
+    def _wake(self) -> None:
+        if self._resting and self._poller is not None:
+            self._resting = False
+            self._poller.wake()
+
+
+class StatusBoard:
+    """The newest picture of each group."""
+
+    def __init__(self, groups: Mapping[int, RaftGroup], now: float) -> None:
+        self._groups = groups
+        self._published = {number: group.build_status() for number, group in groups.items()}
+        self._keys: dict[int, tuple[object, ...]] = {}
+        self._indexes: dict[int, tuple[object, ...]] = {}
+        self._at = dict.fromkeys(groups, now)
+        self._stale: set[int] = set()
+
+    def get(self, group: int) -> GroupStatus:
+        """Thread-safe: a picture is replaced, never changed."""
+        return self._published[group]
+
+    def publish(self, changed: Iterable[int], now: float) -> None:
+        """Something may have happened to the groups `changed`. For the Raft thread."""
+        self._stale.update(changed)
+        for number in list(self._stale):
+            group = self._groups[number]
+            key = group.status_key()
+            is_same = key == self._keys.get(number)
+            if is_same and now < self._at[number] + _INTERVAL_S:
+                continue
+            self._stale.discard(number)
+            indexes = group.status_indexes()
+            if is_same and indexes == self._indexes[number]:
+                continue  # as most groups are most of the time
+            self._published[number] = group.build_status()
+            self._keys[number] = key
+            self._indexes[number] = indexes
+            self._at[number] = now
+
+    def wake_at(self) -> list[float]:
+        """When the pictures that are out of date may be replaced."""
+        return [self._at[number] + _INTERVAL_S for number in self._stale]

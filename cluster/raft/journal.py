@@ -18,15 +18,27 @@ from __future__ import annotations
 import contextlib
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections import OrderedDict
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from quorepo.cluster.raft.durable import DirectoryLock, fatal_on_os_error, sync_directory
+from quorepo.cluster.raft.durable import (
+    DirectoryLock,
+    fatal_on_os_error,
+    sync_directory,
+    write_fully,
+)
 from quorepo.cluster.raft.log_index import LogIndex, Place
-from quorepo.cluster.raft.recovery import ROLL, Recovered, create_segment, recover
-from quorepo.cluster.raft.segment import RECORD_BYTES_MAX, Kind
-from quorepo.cluster.raft.segment_reader import SegmentReader
-from quorepo.cluster.raft.segment_writer import SegmentWriter
+from quorepo.cluster.raft.recovery import ROLL, Recovered, Segment, create_segment, damaged, recover
+from quorepo.cluster.raft.segment import (
+    BATCH_BYTES,
+    RECORD_BYTES_MAX,
+    RECORD_HEADER_BYTES,
+    Kind,
+    decode_record,
+    encode_batch,
+    encode_record,
+)
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
@@ -40,6 +52,12 @@ _LOCK_NAME = "LOCK"
 _MOVED_BYTES_MAX = 1024 * 1024
 _QUEUED_BYTES_MAX = 32 * 1024 * 1024
 _EMPTY = LogIndex()  # what a group without entries looks like; never changed
+
+_AHEAD_BYTES_MAX = 256 * 1024
+
+_OPEN_SEGMENTS_MAX = 8
+_RUN_BYTES_MAX = 1024 * 1024  # read at once
+_RUN_GAP_BYTES_MAX = 4096  # of other groups' records between two entries that are read at once
 
 
 class Journal:
@@ -438,3 +456,189 @@ class Journal:
         self._reader.close()
         self._writer.close()
         self._lock.release()
+
+
+class SegmentWriter:
+    """Appends to one segment at a time: a batch is one write and one fdatasync.
+
+    Syncing a file that has grown costs the file system an extra transaction, which takes twice
+    as long as the data. So a batch that reaches the end of the file adds zeros, and later batches
+    overwrite them. `trim` cuts the remaining zeros before anything depends on the length.
+    """
+
+    def __init__(
+        self,
+        segment_bytes_max: int,
+        on_sync: Callable[[float], None] | None,
+        clock_s: Callable[[], float],
+    ) -> None:
+        """Then `open`.
+
+        Args:
+            segment_bytes_max: when its user begins another segment.
+            on_sync: gets the seconds of each fdatasync, measured with `clock_s`.
+        """
+        # Of zeros behind a batch that makes the file longer.
+        self._ahead_bytes = min(_AHEAD_BYTES_MAX, segment_bytes_max // 4)
+        self._on_sync = on_sync
+        self._clock_s = clock_s
+        self._descriptor: int | None = None
+        self._queue: list[bytes] = []
+        self.queued_bytes = 0
+
+    def open(self, segment: Segment, written_bytes: int, batch: int) -> None:
+        """Goes on with `segment`, which has `written_bytes` and ends with batch number `batch`.
+
+        Nothing may be queued. Raises FatalError when the file cannot be opened.
+        """
+        assert not self._queue, "a queued record has a place in the segment before"
+        self.close()
+        with fatal_on_os_error("open", segment.path):
+            self._descriptor = os.open(segment.path, os.O_WRONLY)
+        self.segment = segment
+        self._number = segment.header.number
+        self._seed = segment.header.seed
+        self.written_bytes = written_bytes  # without the queue and the zeros at the end
+        self._file_bytes = written_bytes
+        self._batch = batch
+
+    def trim(self) -> int:
+        """Makes the file as long as what is written in it, durably; returns that length.
+
+        Raises FatalError (EXIT_IO_ERROR); the writer must not be used after that.
+        """
+        assert self._descriptor is not None, "open comes first"
+        if self._file_bytes > self.written_bytes:
+            with fatal_on_os_error("trim", self.segment.path):
+                failpoint("journal.trim.before_truncate")
+                os.ftruncate(self._descriptor, self.written_bytes)
+                failpoint("journal.trim.before_fsync")
+                os.fsync(self._descriptor)
+                failpoint("journal.trim.done")
+            self._file_bytes = self.written_bytes
+        return self.written_bytes
+
+    def close(self) -> None:
+        """Closes the file without writing. May be called again."""
+        if self._descriptor is not None:
+            os.close(self._descriptor)
+            self._descriptor = None
+
+    def queue(self, kind: Kind, group: int, index: int, term: int, data: bytes) -> Place:
+        """Queues a record; returns where it stands after the next `write_batch`."""
+        offset = self.written_bytes + BATCH_BYTES + self.queued_bytes
+        record = encode_record(self._seed, kind, group, index, term, data)
+        self._queue.append(record)
+        self.queued_bytes += len(record)
+        return Place(self._number, offset, len(data))
+
+    def write_batch(self) -> None:
+        """Writes what is queued, maybe nothing, as one batch and waits until the disk has it.
+
+        Raises FatalError (EXIT_IO_ERROR); the writer must not be used after that.
+        """
+        assert self._descriptor is not None, "open comes first"
+        path = self.segment.path
+        begin = encode_batch(
+            self.segment.header, self._batch + 1, self.written_bytes, self.queued_bytes
+        )
+        data = b"".join((begin, *self._queue))
+        written_bytes = self.written_bytes + len(data)
+        if written_bytes > self._file_bytes:
+            # Large batches are few, and would take twice their time to write.
+            data += bytes(self._ahead_bytes if 2 * len(data) <= self._ahead_bytes else 0)
+            self._file_bytes = self.written_bytes + len(data)
+        with fatal_on_os_error("write", path):
+            failpoint("journal.sync.before_write")
+            write_fully(self._descriptor, data, self.written_bytes)
+        with fatal_on_os_error("sync", path):
+            failpoint("journal.sync.before_fsync")
+            started_s = self._clock_s()
+            os.fdatasync(self._descriptor)
+            took_s = self._clock_s() - started_s
+            failpoint("journal.sync.done")
+        self._batch += 1
+        self.written_bytes = written_bytes  # without the queue and the zeros at the end
+        self._queue.clear()
+        self.queued_bytes = 0
+        if self._on_sync is not None:
+            self._on_sync(took_s)
+
+
+class SegmentReader:
+    """Random access to the records of a journal's segments."""
+
+    def __init__(self, segments: dict[int, Segment]) -> None:
+        """`segments` is the journal's own table; this class sees its changes."""
+        self._segments = segments
+        self._open: OrderedDict[int, int] = OrderedDict()  # segment number -> descriptor
+
+    def read(self, places: Sequence[Place]) -> list[bytes]:
+        """The data of the records at `places`, in that order.
+
+        Raises:
+            FatalError: an I/O error, or a record that does not pass any more.
+        """
+        found: list[bytes] = []
+        while len(found) < len(places):
+            found.extend(self._read_run(_run(places, len(found))))
+        return found
+
+    def forget(self, number: int) -> None:
+        """Closes a segment that is about to be removed."""
+        descriptor = self._open.pop(number, None)
+        if descriptor is not None:
+            os.close(descriptor)
+
+    def close(self) -> None:
+        """Closes all descriptors."""
+        for number in list(self._open):
+            self.forget(number)
+
+    def _read_run(self, run: Sequence[Place]) -> list[bytes]:
+        segment = self._segments[run[0].segment]
+        begin = run[0].offset
+        length = _end(run[-1]) - begin
+        with fatal_on_os_error("read", segment.path):
+            data = os.pread(self._descriptor(segment), length, begin)
+        found = []
+        seed = segment.header.seed
+        for place in run:
+            record = decode_record(data, place.offset - begin, seed)
+            if record is None or record.data_bytes != place.data_bytes:
+                raise damaged(
+                    segment.path, place.offset, "a record that passed before does not now"
+                )
+            found.append(data[record.data_offset : record.end])
+        return found
+
+    def _descriptor(self, segment: Segment) -> int:
+        number = segment.header.number
+        descriptor = self._open.get(number)
+        if descriptor is None:
+            descriptor = self._open[number] = os.open(segment.path, os.O_RDONLY)
+            if len(self._open) > _OPEN_SEGMENTS_MAX:
+                self.forget(next(iter(self._open)))
+        self._open.move_to_end(number)
+        return descriptor
+
+
+def _end(place: Place) -> int:
+    return place.offset + RECORD_HEADER_BYTES + place.data_bytes
+
+
+def _run(places: Sequence[Place], start: int) -> Sequence[Place]:
+    """The places from `start` on that are worth one read."""
+    first = before = places[start]
+    stop = start + 1
+    while stop < len(places):
+        place = places[stop]
+        if (
+            place.segment != first.segment
+            or not 0 <= place.offset - _end(before) <= _RUN_GAP_BYTES_MAX
+            or _end(place) - first.offset > _RUN_BYTES_MAX
+        ):
+            break
+        before = place
+        stop += 1
+    return places[start:stop]

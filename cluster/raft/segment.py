@@ -4,7 +4,7 @@ Owns the format. Pure: bytes in, values out; no file is opened here. Must not kn
 means for a group's log (recovery.py) nor what the entries hold.
 
     segment   header, then batches until the end of the file; behind those of the last segment
-              there may be zeros, which the next batches go over (segment_writer.py)
+              there may be zeros, which the next batches go over (journal.SegmentWriter)
     header    magic, version, header length, segment number, length of the segment before, salt,
               crc32 of these (this part is the same in every version), then one line per group
               that had entries when the segment began (group, first index, last index, last

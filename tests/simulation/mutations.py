@@ -33,7 +33,6 @@ from quorepo.cluster.raft import (
     recovery,
     replication,
     segment,
-    segment_writer,
     snapshots,
     votes,
 )
@@ -147,7 +146,7 @@ MUTATIONS: dict[str, Change] = {
         durable, "replace_durably", "os.fsync(descriptor)", "pass"
     ),
     "journal not synced": source(
-        segment_writer.SegmentWriter, "write_batch", "os.fdatasync(self._descriptor)", "pass"
+        journal.SegmentWriter, "write_batch", "os.fdatasync(self._descriptor)", "pass"
     ),
     "checksums not compared": source(
         segment,
@@ -169,7 +168,7 @@ MUTATIONS: dict[str, Change] = {
         "pass",
     ),
     "failed sync tried again": source(
-        segment_writer.SegmentWriter,
+        journal.SegmentWriter,
         "write_batch",
         "os.fdatasync(self._descriptor)",
         "try:\n"

@@ -16,7 +16,7 @@ from collections.abc import Callable
 from concurrent.futures import Future
 from typing import Any
 
-from quorepo.cluster.raft import durable, journal, recovery, segment_reader, segment_writer
+from quorepo.cluster.raft import durable, journal, recovery
 from quorepo.storage import inventory, layout, syncing, unsynced_packs
 from simulation.disk import Inode, VirtualDisk, VirtualPath
 
@@ -196,7 +196,7 @@ def install(seed: int) -> None:
     _os.forget_all()
     _secrets.rng.seed(seed)
     files = (layout, unsynced_packs)
-    for module in (durable, journal, segment_reader, segment_writer, syncing, inventory, *files):
+    for module in (durable, journal, syncing, inventory, *files):
         vars(module)["os"] = _os
     for module in files:
         vars(module)["open"] = _os.file

@@ -10,10 +10,9 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from quorepo.cluster.raft.engine import Node as RaftNode
-from quorepo.cluster.raft.host import RaftHost
+from quorepo.cluster.raft.host import RaftHost, StatusBoard
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.poller import Stoppable
-from quorepo.cluster.raft.status_board import StatusBoard
 
 if TYPE_CHECKING:
     from simulation.node import Node

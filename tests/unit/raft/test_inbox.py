@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from quorepo.cluster.raft.inbox import Inbox
+from quorepo.cluster.raft.host import Inbox
 
 
 class Frames:

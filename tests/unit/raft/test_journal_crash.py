@@ -14,7 +14,6 @@ from pathlib import Path
 import pytest
 
 import quorepo.cluster.raft.journal
-import quorepo.cluster.raft.segment_writer
 from quorepo.cluster.raft.durable import REPLACE_EDGES
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.recovery import CREATE, RECOVER, ROLL
@@ -35,7 +34,6 @@ def written_out(module: object) -> list[str]:
 
 # Every failpoint of the journal and of vote files, found in the source: none can be forgotten here.
 NAMES = [
-    *written_out(quorepo.cluster.raft.segment_writer),
     *written_out(quorepo.cluster.raft.journal),
     *(f"{prefix}.{edge}" for prefix in (CREATE, RECOVER, ROLL, REPLACE) for edge in REPLACE_EDGES),
 ]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from quorepo.cluster.raft.status_board import StatusBoard
+from quorepo.cluster.raft.host import StatusBoard
 
 
 class Group:
