@@ -90,7 +90,7 @@ class Compactor:
             durable = await loop.run_in_executor(None, self._stores[group].sync)
             pinned = self._pinned_index(group)
             first = await asyncio.wrap_future(
-                self._host.run_on(group, lambda raft: raft.compact(durable, pinned))
+                self._host.run_on(group, lambda raft: raft.snapshots.compact(durable, pinned))
             )
         if first > extent.first_index:
             self._metrics.compactions.labels(group).inc()

@@ -14,7 +14,7 @@ import dataclasses
 import math
 from collections.abc import Sequence
 
-from quorepo.cluster.raft.configuration import ConfigurationHistory
+from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import CANDIDATE, FOLLOWER, Engine, Node
 from quorepo.cluster.raft.entries import (
     decode_configuration,
@@ -24,6 +24,7 @@ from quorepo.cluster.raft.entries import (
 )
 from quorepo.cluster.raft.interface import PackNeed
 from quorepo.cluster.raft.journal import LogEntry
+from quorepo.cluster.raft.membership import Membership
 from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
@@ -46,14 +47,13 @@ class HeldBack:
     look_again_at: float
 
 
-class Appending(Engine):
+class Appending:
     """The part of a group that follows."""
 
-    history: ConfigurationHistory
-    applied_index: int
-    installing: bool
-
-    def _begin_appending(self) -> None:
+    def __init__(self, engine: Engine, elections: Elections, membership: Membership) -> None:
+        self._engine = engine
+        self._elections = elections
+        self._membership = membership
         self._answers: list[tuple[Node, Message]] = []  # wait for the sync
         self._held_back: HeldBack | None = None
         self._committed_somewhere = 0  # a leader said so of the log up to here
@@ -63,40 +63,42 @@ class Appending(Engine):
     def answers_at_once(self, node: Node, message: Message) -> bool:
         """Answers a heartbeat that finds this replica as the last one left it: most messages. No
         turn has to follow, since nothing waits for the journal or changes. False: any other."""
+        engine = self._engine
         index = message["prevLogIdx"]
         if (
             message["entries"]
             or message["quiet"]
-            or message["term"] != self.current_term
-            or message["commit_index"] != self.commit_index
-            or not index == self.log.last_index == self.log.durable_index
-            or message["prevLogTerm"] != self.log.last_term
-            or self.leader != node
-            or self.state != FOLLOWER
-            or self.installing
+            or message["term"] != engine.current_term
+            or message["commit_index"] != engine.commit_index
+            or not index == engine.log.last_index == engine.log.durable_index
+            or message["prevLogTerm"] != engine.log.last_term
+            or engine.leader != node
+            or engine.state != FOLLOWER
+            or engine.installing
             or self._held_back is not None
             or self._answers
         ):
             return False
-        self.note_contact(node)
+        self._elections.note_contact(node)
         self.acknowledge_to(node, index)
         self.release_answers()
         return True
 
-    def _on_append_entries(self, node: Node, message: Message) -> None:
-        if message["term"] < self.current_term:
-            self.send(node, "term_notice")
+    def on_append_entries(self, node: Node, message: Message) -> None:
+        engine = self._engine
+        if message["term"] < engine.current_term:
+            engine.send(node, "term_notice")
             return
         self.follow(node, message["term"])
         self._committed_somewhere = max(self._committed_somewhere, message["commit_index"])
-        if self.installing:
-            self._answer(node, message, success=False, next_index=self.log.last_index + 1)
+        if engine.installing:
+            self._answer(node, message, success=False, next_index=engine.log.last_index + 1)
             return
         prev, prev_term, entries = self._beyond_commit(message)
-        last_index = self.log.last_index
+        last_index = engine.log.last_index
         if prev > last_index:
             self._answer(node, message, success=False, next_index=last_index + 1)
-        elif self.log.term_at(prev) != prev_term:
+        elif engine.log.term_at(prev) != prev_term:
             self._answer(node, message, success=False, next_index=self._conflict_at(prev))
         else:
             match_index = self._take_entries(node, prev, entries)
@@ -106,31 +108,33 @@ class Appending(Engine):
 
     def follow(self, node: Node, term: int) -> None:
         """`node` leads `term`, which is not below ours."""
-        other = self.is_leader or (self.leader is not None and self.leader != node)
-        if term == self.current_term and other:
+        engine = self._engine
+        other = engine.is_leader or (engine.leader is not None and engine.leader != node)
+        if term == engine.current_term and other:
             raise FatalError(
-                f"group {self.group} has two leaders in term {term}: {node.id!r} and "
-                f"{self.leader.id if self.leader else self.me.id!r}"
+                f"group {engine.group} has two leaders in term {term}: {node.id!r} and "
+                f"{engine.leader.id if engine.leader else engine.me.id!r}"
             )
-        if term > self.current_term or self.state == CANDIDATE:
-            self.step_down(term)
-        if self.leader != node:
+        if term > engine.current_term or engine.state == CANDIDATE:
+            self._elections.step_down(term)
+        if engine.leader != node:
             self._held_back = None
-            self.leader = node
-        self.note_contact(node)
+            engine.leader = node
+        self._elections.note_contact(node)
 
     def _beyond_commit(self, message: Message) -> tuple[int, int, list[LogEntry]]:
         """The append without what is committed here: that part is in every later leader's log
         (Raft 5.4.3) and maybe cut from ours."""
+        engine = self._engine
         prev, prev_term, entries = message["prevLogIdx"], message["prevLogTerm"], message["entries"]
-        commit_index = self.commit_index
+        commit_index = engine.commit_index
         if prev >= commit_index:
             return prev, prev_term, entries
         known = entries[: commit_index - prev]
-        committed_term = self.log.term_at(commit_index)
+        committed_term = engine.log.term_at(commit_index)
         if len(known) == commit_index - prev and known[-1][2] != committed_term:
             raise FatalError(
-                f"group {self.group}: entry {commit_index} is committed with term "
+                f"group {engine.group}: entry {commit_index} is committed with term "
                 f"{committed_term}, but the leader of "
                 f"term {message['term']} has it with term {known[-1][2]}"
             )
@@ -139,9 +143,10 @@ class Appending(Engine):
     def _conflict_at(self, prev: int) -> int:
         """Where the leader should try next: the first entry of the term that does not match at
         `prev`."""
-        term = self.log.term_at(prev)
+        engine = self._engine
+        term = engine.log.term_at(prev)
         index = prev
-        while index - 1 > self.commit_index and self.log.term_at(index - 1) == term:
+        while index - 1 > engine.commit_index and engine.log.term_at(index - 1) == term:
             index -= 1
         return index
 
@@ -151,39 +156,43 @@ class Appending(Engine):
         Entries are removed only when they contradict the leader's, never because they lie behind
         the append: an older append may arrive after a newer one was acknowledged (S1).
         """
-        last_index = self.log.last_index
+        engine = self._engine
+        last_index = engine.log.last_index
         changed = False
         match_index = prev
         for data, index, term in entries:
             if index <= last_index:
-                if self.log.term_at(index) == term:
+                if engine.log.term_at(index) == term:
                     match_index = index
                     continue
-                self.log.truncate_from(index, self.commit_index)
-                changed |= self.history.truncate_from(index)
+                engine.log.truncate_from(index, engine.commit_index)
+                changed |= engine.history.truncate_from(index)
                 last_index = index - 1
-            if is_command(data) and self.space.full():
-                self._held_back = HeldBack(index, payload_of(data), node, self.now + _WANT_AGAIN_S)
+            if is_command(data) and engine.space.full():
+                self._held_back = HeldBack(
+                    index, payload_of(data), node, engine.now + _WANT_AGAIN_S
+                )
                 break
             if is_command(data) and not self._holds_packs(node, index, payload_of(data)):
                 self._want_packs_behind(node, index, entries)
                 break
-            self.log.append(data, index, term)
+            engine.log.append(data, index, term)
             last_index = match_index = index
             if is_configuration(data):
-                self.history.append(index, decode_configuration(data))
+                engine.history.append(index, decode_configuration(data))
                 changed = True
         if self._held_back is not None and self._held_back.index <= match_index:
             self._held_back = None
         if changed:
-            self.adopt_configuration()
+            self._membership.adopt_configuration()
         return match_index
 
     def _commit_up_to(self, index: int) -> None:
         """`index` is committed by the leader and was compared with its log (Raft 5.3, S2)."""
-        if index > self.commit_index:
-            self.set_commit_index(index)
-            self.history.commit(index)
+        engine = self._engine
+        if index > engine.commit_index:
+            engine.commit_index = index
+            engine.history.commit(index)
 
     # ---- packs (architecture, invariant 2)
 
@@ -193,15 +202,16 @@ class Appending(Engine):
         needs = self._missing_packs(index, payload)
         if not needs:
             return True
-        self._held_back = HeldBack(index, payload, node, self.now + _WANT_AGAIN_S)
+        self._held_back = HeldBack(index, payload, node, self._engine.now + _WANT_AGAIN_S)
         self._want(needs, node)
         return False
 
     def _missing_packs(self, index: int, payload: bytes) -> Sequence[PackNeed]:
         """What the gate wants first. An entry that is committed passes without packs that all have
         lost: to wait would bring none back, and would keep this replica from all that follows."""
-        needs = self.gate.missing(self.group, payload)
-        if needs and index <= self._committed_somewhere and self.gate.lost(self.group, needs):
+        engine = self._engine
+        needs = engine.gate.missing(engine.group, payload)
+        if needs and index <= self._committed_somewhere and engine.gate.lost(engine.group, needs):
             return ()
         return needs
 
@@ -210,34 +220,35 @@ class Appending(Engine):
         needs: list[PackNeed] = []
         for data, behind, _ in entries:
             if behind > index and is_command(data):
-                needs += self.gate.missing(self.group, payload_of(data))
+                needs += self._engine.gate.missing(self._engine.group, payload_of(data))
             if len(needs) >= _WANTED_AHEAD_MAX:
                 break
         if needs:
             self._want(needs[:_WANTED_AHEAD_MAX], node)
 
     def _want(self, needs: Sequence[PackNeed], node: Node) -> None:
-        self.gate.want(self.group, needs, node.id)
+        self._engine.gate.want(self._engine.group, needs, node.id)
 
     def packs_wake_at(self) -> float:
         return self._held_back.look_again_at if self._held_back is not None else math.inf
 
     def look_for_packs(self, *, arrived: bool = False) -> None:
         """Tells the leader when the missing packs are here; asks for them again when it is time."""
+        engine = self._engine
         held = self._held_back
-        if held is None or not (arrived or self.now >= held.look_again_at):
+        if held is None or not (arrived or engine.now >= held.look_again_at):
             return
-        if self.leader != held.leader:
+        if engine.leader != held.leader:
             # Another term began, and `leader` is of the current one. Whoever leads it may have
             # another log, even if it is the same replica again: nothing may be claimed of it.
             self._held_back = None
             return
-        if self.space.full():
-            held.look_again_at = self.now + _WANT_AGAIN_S
+        if engine.space.full():
+            held.look_again_at = engine.now + _WANT_AGAIN_S
             return
         needs = self._missing_packs(held.index, held.payload)
         if needs:
-            held.look_again_at = self.now + _WANT_AGAIN_S
+            held.look_again_at = engine.now + _WANT_AGAIN_S
             self._want(needs, held.leader)
             return
         self._held_back = None
@@ -251,16 +262,17 @@ class Appending(Engine):
         self._queue_answer(node, success, next_index, message["prevLogIdx"])
 
     def _queue_answer(self, node: Node, success: bool, next_index: int, prev: int) -> None:
+        engine = self._engine
         answer = {
             "type": "next_node_idx",
-            "term": self.current_term,
+            "term": engine.current_term,
             "success": success,
             "next_node_idx": next_index,
             "prev": prev,
-            "applied_index": self.applied_index,
+            "applied_index": engine.applied_index,
             "waits_for_packs": self._held_back is not None,
-            "disk_full": self.space.full(),
-            "disk_low": self.space.low(),
+            "disk_full": engine.space.full(),
+            "disk_low": engine.space.low(),
         }
         self._answers.append((node, answer))
 
@@ -275,6 +287,6 @@ class Appending(Engine):
         answers, self._answers = self._answers, []
         for node, answer in answers:
             # An answer of an older term would speak for a log that a newer leader may have changed.
-            if answer["term"] == self.current_term:
+            if answer["term"] == self._engine.current_term:
                 failpoint("raft.append.before_reply")
-                self._send_dict(node, answer)
+                self._engine.send_message(node, answer)

@@ -26,8 +26,7 @@ from typing import Any
 from google.protobuf.message import DecodeError
 
 from quorepo.cluster.asked import request_in
-from quorepo.cluster.raft.configuration import ConfigurationHistory
-from quorepo.cluster.raft.deadlines import Deadlines, Wait
+from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.entries import (
     COMMAND,
@@ -35,8 +34,11 @@ from quorepo.cluster.raft.entries import (
     decode_entry,
     encode_entry,
 )
-from quorepo.cluster.raft.interface import Outcome, Proposal
-from quorepo.cluster.raft.replication import Progress
+from quorepo.cluster.raft.interface import ApplySink, Outcome, Proposal
+from quorepo.cluster.raft.log_time import LogTime
+from quorepo.cluster.raft.membership import Membership
+from quorepo.cluster.raft.read_index import ReadIndex
+from quorepo.cluster.raft.replication import Replication
 from quorepo.cluster.raft.wire import Message, Refusal
 from quorepo.storage.errors import FatalError
 
@@ -86,16 +88,24 @@ class Attempt(Wait[Proposal]):
             self.future.set_result(Proposal(outcome, index, term, result, reason))
 
 
-class Commands(Engine):
+class Commands:
     """The part of a group that takes proposals and gives their results."""
 
-    history: ConfigurationHistory
-    deadlines: Deadlines
-    progress: dict[Node, Progress]
-
-    def _begin_commands(self, applied_index: int) -> None:
-        self.applied_index = applied_index  # as the sink reports it: durable in the state
-        self.installing = False  # a snapshot takes the place of the state: nothing is handed over
+    def __init__(
+        self,
+        engine: Engine,
+        log_time: LogTime,
+        replication: Replication,
+        membership: Membership,
+        reads: ReadIndex,
+        sink: ApplySink,
+    ) -> None:
+        self._engine = engine
+        self._log_time = log_time
+        self._replication = replication
+        self._membership = membership
+        self._reads = reads
+        self.sink = sink
         self.has_more_commands = False
         self.leaving = False  # the leadership is being transferred: nothing new is appended
         self._forwarded: dict[int, Attempt] = {}
@@ -110,17 +120,17 @@ class Commands(Engine):
 
     def submit(self, attempt: Attempt, payload: bytes, *, configuration: bool = False) -> None:
         """Queues a proposal of this node; its verdict comes through the attempt."""
-        self.deadlines.add(attempt)
-        self._applyCommand(payload, attempt, CONFIGURATION if configuration else COMMAND)
+        self._engine.deadlines.add(attempt)
+        self._engine.queue_command(CONFIGURATION if configuration else COMMAND, payload, attempt)
 
     def take_commands(self) -> None:
         """Takes what the queue holds: appends it, forwards it, or refuses it."""
         self.has_more_commands = False
-        if not self.has_commands():
+        if not self._engine.has_commands():
             return
         for _ in range(_COMMANDS_PER_TURN_MAX):
             try:
-                command, callback = self.next_command()
+                command, callback = self._engine.next_command()
             except queue.Empty:
                 return
             if not (isinstance(callback, Attempt) and callback.done):
@@ -128,45 +138,47 @@ class Commands(Engine):
         self.has_more_commands = True
 
     def _take_command(self, kind: int, payload: bytes, callback: Any) -> None:
-        if self.is_leader:
+        engine = self._engine
+        if engine.is_leader:
             refusal = self._refusal(kind, payload)
             if refusal is None:
                 self._append(kind, payload, callback)
                 return
         elif kind == CONFIGURATION or not isinstance(callback, Attempt):
             refusal = Refusal.NOT_LEADER  # only commands of this node are forwarded, and only once
-        elif self.leader is None or self.leader not in self.connected:
+        elif engine.leader is None or engine.leader not in engine.connected:
             refusal = Refusal.NO_LEADER
         else:
-            self._forward(self.leader, payload, callback)
+            self._forward(engine.leader, payload, callback)
             return
-        self.refuse_command(callback, refusal)
+        engine.refuse_command(callback, refusal)
 
     def _refusal(self, kind: int, payload: bytes) -> Refusal | None:
         """Why a leader does not append the command; None when it does."""
+        engine = self._engine
         if self.leaving:
             return Refusal.LEADER_LEAVING
         if kind == COMMAND and self._lacks_space():
             return Refusal.DISK_FULL
-        if self.log.last_index - self.commit_index >= self.config.proposal_queue_max:
+        if engine.log.last_index - engine.commit_index >= engine.config.proposal_queue_max:
             return Refusal.QUEUE_FULL
         if kind == CONFIGURATION:
-            if why := self.why_denied(payload):
+            if why := self._membership.why_denied(payload):
                 log.info(
-                    "configuration denied", extra={"fields": {"group": self.group, "why": why}}
+                    "configuration denied", extra={"fields": {"group": engine.group, "why": why}}
                 )
                 return Refusal.DENIED
             return None
-        if len(payload) > self.config.command_bytes_max:
+        if len(payload) > engine.config.command_bytes_max:
             return Refusal.DENIED
         try:
-            missing = self.gate.missing(self.group, payload)
+            missing = engine.gate.missing(engine.group, payload)
         except (DecodeError, ValueError, FatalError) as error:
             # Once in the log it would end every replica. The proposer has a bug, or is newer than
             # this program; that is no reason to end here, where nothing was written yet.
             log.error(
                 "a command does not parse",
-                extra={"fields": {"group": self.group, "error": str(error)}},
+                extra={"fields": {"group": engine.group, "error": str(error)}},
             )
             return Refusal.DENIED
         return Refusal.PACKS_MISSING if missing else None
@@ -174,29 +186,31 @@ class Commands(Engine):
     def _lacks_space(self) -> bool:
         """Whether this disk is below its reserve, or so many others are full that no majority could
         take an entry."""
-        if self.space.low():
+        engine = self._engine
+        if engine.space.low():
             return True
         able = {
             node
-            for node in self.other_voters
-            if not (p := self.progress.get(node)) or not p.disk_full
+            for node in engine.other_voters
+            if not (p := self._replication.progress.get(node)) or not p.disk_full
         }
-        return not self.is_majority(able | {self.me})
+        return not engine.is_majority(able | {engine.me})
 
     def _append(self, kind: int, payload: bytes, callback: Any) -> None:
-        index, term = self.log.last_index + 1, self.current_term
-        self.log.append(encode_entry(kind, self.entry_time_ms(), payload), index, term)
+        engine = self._engine
+        index, term = engine.log.last_index + 1, engine.current_term
+        engine.log.append(encode_entry(kind, self._log_time.entry_time_ms(), payload), index, term)
         if kind == CONFIGURATION:
-            self.append_configuration(index, payload)
+            self._membership.append_configuration(index, payload)
         elif log.isEnabledFor(logging.DEBUG):
-            what = {"group": self.group, "index": index, "term": term}
+            what = {"group": engine.group, "index": index, "term": term}
             log.debug("appended", extra={"fields": {**what, "request": request_in(payload)}})
         if isinstance(callback, Attempt):
             self._wait_for(callback, index, term)
         else:
             node, request_id = callback
-            self.note_awaited(node, index)
-            self.send(
+            self._replication.note_awaited(node, index)
+            engine.send(
                 node, "apply_command_response", request_id=request_id, log_idx=index, log_term=term
             )
 
@@ -205,19 +219,20 @@ class Commands(Engine):
     def _forward(self, leader: Node, payload: bytes, attempt: Attempt) -> None:
         """Asks the leader to append it. The id is random: pysyncobj's counter matched stale
         answers after a restart (S6)."""
+        engine = self._engine
         if log.isEnabledFor(logging.DEBUG):
-            what = {"group": self.group, "to": leader.id, "request": request_in(payload)}
+            what = {"group": engine.group, "to": leader.id, "request": request_in(payload)}
             log.debug("forwarded to the leader", extra={"fields": what})
         attempt.sent = True
-        attempt.forward_id = self.rng.getrandbits(64)
+        attempt.forward_id = engine.rng.getrandbits(64)
         self._forwarded[attempt.forward_id] = attempt
-        self.send(leader, "apply_command", request_id=attempt.forward_id, command=payload)
+        engine.send(leader, "apply_command", request_id=attempt.forward_id, command=payload)
 
-    def _on_apply_command(self, node: Node, message: Message) -> None:
+    def on_apply_command(self, node: Node, message: Message) -> None:
         """A follower forwards: the same queue, and the answer goes back to it."""
-        self._applyCommand(message["command"], (node, message["request_id"]), COMMAND)
+        self._engine.queue_command(COMMAND, message["command"], (node, message["request_id"]))
 
-    def _on_apply_command_response(self, node: Node, message: Message) -> None:
+    def on_apply_command_response(self, node: Node, message: Message) -> None:
         attempt = self._forwarded.pop(message["request_id"], None)
         if attempt is None:
             return
@@ -231,7 +246,7 @@ class Commands(Engine):
         """The attempt is entry (index, term) of some log: its verdict comes with this replica's
         apply."""
         attempt.sent = True
-        if index <= self.applied_index:
+        if index <= self._engine.applied_index:
             # Its result passed by before the leader's answer arrived (a connection was lost
             # between).
             other = (
@@ -268,68 +283,72 @@ class Commands(Engine):
 
         An entry is handed over once (S5): any exception here ends the process.
         """
-        nothing = self.installing or self.handed_over >= self.commit_index
+        engine = self._engine
+        nothing = engine.installing or engine.handed_over >= engine.commit_index
         if not nothing and self._may_collect():
             return
         self.hand_over_at = math.inf
         if nothing:
             return
-        end = min(self.commit_index, self.log.durable_index)
+        end = min(engine.commit_index, engine.log.durable_index)
         bytes_left = _HANDED_OVER_BYTES_PER_TURN_MAX
-        while (start := self.handed_over + 1) <= end and bytes_left > 0:
-            room = self.config.apply_backlog_max - len(self._handed)
-            bytes_room = self.config.apply_backlog_bytes_max - self._handed_bytes
+        while (start := engine.handed_over + 1) <= end and bytes_left > 0:
+            room = engine.config.apply_backlog_max - len(self._handed)
+            bytes_room = engine.config.apply_backlog_bytes_max - self._handed_bytes
             if room <= 0 or bytes_room <= 0:
                 return  # `applied` comes back here
-            records = self.log.read(
-                start, min(end, self.handed_over + room) + 1, min(bytes_left, bytes_room)
+            records = engine.log.read(
+                start, min(end, engine.handed_over + room) + 1, min(bytes_left, bytes_room)
             )
             if not records:
-                raise FatalError(f"group {self.group}: committed entry {start} is not in the log")
+                raise FatalError(f"group {engine.group}: committed entry {start} is not in the log")
             entries = []
             for data, index, term in records:
                 try:
-                    entries.append(decode_entry(self.group, index, term, data))
+                    entries.append(decode_entry(engine.group, index, term, data))
                 except ValueError as error:
-                    raise FatalError(f"group {self.group}: {error}") from error
+                    raise FatalError(f"group {engine.group}: {error}") from error
                 if not self._terms or self._terms[-1][1] != term:
                     self._terms.append((index, term))
                 self._handed.append((index, len(data)))
                 self._handed_bytes += len(data)
                 bytes_left -= len(data) + 1
-            self.set_handed_over(records[-1][1])
-            self.sink.submit(self.group, entries)
+            engine.handed_over = records[-1][1]
+            self.sink.submit(engine.group, entries)
 
     def _may_collect(self) -> bool:
         """Whether what is committed may wait for more."""
-        awaited = self._waiting or self._forwarded or self.has_reads()
-        if awaited or self.commit_index - self.handed_over > _UNAWAITED_ENTRIES_MAX:
+        engine = self._engine
+        awaited = self._waiting or self._forwarded or self._reads.has_reads()
+        if awaited or engine.commit_index - engine.handed_over > _UNAWAITED_ENTRIES_MAX:
             return False
         if self.hand_over_at == math.inf:
-            self.hand_over_at = self.now + _UNAWAITED_S
-        return self.now < self.hand_over_at
+            self.hand_over_at = engine.now + _UNAWAITED_S
+        return engine.now < self.hand_over_at
 
     def has_more_to_hand_over(self) -> bool:
         """Whether `hand_over` stopped for the length of its turn only."""
-        if self.handed_over >= self.commit_index or self.now < self.hand_over_at < math.inf:
+        engine = self._engine
+        if engine.handed_over >= engine.commit_index or engine.now < self.hand_over_at < math.inf:
             return False
-        room = len(self._handed) < self.config.apply_backlog_max
-        room = room and self._handed_bytes < self.config.apply_backlog_bytes_max
-        room = room and not self.installing
-        return room and self.handed_over < min(self.commit_index, self.log.durable_index)
+        room = len(self._handed) < engine.config.apply_backlog_max
+        room = room and self._handed_bytes < engine.config.apply_backlog_bytes_max
+        room = room and not engine.installing
+        return room and engine.handed_over < min(engine.commit_index, engine.log.durable_index)
 
     def note_applied(self, up_to_index: int, results: Mapping[int, Any]) -> None:
         """The sink's report: the state holds everything up to `up_to_index`, durably."""
-        if up_to_index > self.handed_over:
+        engine = self._engine
+        if up_to_index > engine.handed_over:
             raise FatalError(
-                f"group {self.group}: entry {up_to_index} was applied, but only entries up to "
-                f"{self.handed_over} were handed over"
+                f"group {engine.group}: entry {up_to_index} was applied, but only entries up to "
+                f"{engine.handed_over} were handed over"
             )
-        first = self.applied_index + 1
+        first = engine.applied_index + 1
         if up_to_index < first:
             return
         term_before = self._term_of(first - 1) if self._terms and first > self._terms[0][0] else 0
-        self.applied_index = up_to_index
+        engine.applied_index = up_to_index
         while self._handed and self._handed[0][0] <= up_to_index:
             self._handed_bytes -= self._handed.popleft()[1]
         for index in range(first, up_to_index + 1):
@@ -346,8 +365,8 @@ class Commands(Engine):
     def note_installed(self, index: int, term: int) -> None:
         """The state came from elsewhere and holds everything up to `index`; what the entries before
         it gave to their proposers is not known here."""
-        self.applied_index = index
-        self.set_handed_over(index)
+        self._engine.applied_index = index
+        self._engine.handed_over = index
         self._terms = [(index, term)]
         self._handed.clear()
         self._handed_bytes = 0
@@ -371,6 +390,6 @@ class Commands(Engine):
                     attempt.end(Outcome.NOT_APPLIED, "leader-changed")
 
     def _forget_old_terms(self) -> None:
-        before = bisect.bisect_right(self._terms, (self.applied_index, 1 << 64)) - 1
+        before = bisect.bisect_right(self._terms, (self._engine.applied_index, 1 << 64)) - 1
         if before > 512:
             del self._terms[:before]

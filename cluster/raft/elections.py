@@ -15,9 +15,8 @@ import logging
 import math
 from typing import Literal
 
-from quorepo.cluster.raft.configuration import ConfigurationHistory
-from quorepo.cluster.raft.engine import FOLLOWER, Node
-from quorepo.cluster.raft.heard import HeardOf
+from quorepo.cluster.raft.engine import FOLLOWER, Engine, Node
+from quorepo.cluster.raft.heard import Promises
 from quorepo.cluster.raft.wire import Message
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.failpoints import failpoint
@@ -38,21 +37,21 @@ _HURRIED_ATTEMPTS_MAX = 4
 _LAST_RESORT_TIMEOUTS = 4.0
 
 
-class Elections(HeardOf):
+class Elections:
     """The part of a group that finds a leader."""
 
-    history: ConfigurationHistory
-
-    def _begin_elections(self) -> None:
+    def __init__(self, engine: Engine, promises: Promises) -> None:
+        self._engine = engine
+        self._promises = promises
         self._own_in: log_pb2.Configuration | None = None  # the configuration that has `_own`
         self._own: log_pb2.Replica | None = None
-        self._election_deadline = self.now + self.election_timeout_s()
+        self._election_deadline = engine.now + engine.election_timeout_s()
         self._campaign: Literal["", "pre-vote won", "asked by leader"] = ""
         self._pre_votes: set[Node] | None = None  # None: no pre-vote is going on
         self._votes: set[Node] = set()
         self._contact: Node | None = None  # the leader heard last
         self._contact_at = -math.inf
-        self._began_at = self.now
+        self._began_at = engine.now
         self._contact_lost = False  # its connection broke, and it was not heard since
         self._hurried_attempts = 0
         self._met_a_peer = False
@@ -67,13 +66,13 @@ class Elections(HeardOf):
         """Whether this replica may vote at all, for others or itself. One whose disk is an old copy
         would vote a second time; it learns that at its first contact. Alone, there is nobody to
         ask."""
-        return self._met_a_peer or not self.other_voters
+        return self._met_a_peer or not self._engine.other_voters
 
     def own_replica(self) -> log_pb2.Replica | None:
         """This replica in the configuration in force; None when it is not part of it."""
-        current = self.history.current
+        current = self._engine.history.current
         if self._own_in is not current:
-            own = (r for r in current.replicas if r.replica_id == self.me.id)
+            own = (r for r in current.replicas if r.replica_id == self._engine.me.id)
             self._own_in, self._own = current, next(own, None)
         return self._own
 
@@ -93,69 +92,77 @@ class Elections(HeardOf):
         if own.may_lead:
             return self._election_deadline
         silent_since = max(self._contact_at, self._began_at)
-        patience_s = _LAST_RESORT_TIMEOUTS * self.config.election_timeout_s_max
+        patience_s = _LAST_RESORT_TIMEOUTS * self._engine.config.election_timeout_s_max
         return max(self._election_deadline, silent_since + patience_s)
 
     def election_wake_at(self) -> float:
         """When `decide_election` has something to do next."""
-        return math.inf if self.is_leader else self._campaigns_at()
+        return math.inf if self._engine.is_leader else self._campaigns_at()
 
     def decide_election(self) -> None:
         """Before pysyncobj's tick: whether it may start an election, or else a pre-vote when it
         is time."""
-        self.may_be_elected = False
-        at = math.inf if self.is_leader else self._campaigns_at()
+        engine = self._engine
+        engine.may_be_elected = False
+        at = math.inf if engine.is_leader else self._campaigns_at()
         if at == math.inf:
             # A learner, a replica that was removed, or one that met nobody yet never campaigns.
             self._campaign = ""
             return
-        if not self._campaign and self.now >= at:
+        if not self._campaign and engine.now >= at:
             self._start_pre_vote()
-        self.may_be_elected = bool(self._campaign)
+        engine.may_be_elected = bool(self._campaign)
 
     def note_election(self) -> None:
         """After a tick in which pysyncobj started an election: this replica voted for itself."""
+        engine = self._engine
         log.info(
             "election started",
             extra={
-                "fields": {"group": self.group, "term": self.current_term, "why": self._campaign}
+                "fields": {
+                    "group": engine.group,
+                    "term": engine.current_term,
+                    "why": self._campaign,
+                }
             },
         )
         self._campaign = ""
         self._pre_votes = None
-        self._votes = {self.me}
+        self._votes = {engine.me}
         self._set_next_deadline()
 
     def _start_pre_vote(self) -> None:
         """Asks whether an election could be won, without touching any term (dissertation, 9.6)."""
+        engine = self._engine
         self._set_next_deadline()
-        self._pre_votes = {self.me}
-        for node in sorted(self.other_voters, key=str):
-            self.send(
+        self._pre_votes = {engine.me}
+        for node in sorted(engine.other_voters, key=str):
+            engine.send(
                 node,
                 "pre_vote",
-                last_log_index=self.log.last_index,
-                last_log_term=self.log.last_term,
+                last_log_index=engine.log.last_index,
+                last_log_term=engine.log.last_term,
             )
         self._count_pre_votes()
 
     def _count_pre_votes(self) -> None:
-        if self._pre_votes is not None and self.is_majority(self._pre_votes):
+        if self._pre_votes is not None and self._engine.is_majority(self._pre_votes):
             self._pre_votes = None
             self._campaign = "pre-vote won"
 
     def _set_next_deadline(self) -> None:
+        engine = self._engine
         if self._contact_lost and self._hurried_attempts < _HURRIED_ATTEMPTS_MAX:
             self._hurried_attempts += 1
-            wait_s = _HURRY_HEARTBEATS * self.config.heartbeat_interval_s
-            wait_s += self.rng.uniform(0.0, _HURRY_SPREAD_S)
-            self._election_deadline = self.now + min(wait_s, self.config.election_timeout_s_max)
+            wait_s = _HURRY_HEARTBEATS * engine.config.heartbeat_interval_s
+            wait_s += engine.rng.uniform(0.0, _HURRY_SPREAD_S)
+            self._election_deadline = engine.now + min(wait_s, engine.config.election_timeout_s_max)
         else:
-            self._election_deadline = self.now + self.election_timeout_s()
+            self._election_deadline = engine.now + engine.election_timeout_s()
 
     def note_leader_lost(self, node: Node) -> None:
         """The connection to `node` is gone: when it led, there is no need to wait for silence."""
-        if node != self._contact or self.is_leader:
+        if node != self._contact or self._engine.is_leader:
             return
         self._contact_lost = True
         if self._may_lead():
@@ -171,24 +178,26 @@ class Elections(HeardOf):
 
         `vote` is given to that replica in the same write, when the term is a new one.
         """
-        if term > self.current_term:
-            self.set_term(term, vote)
-            self.leader = None
-        if self.state != FOLLOWER:
-            self.set_state(FOLLOWER)
+        engine = self._engine
+        if term > engine.current_term:
+            engine.set_term(term, vote)
+            engine.leader = None
+        if engine.state != FOLLOWER:
+            engine.set_state(FOLLOWER)
         self._campaign = ""
         self._pre_votes = None
 
     def note_contact(self, node: Node) -> None:
         """A message of the current term's leader: no election is needed."""
+        engine = self._engine
         self._contact = node
-        self._contact_at = self.now
+        self._contact_at = engine.now
         self._contact_lost = False
         self._hurried_attempts = 0
         if self._campaign == "pre-vote won":
             self._campaign = ""  # "asked by leader" stands: that leader wants to go
         self._pre_votes = None
-        self._election_deadline = self.now + self.election_timeout_s()
+        self._election_deadline = engine.now + engine.election_timeout_s()
 
     def leadership_lost(self) -> None:
         """This replica led and does no more."""
@@ -198,16 +207,17 @@ class Elections(HeardOf):
 
     # ---- messages
 
-    def _on_term_notice(self, node: Node, message: Message) -> None:
-        if message["term"] > self.current_term:
+    def on_term_notice(self, node: Node, message: Message) -> None:
+        if message["term"] > self._engine.current_term:
             self.step_down(message["term"])
 
-    def _on_pre_vote(self, node: Node, message: Message) -> None:
-        if message["term"] < self.current_term:
-            self.send(node, "term_notice")
+    def on_pre_vote(self, node: Node, message: Message) -> None:
+        engine = self._engine
+        if message["term"] < engine.current_term:
+            engine.send(node, "term_notice")
         elif self._knows_itself() and not self._sticks_to_leader() and self._is_up_to_date(message):
             # The term of the question comes back, so that the asker knows which one was answered.
-            self.send(node, "pre_vote_granted", term=message["term"])
+            engine.send(node, "pre_vote_granted", term=message["term"])
 
     def _sticks_to_leader(self) -> bool:
         """Whether there is a leader worth keeping (dissertation, 4.2.3).
@@ -215,22 +225,23 @@ class Elections(HeardOf):
         One that this replica hears, unless their connection broke and nothing was heard since: then
         the silence that the timeout would wait for has been explained.
         """
-        if self.is_leader:
+        engine = self._engine
+        if engine.is_leader:
             return True
-        fresh = self.now - self._contact_at < self.config.election_timeout_s_min
+        fresh = engine.now - self._contact_at < engine.config.election_timeout_s_min
         return fresh and not self._contact_lost
 
     def _is_up_to_date(self, message: Message) -> bool:
         """Raft 5.4.1: a log that ends in a later term, or in the same one and not before ours."""
         theirs = (message["last_log_term"], message["last_log_index"])
-        return bool(theirs >= (self.log.last_term, self.log.last_index))
+        return bool(theirs >= (self._engine.log.last_term, self._engine.log.last_index))
 
-    def _on_pre_vote_granted(self, node: Node, message: Message) -> None:
-        if self._pre_votes is not None and message["term"] == self.current_term:
+    def on_pre_vote_granted(self, node: Node, message: Message) -> None:
+        if self._pre_votes is not None and message["term"] == self._engine.current_term:
             self._pre_votes.add(node)
             self._count_pre_votes()
 
-    def _on_request_vote(self, node: Node, message: Message) -> None:
+    def on_request_vote(self, node: Node, message: Message) -> None:
         """Raft 5.2, 5.4.1. A candidate asks the voters of its configuration, which may be newer
         than ours:
 
@@ -238,34 +249,40 @@ class Elections(HeardOf):
         promoted replica is needed for the majority could not elect anybody (dissertation, 4.2.3).
         Learners are not asked by anybody.
         """
-        self.note_term_of(node, message["term"])
+        engine = self._engine
+        self._promises.note_term_of(node, message["term"])
         up_to_date = self._is_up_to_date(message) and self._knows_itself()
-        if message["term"] > self.current_term:
+        if message["term"] > engine.current_term:
             self.step_down(message["term"], node.id if up_to_date else None)
-        if message["term"] < self.current_term:
-            self.send(node, "term_notice")
+        if message["term"] < engine.current_term:
+            engine.send(node, "term_notice")
             return
-        if self.is_leader or not up_to_date:
+        if engine.is_leader or not up_to_date:
             return
-        if self.voted_for is None:
-            self.set_term(self.current_term, node.id)
-        if self.voted_for != node.id:
+        if engine.voted_for is None:
+            engine.set_term(engine.current_term, node.id)
+        if engine.voted_for != node.id:
             return
         # The vote is durable: set_term returned.
         failpoint("raft.vote.before_reply")
-        self._election_deadline = self.now + self.election_timeout_s()
-        self.send(node, "response_vote")
+        self._election_deadline = engine.now + engine.election_timeout_s()
+        engine.send(node, "response_vote")
 
-    def _on_response_vote(self, node: Node, message: Message) -> None:
+    def on_response_vote(self, node: Node, message: Message) -> None:
         """Counts distinct voters of the configuration in force; pysyncobj counts answers."""
-        self.note_term_of(node, message["term"])
-        if not self.is_candidate or message["term"] != self.current_term:
+        engine = self._engine
+        self._promises.note_term_of(node, message["term"])
+        if not engine.is_candidate or message["term"] != engine.current_term:
             return
         self._votes.add(node)
-        if self.is_majority(self._votes):
-            self.become_leader()
+        if engine.is_majority(self._votes):
+            engine.hooks.become_leader()
 
-    def _on_timeout_now(self, node: Node, message: Message) -> None:
+    def on_timeout_now(self, node: Node, message: Message) -> None:
         """The leader hands over: campaign at once (dissertation, 3.10)."""
-        if message["term"] == self.current_term and node == self.leader and self._may_lead():
+        if (
+            message["term"] == self._engine.current_term
+            and node == self._engine.leader
+            and self._may_lead()
+        ):
             self._campaign = "asked by leader"

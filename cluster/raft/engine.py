@@ -1,37 +1,55 @@
-"""pysyncobj as the engine: the only module that knows its private names.
+"""pysyncobj, and the state that all parts of a group share.
 
-Owns: the construction of a SyncObj without sockets, files, threads or pickles, plain names for
-its state, and one override per unsafe method, each with the defect (raft-engine.md) or the
-section of the Raft paper that it answers. What the overrides do is in the modules that inherit
-from `Engine`. What stays pysyncobj's own, run as it is: the driving loop (`_onTick`), the start
-of an election, the commit rule, the step-down of a leader without a majority, the command queue,
-the tables of next and match indexes, terms and states.
+Only this module knows pysyncobj's private names. It builds a SyncObj without sockets, files,
+threads or pickles, and overrides each unsafe method. Names such as S1 or D2 refer to the table of
+pysyncobj's defects in cluster/DESIGN.md. The overrides reach the parts through `Hooks`.
 
-pysyncobj is shown decisions, never times: before each tick its deadlines are set to "passed" or
-"never" from our clock (`present_decisions`). So its own clock and random numbers are not used,
-and a simulator needs to replace nothing in it.
+These pieces of pysyncobj run unchanged: the tick (`_onTick`), the start of an election, the commit
+rule, the step-down of a leader without a majority, and the command queue.
+
+Before each tick, `present_decisions` sets pysyncobj's deadlines to "passed" or "never" by our
+clock. So pysyncobj's own clock and random numbers decide nothing, and a simulator need not replace
+them.
 """
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import random
 from collections.abc import Callable
 from typing import Any, NoReturn
 
+from quorepo.cluster.raft.configuration import ConfigurationHistory
+from quorepo.cluster.raft.deadlines import Deadlines
 from quorepo.cluster.raft.group_log import GroupLog
-from quorepo.cluster.raft.interface import ApplySink, DiskSpace, PackGate, RaftConfig
+from quorepo.cluster.raft.interface import DiskSpace, GroupStart, PackGate, RaftConfig
 from quorepo.cluster.raft.pin import Node as PysyncobjNode
 from quorepo.cluster.raft.pin import SyncObj, SyncObjConf, Transport
 from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
 
-__all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine", "Node"]
+__all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine", "Hooks", "Node"]
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2  # pysyncobj's _RAFT_STATE
 
 _NEVER = math.inf
 _PASSED = -math.inf
+
+# Fields that pysyncobj and the parts both use: our name, and pysyncobj's private name.
+_SHARED_FIELDS = {
+    "current_term": "_SyncObj__raftCurrentTerm",
+    "voted_for": "_SyncObj__votedForNodeId",
+    "state": "_SyncObj__raftState",
+    "leader": "_SyncObj__raftLeader",
+    "commit_index": "_SyncObj__raftCommitIndex",
+    "handed_over": "_SyncObj__raftLastApplied",
+    "other_voters": "_SyncObj__otherNodes",
+    "connected": "_SyncObj__connectedNodes",
+    "next_index": "_SyncObj__raftNextIndex",
+    "match_index": "_SyncObj__raftMatchIndex",
+    "no_op_index": "_SyncObj__noopIDx",
+}
 
 
 class Node(str, PysyncobjNode):  # type: ignore[misc]
@@ -48,7 +66,8 @@ class Node(str, PysyncobjNode):  # type: ignore[misc]
 
 
 class EngineTransport(Transport):  # type: ignore[misc]
-    """What pysyncobj sends through and is called back by; carries to and from the host's outbox."""
+    """Passes pysyncobj's messages to the host's outbox. pysyncobj's own transport unpickles
+    everything that reaches its port (X1)."""
 
     def __init__(self, carry: Callable[[Node, Message], bool]) -> None:
         super().__init__(None, None, [])
@@ -56,16 +75,6 @@ class EngineTransport(Transport):  # type: ignore[misc]
 
     def send(self, node: Node, message: Message) -> bool:
         return self._carry(node, message)
-
-    def deliver(self, node: Node, message: Message) -> None:
-        """A message from a peer, checked by wire.py."""
-        self._onMessageReceived(node, message)
-
-    def connected(self, node: Node) -> None:
-        self._onNodeConnected(node)
-
-    def disconnected(self, node: Node) -> None:
-        self._onNodeDisconnected(node)
 
     def destroy(self) -> None:
         """There is nothing to close: the host's transport outlives the groups."""
@@ -78,12 +87,39 @@ class NothingToPoll:
         pass
 
 
-class Engine(SyncObj):  # type: ignore[misc]
-    """One group's replica; see the module. Only the Raft thread calls it.
+@dataclasses.dataclass(frozen=True, slots=True)
+class Hooks:
+    """The only calls that go upwards, from the engine to the group and its parts."""
 
-    No property here may read anything that is set after `super().__init__`: pysyncobj looks at
-    all of them.
+    become_leader: Callable[[], None]
+    state_changed: Callable[[int, int], None]  # old state, new state
+    send_heartbeats: Callable[[], None]
+    hand_over: Callable[[], None]
+    take_commands: Callable[[], None]
+
+
+class Engine(SyncObj):  # type: ignore[misc]
+    """The SyncObj of one replica. Only the Raft thread calls it.
+
+    SyncObj.__init__ evaluates every property, so a property must not read a field that is set
+    later.
     """
+
+    __slots__ = tuple(_SHARED_FIELDS)  # see the end of the module
+
+    current_term: int  # changed only by `set_term`
+    voted_for: str | None  # changed only by `set_term`
+    state: int  # changed only by `set_state`
+    leader: Node | None
+    commit_index: int
+    handed_over: int  # the last entry given to the apply sink
+    other_voters: set[Node]
+    connected: set[Node]
+    next_index: dict[Node, int]
+    match_index: dict[Node, int]
+    no_op_index: int | None  # leader: the first entry of its term
+
+    hooks: Hooks  # the group sets them once its parts exist
 
     def __init__(
         self,
@@ -91,9 +127,8 @@ class Engine(SyncObj):  # type: ignore[misc]
         group: int,
         replica_id: str,
         log: GroupLog,
-        applied_index: int,
+        start: GroupStart,
         config: RaftConfig,
-        sink: ApplySink,
         gate: PackGate,
         space: DiskSpace,
         carry: Callable[[str, int, Message], bool],
@@ -105,23 +140,28 @@ class Engine(SyncObj):  # type: ignore[misc]
         self.me = Node(replica_id)
         self.log = log
         self.config = config
-        self.sink = sink
         self.gate = gate
         self.space = space
         self.clock_ms = clock_ms
         self.rng = rng
         self.now = monotonic()
+        self.deadlines = Deadlines()
+        # The configurations in the log. A part that changes the log updates them too.
+        self.history = ConfigurationHistory(
+            start.applied_index, start.applied_configuration or start.founding
+        )
+        self.applied_index = start.applied_index  # set by Commands, as the sink reports it
+        self.installing = False  # set by Snapshots while a snapshot replaces the state
         self.heartbeat_at = _PASSED  # leader: when the followers are due to hear from it
         self.heard_at: dict[Node, float] = {}  # leader: when each voter last confirmed it
-        self.connections_changed = 0  # how often
         self.may_be_elected = False  # this tick: pre-vote won, or asked to by the leader
         self._carry = carry
-        self.transport = EngineTransport(self._send_dict)
+        transport = EngineTransport(self.send_message)
         super().__init__(
-            self.me, [], self._syncobj_conf(config), nodeClass=Node, transport=self.transport
+            self.me, [], self._syncobj_conf(config), nodeClass=Node, transport=transport
         )
         self._poller = NothingToPoll()
-        self._begin_from_log(applied_index)
+        self._begin_from_log(start.applied_index)
 
     def _syncobj_conf(self, config: RaftConfig) -> SyncObjConf:
         return SyncObjConf(
@@ -139,7 +179,7 @@ class Engine(SyncObj):  # type: ignore[misc]
             appendEntriesPeriod=config.heartbeat_interval_s,
             leaderFallbackTimeout=config.leader_fallback_timeout_s,
             connectionTimeout=max(3.0, config.election_timeout_s_max),
-            onStateChanged=lambda old, new: self.state_changed(old, new),
+            onStateChanged=lambda old, new: self.hooks.state_changed(old, new),
         )
 
     def _begin_from_log(self, applied_index: int) -> None:
@@ -159,103 +199,40 @@ class Engine(SyncObj):  # type: ignore[misc]
         # Never raised to the last entry's term, as pysyncobj does: GroupLog refuses a vote file
         # that is older than the log, because this replica may have voted in the terms that the
         # file lost.
-        self._SyncObj__raftCurrentTerm = self.log.getCurrentTerm()
-        self._SyncObj__votedForNodeId = self.log.getVotedForNodeId()
+        self.current_term = self.log.getCurrentTerm()
+        self.voted_for = self.log.getVotedForNodeId()
         # What is applied is committed, and index 1 is the same in every log (entries.FIRST_ENTRY).
-        self._SyncObj__raftCommitIndex = max(1, applied_index)
-        self._SyncObj__raftLastApplied = applied_index
+        self.commit_index = max(1, applied_index)
+        self.handed_over = applied_index
 
-    # ---- plain names for what pysyncobj keeps
-
-    @property
-    def current_term(self) -> int:
-        return self._SyncObj__raftCurrentTerm
-
-    @property
-    def voted_for(self) -> str | None:
-        return self._SyncObj__votedForNodeId
+    # ---- pysyncobj's term, state, peers and queue
 
     def set_term(self, term: int, vote: str | None) -> None:
         """Durable on return: pysyncobj's method hands it to our vote file (defect D1)."""
         self._SyncObj__setCurrentTerm(term, vote)
-
-    @property
-    def state(self) -> int:
-        return self._SyncObj__raftState  # type: ignore[no-any-return]
 
     def set_state(self, state: int) -> None:
         self._SyncObj__setState(state)
 
     @property
     def is_leader(self) -> bool:
-        return self._SyncObj__raftState == LEADER  # type: ignore[no-any-return]
+        return self.state == LEADER
 
     @property
     def is_candidate(self) -> bool:
-        return self._SyncObj__raftState == CANDIDATE  # type: ignore[no-any-return]
-
-    @property
-    def leader(self) -> Node | None:
-        return self._SyncObj__raftLeader
-
-    @leader.setter
-    def leader(self, node: Node | None) -> None:
-        self._SyncObj__raftLeader = node
-
-    @property
-    def commit_index(self) -> int:
-        return self._SyncObj__raftCommitIndex
-
-    def set_commit_index(self, index: int) -> None:
-        self._SyncObj__raftCommitIndex = index
-
-    @property
-    def handed_over(self) -> int:
-        """Last entry given to the apply sink: what pysyncobj calls applied."""
-        return self._SyncObj__raftLastApplied
-
-    def set_handed_over(self, index: int) -> None:
-        self._SyncObj__raftLastApplied = index
-
-    @property
-    def other_voters(self) -> set[Node]:
-        """The replicas that are counted, without this one."""
-        return self._SyncObj__otherNodes
-
-    @property
-    def other_learners(self) -> set[Node]:
-        """Replicas that follow the log and are not counted: pysyncobj's place for read-only
-        nodes."""
-        return self._SyncObj__readonlyNodes
+        return self.state == CANDIDATE
 
     def set_peers(self, voters: set[Node], learners: set[Node]) -> None:
-        self._SyncObj__otherNodes = voters
+        self.other_voters = voters
         self._SyncObj__readonlyNodes = learners
-
-    @property
-    def connected(self) -> set[Node]:
-        return self._SyncObj__connectedNodes  # type: ignore[no-any-return]
-
-    @property
-    def next_index(self) -> dict[Node, int]:
-        return self._SyncObj__raftNextIndex  # type: ignore[no-any-return]
-
-    @property
-    def match_index(self) -> dict[Node, int]:
-        return self._SyncObj__raftMatchIndex  # type: ignore[no-any-return]
-
-    @property
-    def no_op_index(self) -> int | None:
-        """Leader: where its term begins in the log; until that is committed it knows too little
-        to answer."""
-        return self._SyncObj__noopIDx
-
-    def set_no_op_index(self, index: int) -> None:
-        self._SyncObj__noopIDx = index
 
     def is_majority(self, nodes: set[Node]) -> bool:
         """Whether these voters, this replica among them, are more than half of all voters."""
         return 2 * len(nodes & (self.other_voters | {self.me})) > len(self.other_voters) + 1
+
+    def queue_command(self, kind: int, payload: bytes, callback: Any) -> None:
+        """Puts a command into pysyncobj's queue, or refuses it if the queue is full."""
+        self._applyCommand(payload, callback, kind)
 
     def has_commands(self) -> bool:
         """Whether `next_command` has one now."""
@@ -274,9 +251,9 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     def send(self, node: Node, type_: str, **message: Any) -> bool:
         """Sends a message of the current term; False when the replica is not connected."""
-        return self._send_dict(node, {"type": type_, **message})
+        return self.send_message(node, {"type": type_, **message})
 
-    def _send_dict(self, node: Node, message: Message) -> bool:
+    def send_message(self, node: Node, message: Message) -> bool:
         if node not in self.connected:
             return False
         # Defect S6: some of pysyncobj's messages carry no term.
@@ -306,94 +283,17 @@ class Engine(SyncObj):  # type: ignore[misc]
         heard_since = self.now - self.config.leader_fallback_timeout_s
         return self.heard_at.get(node, _PASSED) > heard_since
 
-    # ---- what the inheriting modules do, for pysyncobj and for each other
-
-    def note_contact(self, node: Node) -> None:
-        raise NotImplementedError
-
-    def adopt_configuration(self) -> None:
-        raise NotImplementedError
-
-    def why_denied(self, payload: bytes) -> str:
-        raise NotImplementedError
-
-    def append_configuration(self, index: int, payload: bytes) -> None:
-        raise NotImplementedError
-
-    def entry_time_ms(self) -> int:
-        raise NotImplementedError
-
-    def track_follower(self, node: Node) -> None:
-        raise NotImplementedError
-
-    def forget_follower(self, node: Node) -> None:
-        raise NotImplementedError
-
-    def state_changed(self, old: int, new: int) -> None:
-        raise NotImplementedError
-
-    def become_leader(self) -> None:
-        raise NotImplementedError
-
-    def offer_snapshot(self, node: Node, index: int) -> None:
-        raise NotImplementedError
-
-    def follow(self, node: Node, term: int) -> None:
-        raise NotImplementedError
-
-    def acknowledge_to(self, node: Node, index: int) -> None:
-        raise NotImplementedError
-
-    def note_awaited(self, node: Node, index: int) -> None:
-        raise NotImplementedError
-
-    def note_installed(self, index: int, term: int) -> None:
-        raise NotImplementedError
-
-    def release_reads(self) -> None:
-        raise NotImplementedError
-
-    def has_reads(self) -> bool:
-        raise NotImplementedError
-
-    def send_heartbeats(self) -> None:
-        raise NotImplementedError
-
-    def handle_message(self, node: Node, message: Message) -> None:
-        raise NotImplementedError
-
-    def hand_over(self) -> None:
-        raise NotImplementedError
-
-    def take_commands(self) -> None:
-        raise NotImplementedError
-
-    def step_down(self, term: int, vote: str | None = None) -> None:
-        raise NotImplementedError
-
-    def peer_connected(self, node: Node) -> None:
-        raise NotImplementedError
-
-    def peer_disconnected(self, node: Node) -> None:
-        raise NotImplementedError
-
     # ---- overrides of pysyncobj's private methods
-
-    def _SyncObj__onMessageReceived(self, node: Node, message: Message) -> None:
-        """S1, S2, S6, D5, X2: rewinds matching logs, commits what is unverified, counts replies
-        of other terms, unpickles. Ours: appending.py, elections.py, replication.py (Raft 5.2 to
-        5.4)."""
-        self.handle_message(node, message)
 
     def _SyncObj__onBecomeLeader(self) -> None:
         """Its no-op carries no time, and its tables would count replies of an earlier term of
         office."""
-        self.become_leader()
+        self.hooks.become_leader()
 
     def _SyncObj__sendAppendEntries(self) -> None:
         """S4, X2: one next index for probing and pipelining, unbounded in flight, pickled
         chunks."""
-        self.send_heartbeats()
+        self.hooks.send_heartbeats()
 
     def _SyncObj__getEntries(
         self, start: int, count: int | None = None, maxSizeBytes: int | None = None
@@ -417,26 +317,16 @@ class Engine(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__applyLogEntries(self) -> bool:
         """S5: an exception applies an entry twice or for ever. Ours hands over, see commands.py."""
-        self.hand_over()
+        self.hooks.hand_over()
         return False
 
     def _checkCommandsToApply(self) -> None:
         """S3, S6, X2: guesses at configuration changes, reuses request ids, unpickles. Ours:
         commands.py."""
-        self.take_commands()
+        self.hooks.take_commands()
 
     def _SyncObj__onLeaderChanged(self) -> None:
         """Its table of forwarded commands is not used; the group notices the change in its tick."""
-
-    def _SyncObj__onNodeConnected(self, node: Node) -> None:
-        self.connected.add(node)
-        self.connections_changed += 1
-        self.peer_connected(node)
-
-    def _SyncObj__onNodeDisconnected(self, node: Node) -> None:
-        self.connected.discard(node)
-        self.connections_changed += 1
-        self.peer_disconnected(node)
 
     def _SyncObj__connectedToAnyone(self) -> bool:
         """An election starts only after a majority answered the pre-vote: that is connection
@@ -452,9 +342,15 @@ class Engine(SyncObj):  # type: ignore[misc]
         index."""
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
-        """Paths that nothing may take: they unpickle (X1, X2) or change the configuration
-        unsafely (S3)."""
+        """Replaces the unsafe methods that must never run. Most of them unpickle (X1, X2) or change
+        the configuration without checks (S3)."""
         raise FatalError("a part of pysyncobj that quorepo never uses was called")
+
+    # RaftGroup takes messages and connections itself. pysyncobj's handler rewinds matching logs,
+    # commits unverified entries, counts replies of other terms and unpickles (S1, S2, S6, D5, X2).
+    _SyncObj__onMessageReceived = _refuse
+    _SyncObj__onNodeConnected = _refuse
+    _SyncObj__onNodeDisconnected = _refuse
 
     _SyncObj__parseChangeClusterRequest = _refuse
     _SyncObj__changeCluster = _refuse
@@ -473,3 +369,9 @@ class Engine(SyncObj):  # type: ignore[misc]
     addNodeToCluster = _refuse
     removeNodeFromCluster = _refuse
     setCodeVersion = _refuse
+
+
+# Each shared field is one slot with two names, so that neither side pays for a property. A wrong
+# name cannot go unnoticed: its slot stays empty, and SyncObj.__init__ reads every attribute.
+for _ours, _theirs in _SHARED_FIELDS.items():
+    setattr(Engine, _theirs, getattr(Engine, _ours))

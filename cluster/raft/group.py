@@ -1,14 +1,30 @@
-"""One group's replica: the parts of the engine put together, and what the host calls.
+"""One replica of one Raft group: its parts, and the order in which they work.
 
-Owns: the order of things within one turn of the Raft thread. The rules are in the parts:
+The rules of Raft are in the parts. Each part gets `engine` and the parts that it calls as arguments
+of its constructor, so it can call only parts that stand above it in this table.
 
-    engine.py       pysyncobj and what replaces its unsafe methods    heard.py   promises of others
-    elections.py    pre-vote, votes, stepping down, failover        membership.py   replicas from
-    the log appending.py    the follower's log, answers after the sync      commands.py
-    proposals and their verdicts replication.py  the leader's sending
-    read_index.py   linearizable reads      snapshots.py   where the log begins
+    part         owns                                       calls, besides engine
+    -----------  -----------------------------------------  ---------------------------------
+    engine       pysyncobj, sending, and the shared state:
+                 term, role, log, indexes, configurations
+    promises     what other replicas' disks must hold
+    log_time     other replicas' clocks, an entry's time
+    elections    election deadline, votes, stepping down    promises
+    replication  leader: each follower's progress           elections
+    membership   voters, learners, replicas that leave      replication
+    appending    follower: taking entries, its answers      elections, membership
+    reads        linearizable reads that wait               elections, replication
+    commands     proposals, handing entries to apply        log_time, replication, membership,
+                                                            reads
+    snapshots    cutting the log, installing a snapshot     elections, membership, appending,
+                                                            reads, commands
 
-A turn is: messages and requests (`receive`, `submit`, …), `turn`, the host's sync of the journal,
+The five `Hooks` are the only calls in the other direction. pysyncobj makes them during its tick and
+when the role changes; `elections` also calls `become_leader` when it has counted a majority.
+
+`RaftGroup` routes messages, and does what concerns several parts: the turn, gaining, losing and
+transferring the leadership, and the status. In each step the host delivers messages (`receive`) and
+requests (`commands.submit`, `reads.submit_read`), calls `turn`, syncs the journal, and calls
 `after_sync`.
 """
 
@@ -22,12 +38,12 @@ from typing import Any
 
 from quorepo.cluster.raft.appending import Appending
 from quorepo.cluster.raft.commands import Commands
-from quorepo.cluster.raft.deadlines import Deadlines, Wait
+from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.elections import Elections
-from quorepo.cluster.raft.engine import CANDIDATE, LEADER, Node
+from quorepo.cluster.raft.engine import CANDIDATE, LEADER, Engine, Hooks, Node
 from quorepo.cluster.raft.entries import NO_OP, encode_entry
 from quorepo.cluster.raft.group_log import GroupLog
-from quorepo.cluster.raft.heard import Heard
+from quorepo.cluster.raft.heard import Heard, Promises
 from quorepo.cluster.raft.interface import (
     ApplySink,
     DiskSpace,
@@ -73,9 +89,7 @@ class Transfer(Wait[bool]):
     stop = expire
 
 
-class RaftGroup(
-    Elections, Appending, Replication, Membership, Commands, ReadIndex, Snapshots, LogTime
-):
+class RaftGroup:
     """One replica of one group. Only the Raft thread calls it."""
 
     def __init__(
@@ -95,13 +109,14 @@ class RaftGroup(
         rng: random.Random,
         monotonic: Callable[[], float],
     ) -> None:
-        super().__init__(
+        self.group = group
+        self.log = log
+        self.engine = engine = Engine(
             group=group,
             replica_id=replica_id,
             log=log,
-            applied_index=start.applied_index,
+            start=start,
             config=config,
-            sink=sink,
             gate=gate,
             space=space,
             carry=carry,
@@ -116,189 +131,224 @@ class RaftGroup(
                 f"{log.term_at(start.applied_index)}; they are not of one node",
                 exit_code=FatalError.EXIT_IO_ERROR,
             )
-        self.deadlines = Deadlines()
+        self.promises = Promises(engine)
+        self.log_time = LogTime(engine)
+        self.elections = Elections(engine, self.promises)
+        self.replication = Replication(engine, self.elections)
+        self.membership = Membership(engine, self.replication)
+        self.appending = Appending(engine, self.elections, self.membership)
+        self.reads = ReadIndex(engine, self.elections, self.replication)
+        self.commands = Commands(
+            engine, self.log_time, self.replication, self.membership, self.reads, sink
+        )
+        self.snapshots = Snapshots(
+            engine,
+            self.elections,
+            self.membership,
+            self.appending,
+            self.reads,
+            self.commands,
+            snapshots,
+        )
+        engine.hooks = Hooks(
+            become_leader=self._become_leader,
+            state_changed=self._state_changed,
+            send_heartbeats=self.replication.send_heartbeats,
+            hand_over=self.commands.hand_over,
+            take_commands=self.commands.take_commands,
+        )
+        self._connection_changes = 0
         self._transfer: Transfer | None = None
-        self.due_at = self.now  # the next turn, if nothing happens; on the monotonic clock
-        self._more_due_at = self.now  # the same but for heartbeats and elections
+        self.due_at = engine.now  # the next turn, if nothing happens; on the monotonic clock
+        self._more_due_at = engine.now  # the same but for heartbeats and elections
         self._leader_waits: list[LeaderWait] = []
-        self._leadership_seen: tuple[Node | None, int] = (None, self.current_term)
-        self._begin_heard()
-        self._begin_log_time()
-        self._begin_replication()
-        self._begin_membership(start)
-        self._begin_elections()
-        self._begin_appending()
-        self._begin_commands(start.applied_index)
-        self._begin_read_index()
-        self._begin_snapshots(snapshots)
-        self._handlers: Mapping[str, Callable[[Node, Message], None]] = {
-            "append_entries": self._on_append_entries,
-            "snapshot_offer": self._on_snapshot_offer,
-            "next_node_idx": self._on_append_reply,
-            "pre_vote": self._on_pre_vote,
-            "pre_vote_granted": self._on_pre_vote_granted,
-            "request_vote": self._on_request_vote,
-            "response_vote": self._on_response_vote,
-            "term_notice": self._on_term_notice,
-            "timeout_now": self._on_timeout_now,
-            "apply_command": self._on_apply_command,
-            "apply_command_response": self._on_apply_command_response,
-            "read_index_request": self._on_read_index_request,
-            "read_index_reply": self._on_read_index_reply,
-            "leadership_ping": self._on_leadership_ping,
-            "leadership_pong": self._on_leadership_pong,
+        self._leadership_seen: tuple[Node | None, int] = (None, engine.current_term)
+        self._handlers = self._message_handlers()
+
+    def _message_handlers(self) -> Mapping[str, Callable[[Node, Message], None]]:
+        """The part's method that handles each type of message."""
+        return {
+            "append_entries": self.appending.on_append_entries,
+            "snapshot_offer": self.snapshots.on_snapshot_offer,
+            "next_node_idx": self.replication.on_append_reply,
+            "pre_vote": self.elections.on_pre_vote,
+            "pre_vote_granted": self.elections.on_pre_vote_granted,
+            "request_vote": self.elections.on_request_vote,
+            "response_vote": self.elections.on_response_vote,
+            "term_notice": self.elections.on_term_notice,
+            "timeout_now": self.elections.on_timeout_now,
+            "apply_command": self.commands.on_apply_command,
+            "apply_command_response": self.commands.on_apply_command_response,
+            "read_index_request": self.reads.on_read_index_request,
+            "read_index_reply": self.reads.on_read_index_reply,
+            "leadership_ping": self.reads.on_leadership_ping,
+            "leadership_pong": self.reads.on_leadership_pong,
         }
 
     # ---- what happens to a group between turns
 
     def receive(self, node: Node, message: Message, now: float) -> bool:
         """A message from a peer, checked by wire.py. Returns whether a turn has to follow."""
-        self.now = now
+        self.engine.now = now
         # Taken out: answers that differ in nothing else are the same.
-        self.note_clock(node, message.pop("clock_ms", 0))
-        if message["type"] == "next_node_idx" and self.repeats_itself(node, message):
+        self.log_time.note_clock(node, message.pop("clock_ms", 0))
+        if message["type"] == "next_node_idx" and self.replication.repeats_itself(node, message):
             return False
-        if message["type"] == "append_entries" and self.answers_at_once(node, message):
+        if message["type"] == "append_entries" and self.appending.answers_at_once(node, message):
             self._set_due()  # the next election is later now
             return False
-        self.transport.deliver(node, message)
+        self._handlers[message["type"]](node, message)
         return True
 
-    def handle_message(self, node: Node, message: Message) -> None:
-        self._handlers[message["type"]](node, message)
+    def peer_connected(self, node: Node, now: float) -> None:
+        self.engine.now = now
+        self.engine.connected.add(node)
+        self._connection_changes += 1
+        self.elections.note_peer_met()
+        self.replication.reprobe(node)
 
-    def peer_connected(self, node: Node) -> None:
-        self.note_peer_met()
-        self.reprobe(node)
-
-    def peer_disconnected(self, node: Node) -> None:
-        self.reprobe(node)
-        if node == self.leader:
-            self.forwards_unanswered()
-            self.reads_unanswered()
-        self.note_leader_lost(node)
+    def peer_disconnected(self, node: Node, now: float) -> None:
+        engine = self.engine
+        engine.now = now
+        engine.connected.discard(node)
+        self._connection_changes += 1
+        self.replication.reprobe(node)
+        if node == engine.leader:
+            self.commands.forwards_unanswered()
+            self.reads.reads_unanswered()
+        self.elections.note_leader_lost(node)
 
     def applied(self, up_to_index: int, results: Mapping[int, Any]) -> None:
-        self.note_applied(up_to_index, results)
-        self.release_reads()
+        self.commands.note_applied(up_to_index, results)
+        self.reads.release_reads()
 
     # ---- one turn
 
     def only_beats(self, now: float) -> bool:
         """Sends a leader's heartbeats if they are all that is due since the last turn. Only for a
         group to which nothing happened in between. False: a turn has to follow."""
+        engine = self.engine
         if (
-            not self.is_leader
+            not engine.is_leader
             or now >= self._more_due_at
-            or self.commit_index < self.log.last_index
+            or engine.commit_index < self.log.last_index
             or self._transfer is not None
-            or self.is_letting_go()
+            or self.membership.is_letting_go()
         ):
             return False
-        self.now = now
-        if not self.is_majority({self.me, *filter(self.is_heard, self.other_voters)}):
+        engine.now = now
+        if not engine.is_majority({engine.me, *filter(engine.is_heard, engine.other_voters)}):
             return False  # it has to step down
-        self.send_heartbeats()
+        self.replication.send_heartbeats()
         self._set_due()
         return True
 
     def turn(self, now: float) -> None:
         """Everything that is due. The journal has to be synced afterwards, then `after_sync`
         called."""
-        self.now = now
-        self.deadlines.expire(now)
+        engine = self.engine
+        engine.now = now
+        engine.deadlines.expire(now)
         self._note_leadership()
-        self.look_for_packs()
+        self.appending.look_for_packs()
         self._advance_transfer()
-        self.let_go()
-        self.decide_election()
-        self.present_decisions()
-        term = self.current_term
-        self.doTick(0.0)
-        if self.current_term != term:
-            self.note_election()
-        self.history.commit(self.commit_index)
+        self.membership.let_go()
+        self.elections.decide_election()
+        engine.present_decisions()
+        term = engine.current_term
+        engine.doTick(0.0)
+        if engine.current_term != term:
+            self.elections.note_election()
+        engine.history.commit(engine.commit_index)
         self._note_leadership()
-        self.advance_reads()
-        if self.is_leader:
-            self.replicate()
+        self.reads.advance_reads()
+        if engine.is_leader:
+            self.replication.replicate()
 
     def after_sync(self, now: float) -> None:
         """The journal is synced: what waited for that may go on."""
-        self.now = now
-        self.release_answers()
-        self.hand_over()
+        self.engine.now = now
+        self.appending.release_answers()
+        self.commands.hand_over()
         self._more_due_at = self._find_due()
         self._set_due()
 
     def _set_due(self) -> None:
-        own = self.heartbeat_at if self.is_leader else self.election_wake_at()
+        engine = self.engine
+        own = engine.heartbeat_at if engine.is_leader else self.elections.election_wake_at()
         self.due_at = min(self._more_due_at, own)
 
     def _find_due(self) -> float:
+        engine = self.engine
         more = (
-            self.has_more_commands
-            or (self.is_leader and self.has_more_to_send)
-            or self.has_more_to_hand_over()
+            self.commands.has_more_commands
+            or (engine.is_leader and self.replication.has_more_to_send)
+            or self.commands.has_more_to_hand_over()
             # A leader that is the only voter commits by itself, what the last turn has synced.
             or (
-                self.is_leader and not self.other_voters and self.commit_index < self.log.last_index
+                engine.is_leader
+                and not engine.other_voters
+                and engine.commit_index < self.log.last_index
             )
         )
         if more:
-            return self.now
+            return engine.now
         return min(
-            self.commit_told_at if self.is_leader else math.inf,
-            self.packs_wake_at(),
-            self.hand_over_at,
-            self.reads_wake_at(),
-            self.deadlines.next(),
+            self.replication.commit_told_at if engine.is_leader else math.inf,
+            self.appending.packs_wake_at(),
+            self.commands.hand_over_at,
+            self.reads.reads_wake_at(),
+            engine.deadlines.next(),
         )
 
     # ---- leadership
 
-    def become_leader(self) -> None:
+    def _become_leader(self) -> None:
         """Raft 5.2, 5.4.2, 8: a majority voted; the no-op makes what predecessors left
         committable."""
-        own = self.own_replica()
+        engine = self.engine
+        own = self.elections.own_replica()
         if own is None or not own.votes:
-            raise FatalError(f"group {self.group}: {self.me.id!r} was elected and is no voter")
-        self.leader = self.me
-        self.set_state(LEADER)
-        self.begin_leading()
-        self.note_leading()
+            raise FatalError(f"group {self.group}: {engine.me.id!r} was elected and is no voter")
+        engine.leader = engine.me
+        engine.set_state(LEADER)
+        self.replication.begin_leading()
+        self.promises.note_leading()
         index = self.log.last_index + 1
-        self.log.append(encode_entry(NO_OP, self.entry_time_ms(), b""), index, self.current_term)
-        self.set_no_op_index(index)
-        log.info("leading", extra={"fields": {"group": self.group, "term": self.current_term}})
-        self.send_heartbeats()
+        self.log.append(
+            encode_entry(NO_OP, self.log_time.entry_time_ms(), b""), index, engine.current_term
+        )
+        engine.no_op_index = index
+        log.info("leading", extra={"fields": {"group": self.group, "term": engine.current_term}})
+        self.replication.send_heartbeats()
 
-    def state_changed(self, old: int, new: int) -> None:
+    def _state_changed(self, old: int, new: int) -> None:
         if old == LEADER:
             log.info(
                 "not leading any more",
-                extra={"fields": {"group": self.group, "term": self.current_term}},
+                extra={"fields": {"group": self.group, "term": self.engine.current_term}},
             )
-            self.note_acknowledged()
-            self.leadership_lost()
-            self.reads_of_lost_leadership()
-            self.leaving = False
+            self.promises.note_acknowledged()
+            self.elections.leadership_lost()
+            self.reads.reads_of_lost_leadership()
+            self.commands.leaving = False
 
     def _note_leadership(self) -> None:
         """Who leads in which term may have changed since the last look."""
-        leadership = (self.leader, self.current_term)
+        engine = self.engine
+        leadership = (engine.leader, engine.current_term)
         if leadership != self._leadership_seen:
             self._leadership_seen = leadership
-            self.forwards_unanswered()
-            self.reads_unanswered()
-        if self.leader is not None and self._leader_waits:
+            self.commands.forwards_unanswered()
+            self.reads.reads_unanswered()
+        if engine.leader is not None and self._leader_waits:
             for wait in self._leader_waits:
                 if not wait.done:
-                    wait.future.set_result(self.leader.id)
+                    wait.future.set_result(engine.leader.id)
             self._leader_waits.clear()
 
     def wait_for_leader(self, wait: LeaderWait) -> None:
-        self.deadlines.add(wait)
+        self.engine.deadlines.add(wait)
         self._leader_waits = [other for other in self._leader_waits if not other.done]
         self._leader_waits.append(wait)
 
@@ -309,38 +359,42 @@ class RaftGroup(
         3.10)."""
         target = self._transfer_target(transfer.to)
         busy = self._transfer is not None and not self._transfer.done
-        if not self.is_leader or target is None or busy:
+        if not self.engine.is_leader or target is None or busy:
             transfer.future.set_result(False)
             return
         transfer.target = target
-        self.deadlines.add(transfer)
+        self.engine.deadlines.add(transfer)
         self._transfer = transfer
-        self.leaving = True  # so that the target can catch up for good
+        self.commands.leaving = True  # so that the target can catch up for good
 
     def _transfer_target(self, to: str | None) -> Node | None:
+        engine = self.engine
         able = [
             Node(replica.replica_id)
-            for replica in self.history.current.replicas
-            if replica.votes and replica.may_lead and replica.replica_id != self.me.id
+            for replica in engine.history.current.replicas
+            if replica.votes and replica.may_lead and replica.replica_id != engine.me.id
         ]
-        able = [node for node in able if node in self.connected and to in (None, node.id)]
+        able = [node for node in able if node in engine.connected and to in (None, node.id)]
         if to is None:
-            low = {node for node, progress in self.progress.items() if progress.disk_low}
+            low = {
+                node for node, progress in self.replication.progress.items() if progress.disk_low
+            }
             able = [node for node in able if node not in low]
-        return max(able, key=lambda node: (self.match_index.get(node, 0), node.id), default=None)
+        return max(able, key=lambda node: (engine.match_index.get(node, 0), node.id), default=None)
 
     def _advance_transfer(self) -> None:
+        engine = self.engine
         transfer = self._transfer
         if transfer is None:
             return
-        if not self.is_leader and not transfer.done and self.leader is not None:
-            transfer.future.set_result(self.leader != self.me)
+        if not engine.is_leader and not transfer.done and engine.leader is not None:
+            transfer.future.set_result(engine.leader != engine.me)
         if transfer.done:
             self._transfer = None
-            self.leaving = False
-        elif self.is_leader and not transfer.asked and transfer.target is not None:
+            self.commands.leaving = False
+        elif engine.is_leader and not transfer.asked and transfer.target is not None:
             # pysyncobj sends TimeoutNow when the target has the whole log, and refuses otherwise.
-            self.transferLeadership(
+            engine.transferLeadership(
                 transfer.target, lambda _, reason: self._note_timeout_now(transfer, reason)
             )
 
@@ -351,23 +405,24 @@ class RaftGroup(
 
     def promises_of(self, replica_id: str) -> Heard:
         """The least that the disk of that replica must still hold."""
-        return self.heard_of(Node(replica_id), leading=self.is_leader)
+        return self.promises.heard_of(Node(replica_id), leading=self.engine.is_leader)
 
     def role(self) -> Role:
-        if self.state == LEADER:
+        if self.engine.state == LEADER:
             return "leader"
-        own = self.own_replica()
+        own = self.elections.own_replica()
         if own is None or not own.votes:
             return "learner"
-        return "candidate" if self.state == CANDIDATE else "follower"
+        return "candidate" if self.engine.state == CANDIDATE else "follower"
 
     def build_status(self) -> GroupStatus:
+        engine = self.engine
         replicas = []
-        for replica in self.history.current.replicas:
+        for replica in engine.history.current.replicas:
             node = Node(replica.replica_id)
-            own = node == self.me
-            progress = self.progress.get(node) if self.is_leader else None
-            match_index = self.match_index.get(node, 0) if self.is_leader else 0
+            own = node == engine.me
+            progress = self.replication.progress.get(node) if engine.is_leader else None
+            match_index = engine.match_index.get(node, 0) if engine.is_leader else 0
             applied_index = progress.applied_index if progress else 0
             replicas.append(
                 ReplicaStatus(
@@ -375,54 +430,57 @@ class RaftGroup(
                     node=replica.node,
                     votes=replica.votes,
                     match_index=self.log.durable_index if own else match_index,
-                    applied_index=self.applied_index if own else applied_index,
-                    connected=own or node in self.connected,
-                    disk_low=self.space.low() if own else bool(progress and progress.disk_low),
-                    installs_snapshot=self.installing
+                    applied_index=engine.applied_index if own else applied_index,
+                    connected=own or node in engine.connected,
+                    disk_low=engine.space.low() if own else bool(progress and progress.disk_low),
+                    installs_snapshot=engine.installing
                     if own
                     else progress is not None and progress.flow is Flow.SNAPSHOT,
                 )
             )
         # A replica that is cut off never learns that its leader is none any more.
-        leader = self.leader if self.leader == self.me or self.leader in self.connected else None
+        reachable = engine.leader == engine.me or engine.leader in engine.connected
+        leader = engine.leader if reachable else None
         return GroupStatus(
             group=self.group,
             role=self.role(),
             leader=leader.id if leader is not None else None,
-            term=self.current_term,
-            commit_index=self.commit_index,
+            term=engine.current_term,
+            commit_index=engine.commit_index,
             last_index=self.log.last_index,
-            applied_index=self.applied_index,
-            configuration=self.history.current,
+            applied_index=engine.applied_index,
+            configuration=engine.history.current,
             replicas=tuple(replicas),
             first_index=self.log.first_index,
         )
 
     def status_key(self) -> tuple[object, ...]:
         """What of the status is told at once; indexes are told a little later."""
+        engine = self.engine
         return (
-            self.state,
-            self.leader,
-            self.current_term,
-            self.configuration_version,
-            self.connections_changed,
+            engine.state,
+            engine.leader,
+            engine.current_term,
+            self.membership.configuration_version,
+            self._connection_changes,
         )
 
     def status_indexes(self) -> tuple[object, ...]:
         """All the rest of the status, as far as it changes."""
-        log, followers = self.log, self.progress.values() if self.is_leader else ()
+        engine = self.engine
+        log, followers = self.log, self.replication.progress.values() if engine.is_leader else ()
         return (
-            self.commit_index,
-            self.applied_index,
+            engine.commit_index,
+            engine.applied_index,
             log.first_index,
             log.last_index,
             log.durable_index,
-            self.space.low(),
-            self.installing,
-            *self.match_index.values(),
+            engine.space.low(),
+            engine.installing,
+            *engine.match_index.values(),
             *((p.applied_index, p.flow, p.disk_low) for p in followers),
         )
 
     def stop(self) -> None:
         """Ends every wait with what can be said now."""
-        self.deadlines.stop()
+        self.engine.deadlines.stop()

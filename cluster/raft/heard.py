@@ -17,7 +17,7 @@ import dataclasses
 
 from quorepo.cluster.raft.engine import Engine, Node
 
-__all__ = ["Heard", "HeardOf"]
+__all__ = ["Heard", "Promises"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -49,16 +49,17 @@ class Heard:
         return ""
 
 
-class HeardOf(Engine):
+class Promises:
     """The part of a group that remembers promises."""
 
-    def _begin_heard(self) -> None:
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
         self._heard: dict[Node, Heard] = {}
         self._led_term = 0
 
     def note_leading(self) -> None:
         """This replica leads the current term: acknowledgements are of it."""
-        self._led_term = self.current_term
+        self._led_term = self._engine.current_term
 
     def note_term_of(self, node: Node, term: int) -> None:
         """`node` made `term` durable before it said what came just now."""
@@ -68,14 +69,14 @@ class HeardOf(Engine):
 
     def note_acknowledged(self) -> None:
         """This replica led until now: what was acknowledged to it stays true."""
-        for node in self.match_index:
+        for node in self._engine.match_index:
             self._heard[node] = self.heard_of(node, leading=True)
 
     def heard_of(self, node: Node, *, leading: bool) -> Heard:
         """All promises of `node` so far; `leading`: with those to the leader that this one is."""
         heard = self._heard.get(node, Heard())
-        index = self.match_index.get(node, 0) if leading else 0
+        index = self._engine.match_index.get(node, 0) if leading else 0
         if not index:
             return heard
         acked = (self._led_term, index)
-        return heard.and_also(Heard(self._led_term, acked, min(index, self.commit_index)))
+        return heard.and_also(Heard(self._led_term, acked, min(index, self._engine.commit_index)))

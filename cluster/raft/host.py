@@ -245,15 +245,13 @@ class RaftHost:
     def _on_connected(self, replica_id: str) -> None:
         for number, group in self._groups.items():
             self._touched.add(number)
-            group.now = self._monotonic()
-            group.transport.connected(Node(replica_id))
+            group.peer_connected(Node(replica_id), self._monotonic())
 
     def _on_disconnected(self, replica_id: str) -> None:
         self._outbox.pop(replica_id, None)
         for number, group in self._groups.items():
             self._touched.add(number)
-            group.now = self._monotonic()
-            group.transport.disconnected(Node(replica_id))
+            group.peer_disconnected(Node(replica_id), self._monotonic())
 
     def _carry(self, replica_id: str, group: int, message: Message) -> bool:
         self._outbox.setdefault(replica_id, []).append(encode_message(group, message))
@@ -266,14 +264,14 @@ class RaftHost:
             self._transport.send(replica_id, messages)
 
     def _tell_transport(self) -> None:
-        version = sum(group.configuration_version for group in self._groups.values())
+        version = sum(group.membership.configuration_version for group in self._groups.values())
         if version == self._configuration_version:
             return
         self._configuration_version = version
         replicas = {
             replica.replica_id: replica
             for group in self._groups.values()
-            for replica in group.contacts()
+            for replica in group.membership.contacts()
             if replica.replica_id != self._replica_id
         }
         self._transport.set_replicas([replica for _, replica in sorted(replicas.items())])
@@ -319,12 +317,12 @@ class RaftHost:
             with self._lock:
                 pending[0] -= 1
                 pending[1] -= attempt.payload_bytes
-            raft.forget_attempt(attempt)
+            raft.commands.forget_attempt(attempt)
 
         attempt = Attempt(self._monotonic() + timeout_s, len(payload), ended)
 
         def submit() -> None:
-            raft.submit(attempt, payload, configuration=configuration)
+            raft.commands.submit(attempt, payload, configuration=configuration)
             self._touched.add(group)
 
         self._post(submit, waiter=attempt)
@@ -348,7 +346,7 @@ class RaftHost:
     def _submit_reads(self, reads: Reads) -> None:
         for group, read in reads.by_group.items():
             self._touched.add(group)
-            self._groups[group].submit_read(read)
+            self._groups[group].reads.submit_read(read)
 
     def wait_for_leader(self, group: int, timeout_s: float) -> Future[str]:
         """The replica id of the leader; the future raises Unavailable after `timeout_s`."""
@@ -387,7 +385,7 @@ class RaftHost:
 
         def run() -> None:
             self._touched.add(group)
-            self._groups[group].look_for_packs(arrived=True)
+            self._groups[group].appending.look_for_packs(arrived=True)
 
         self._post(run)
 
@@ -416,7 +414,9 @@ class RaftHost:
         """How long the log of each group and the whole journal are. Thread-safe."""
         return self.run_on(
             min(self._groups),
-            lambda _: {n: group.extent(self._journal) for n, group in self._groups.items()},
+            lambda _: {
+                n: group.snapshots.extent(self._journal) for n, group in self._groups.items()
+            },
         )
 
     # ---- status

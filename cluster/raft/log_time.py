@@ -25,27 +25,28 @@ __all__ = ["LogTime"]
 _AGREED_MS = 1000
 
 
-class LogTime(Engine):
+class LogTime:
     """The part of a group that knows what time it is."""
 
-    def _begin_log_time(self) -> None:
+    def __init__(self, engine: Engine) -> None:
+        self._engine = engine
         # Of each replica that was heard: its clock minus our monotonic one; None: it told none.
         self._clocks_ms: dict[Node, float | None] = {}
 
     def note_clock(self, node: Node, clock_ms: int) -> None:
         """`node` told its clock just now; 0: it did not."""
-        self._clocks_ms[node] = clock_ms - 1000 * self.now if clock_ms else None
+        self._clocks_ms[node] = clock_ms - 1000 * self._engine.now if clock_ms else None
 
     def _told_ms(self, nodes: Iterable[Node], own_ms: int) -> list[float]:
         """What this clock and those of `nodes`, which were heard, show now."""
-        now_ms = 1000 * self.now
+        now_ms = 1000 * self._engine.now
         told = [self._clocks_ms[node] for node in nodes]
         return [own_ms, *(own_ms if clock is None else clock + now_ms for clock in told)]
 
     def entry_time_ms(self) -> int:
         """Unix time in ms for an entry that this leader appends now."""
-        own_ms = self.clock_ms()
-        voters = self.other_voters
+        own_ms = self._engine.clock_ms()
+        voters = self._engine.other_voters
         if not voters:
             return own_ms
         known = sorted(self._told_ms(voters & self._clocks_ms.keys(), own_ms), reverse=True)

@@ -32,8 +32,10 @@ import itertools
 import math
 from collections.abc import Iterable
 
-from quorepo.cluster.raft.deadlines import Deadlines, Wait
+from quorepo.cluster.raft.deadlines import Wait
+from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
+from quorepo.cluster.raft.replication import Replication
 from quorepo.cluster.raft.wire import Message
 
 __all__ = ["Read", "ReadIndex"]
@@ -93,13 +95,13 @@ class Round:
     confirmed: set[Node]
 
 
-class ReadIndex(Engine):
+class ReadIndex:
     """The part of a group that makes reads linearizable."""
 
-    applied_index: int
-    deadlines: Deadlines
-
-    def _begin_read_index(self) -> None:
+    def __init__(self, engine: Engine, elections: Elections, replication: Replication) -> None:
+        self._engine = engine
+        self._elections = elections
+        self._replication = replication
         self._new_reads: list[Read] = []
         self._new_reads_at = -math.inf  # not to be asked before
         self._asked: dict[int, tuple[float, list[Read]]] = {}  # by id: when, and who waits
@@ -110,7 +112,7 @@ class ReadIndex(Engine):
         self._unapplied_order = itertools.count()
 
     def submit_read(self, read: Read) -> None:
-        self.deadlines.add(read)
+        self._engine.deadlines.add(read)
         self._new_reads.append(read)
 
     def has_reads(self) -> bool:
@@ -120,21 +122,22 @@ class ReadIndex(Engine):
     def reads_wake_at(self) -> float:
         """When `advance_reads` has something to do next, beside messages."""
         wake_at = math.inf
-        if self._new_reads and not self.is_leader and self._can_ask_leader():
+        if self._new_reads and not self._engine.is_leader and self._can_ask_leader():
             wake_at = self._new_reads_at
         if self._rounds:
             wake_at = min(wake_at, *(round_.ask_all_at for round_ in self._rounds.values()))
         if self._asked:
             oldest = next(iter(self._asked.values()))[0]
-            wake_at = min(wake_at, oldest + self.config.election_timeout_s_min)
+            wake_at = min(wake_at, oldest + self._engine.config.election_timeout_s_min)
         return wake_at
 
     def _can_ask_leader(self) -> bool:
-        return self.leader is not None and self.leader in self.connected
+        engine = self._engine
+        return engine.leader is not None and engine.leader in engine.connected
 
     def advance_reads(self) -> None:
         """After pysyncobj's tick: asks whoever has to be asked."""
-        if self.is_leader:
+        if self._engine.is_leader:
             self._begin_round()
         else:
             self._ask_leader()
@@ -142,24 +145,24 @@ class ReadIndex(Engine):
     # ---- a replica that does not lead
 
     def _ask_leader(self) -> None:
+        engine = self._engine
         self._ask_again_unanswered()
         reads = [read for read in self._new_reads if not read.done]
         self._new_reads = reads
-        if not reads or self.now < self._new_reads_at or not self._can_ask_leader():
+        if not reads or engine.now < self._new_reads_at or not self._can_ask_leader():
             return
-        assert self.leader is not None
-        read_id = self.rng.getrandbits(
-            64
-        )  # a counter would match answers from before a restart (S6)
-        if self.send(self.leader, "read_index_request", read_id=read_id):
-            self._asked[read_id] = (self.now, reads)
+        assert engine.leader is not None
+        # Random, because a counter would match answers from before a restart (S6).
+        read_id = engine.rng.getrandbits(64)
+        if engine.send(engine.leader, "read_index_request", read_id=read_id):
+            self._asked[read_id] = (engine.now, reads)
             self._new_reads = []
 
     def _ask_again_unanswered(self) -> None:
         """A question without an answer for an election timeout was lost on the way."""
-        patience_s = self.config.election_timeout_s_min
+        patience_s = self._engine.config.election_timeout_s_min
         for read_id, (asked_at, reads) in list(self._asked.items()):
-            if asked_at + patience_s > self.now:
+            if asked_at + patience_s > self._engine.now:
                 return  # they are in the order of time
             del self._asked[read_id]
             self._new_reads.extend(reads)
@@ -171,7 +174,7 @@ class ReadIndex(Engine):
         self._asked.clear()
         self._new_reads_at = -math.inf
 
-    def _on_read_index_reply(self, node: Node, message: Message) -> None:
+    def on_read_index_reply(self, node: Node, message: Message) -> None:
         asked = self._asked.pop(message["read_id"], None)
         if asked is None:
             return
@@ -180,72 +183,79 @@ class ReadIndex(Engine):
         else:
             # It does not lead any more, and this replica will hear who does.
             self._new_reads.extend(asked[1])
-            self._new_reads_at = self.now + self.config.heartbeat_interval_s
+            self._new_reads_at = self._engine.now + self._engine.config.heartbeat_interval_s
 
     # ---- the leader
 
-    def _on_read_index_request(self, node: Node, message: Message) -> None:
-        question = Question([], node, message["read_id"], message["term"] == self.current_term)
-        if self.is_leader and len(self._questions) < _QUESTIONS_MAX:
+    def on_read_index_request(self, node: Node, message: Message) -> None:
+        question = Question(
+            [], node, message["read_id"], message["term"] == self._engine.current_term
+        )
+        if self._engine.is_leader and len(self._questions) < _QUESTIONS_MAX:
             self._questions.append(question)
         else:
             self._answer_question(question, 0)
 
     def _begin_round(self) -> None:
+        engine = self._engine
         reads = [read for read in self._new_reads if not read.done]
         self._new_reads = []
         if reads:
             self._questions.append(Question(reads))
         self._ask_all_voters()
-        no_op_index = self.no_op_index
-        if not self._questions or no_op_index is None or self.commit_index < no_op_index:
+        no_op_index = engine.no_op_index
+        if not self._questions or no_op_index is None or engine.commit_index < no_op_index:
             return
         if len(self._rounds) >= _ROUNDS_MAX:
             return
         self._last_round += 1
         self._rounds[self._last_round] = Round(
-            self.commit_index, self.now + _FEW_ASKED_S, self._questions, {self.me}
+            engine.commit_index, engine.now + _FEW_ASKED_S, self._questions, {engine.me}
         )
         self._questions = []
         self._confirm(self._last_round)
         if self._last_round in self._rounds:
-            self._ask_voters(self._likely_voters()[: (len(self.other_voters) + 1) // 2])
+            self._ask_voters(self._likely_voters()[: (len(engine.other_voters) + 1) // 2])
 
     def _likely_voters(self) -> list[Node]:
         """Those that were heard lately first; else in an order that is the same in all groups, so
         that the questions of a node's groups travel together."""
-        silent_since = self.now - _SILENT_HEARTBEATS * self.config.heartbeat_interval_s
+        engine = self._engine
+        silent_since = engine.now - _SILENT_HEARTBEATS * engine.config.heartbeat_interval_s
         return sorted(
-            self.other_voters & self.connected,
-            key=lambda node: (self.heard_at.get(node, -math.inf) < silent_since, str(node)),
+            engine.other_voters & engine.connected,
+            key=lambda node: (engine.heard_at.get(node, -math.inf) < silent_since, str(node)),
         )
 
     def _ask_voters(self, nodes: Iterable[Node]) -> None:
         for node in nodes:
-            self.send(node, "leadership_ping", round=self._last_round)
+            self._engine.send(node, "leadership_ping", round=self._last_round)
 
     def _ask_all_voters(self) -> None:
         """For rounds that wait too long. Questions on a connection that was lost are not repeated
         by anybody else."""
-        late = [round_ for round_ in self._rounds.values() if self.now >= round_.ask_all_at]
+        engine = self._engine
+        late = [round_ for round_ in self._rounds.values() if engine.now >= round_.ask_all_at]
         if late:
-            self._ask_voters(sorted(self.other_voters, key=str))
+            self._ask_voters(sorted(engine.other_voters, key=str))
         for round_ in late:
-            round_.ask_all_at = self.now + self.config.heartbeat_interval_s
+            round_.ask_all_at = engine.now + engine.config.heartbeat_interval_s
 
-    def _on_leadership_ping(self, node: Node, message: Message) -> None:
-        if message["term"] < self.current_term:
-            self.send(node, "term_notice")
+    def on_leadership_ping(self, node: Node, message: Message) -> None:
+        engine = self._engine
+        if message["term"] < engine.current_term:
+            engine.send(node, "term_notice")
             return
-        if message["term"] > self.current_term:
-            self.step_down(message["term"])  # as for anything of a newer term (Raft 5.1)
-        self.send(node, "leadership_pong", round=message["round"])
+        if message["term"] > engine.current_term:
+            self._elections.step_down(message["term"])  # as for anything of a newer term (Raft 5.1)
+        engine.send(node, "leadership_pong", round=message["round"])
 
-    def _on_leadership_pong(self, node: Node, message: Message) -> None:
+    def on_leadership_pong(self, node: Node, message: Message) -> None:
         """The voter was in this term after every round up to this one had begun."""
-        if not self.is_leader or message["term"] != self.current_term:
+        engine = self._engine
+        if not engine.is_leader or message["term"] != engine.current_term:
             return
-        self.heard_at[node] = self.now
+        engine.heard_at[node] = engine.now
         for number, round_ in self._rounds.items():
             if number > message["round"]:
                 break
@@ -258,7 +268,7 @@ class ReadIndex(Engine):
         confirmed = [
             key
             for key, round_ in self._rounds.items()
-            if key <= number and self.is_majority(round_.confirmed)
+            if key <= number and self._engine.is_majority(round_.confirmed)
         ]
         if confirmed:
             for key in [key for key in self._rounds if key <= confirmed[-1]]:
@@ -275,7 +285,7 @@ class ReadIndex(Engine):
         left = []
         for question in round_.questions:
             asker = {question.node} if question.node is not None and question.confirms else set()
-            if asker and self.is_majority(round_.confirmed | asker):
+            if asker and self._engine.is_majority(round_.confirmed | asker):
                 self._answer_question(question, round_.index)
             else:
                 left.append(question)
@@ -283,8 +293,10 @@ class ReadIndex(Engine):
 
     def _answer_question(self, question: Question, index: int) -> None:
         if question.node is not None:
-            self.note_awaited(question.node, index)
-            self.send(question.node, "read_index_reply", read_id=question.read_id, index=index)
+            self._replication.note_awaited(question.node, index)
+            self._engine.send(
+                question.node, "read_index_reply", read_id=question.read_id, index=index
+            )
         elif index:
             self._wait_until_applied(question.reads, index)
         else:
@@ -303,13 +315,13 @@ class ReadIndex(Engine):
 
     def _wait_until_applied(self, reads: Iterable[Read], index: int) -> None:
         for read in reads:
-            if self.applied_index >= index:
+            if self._engine.applied_index >= index:
                 read.resolve(index)
             elif not read.done:
                 heapq.heappush(self._unapplied, (index, next(self._unapplied_order), read))
 
     def release_reads(self) -> None:
         """The state has applied more."""
-        while self._unapplied and self._unapplied[0][0] <= self.applied_index:
+        while self._unapplied and self._unapplied[0][0] <= self._engine.applied_index:
             index, _, read = heapq.heappop(self._unapplied)
             read.resolve(index)

@@ -21,10 +21,11 @@ import enum
 import logging
 import math
 
+from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.wire import Message
 
-__all__ = ["Flow", "Progress", "Replication"]
+__all__ = ["Flow", "Replication"]
 
 log = logging.getLogger(__name__)
 
@@ -77,12 +78,12 @@ class Progress:
             self.inflight.popleft()
 
 
-class Replication(Engine):
+class Replication:
     """The part of a group that brings the followers up to the leader."""
 
-    applied_index: int
-
-    def _begin_replication(self) -> None:
+    def __init__(self, engine: Engine, elections: Elections) -> None:
+        self._engine = engine
+        self._elections = elections
         self.progress: dict[Node, Progress] = {}
         self.peers: list[Node] = []  # other voters and learners, in a fixed order
         self.has_more_to_send = False
@@ -90,44 +91,59 @@ class Replication(Engine):
 
     def begin_leading(self) -> None:
         """A new term of office: nothing is known of the followers' logs (Raft, figure 2)."""
+        engine = self._engine
         self.progress.clear()
-        self.match_index.clear()
-        self.next_index.clear()
-        self.heard_at = {}
+        engine.match_index.clear()
+        engine.next_index.clear()
+        engine.heard_at = {}
         for node in self.peers:
-            self.track_follower(node)
+            self._track_follower(node)
 
-    def track_follower(self, node: Node) -> None:
+    def set_followers(self, followers: set[Node]) -> None:
+        """Sets the replicas that get the log while this replica leads."""
+        before = set(self.peers)
+        self.peers = sorted(followers, key=str)
+        for node in before - followers:
+            self._forget_follower(node)
+        if self._engine.is_leader:
+            for node in sorted(followers - before, key=str):
+                self._track_follower(node)
+
+    def _track_follower(self, node: Node) -> None:
         """Leader: `node` is part of the configuration from now on."""
+        engine = self._engine
         self.progress[node] = Progress()
-        self.match_index[node] = 0
-        self.next_index[node] = self.log.last_index + 1
-        self.heard_at[node] = self.now
+        engine.match_index[node] = 0
+        engine.next_index[node] = engine.log.last_index + 1
+        engine.heard_at[node] = engine.now
 
-    def forget_follower(self, node: Node) -> None:
+    def _forget_follower(self, node: Node) -> None:
         """`node` is no part of the configuration any more."""
+        engine = self._engine
         self.progress.pop(node, None)
-        self.match_index.pop(node, None)
-        self.next_index.pop(node, None)
-        self.heard_at.pop(node, None)
+        engine.match_index.pop(node, None)
+        engine.next_index.pop(node, None)
+        engine.heard_at.pop(node, None)
 
     def reprobe(self, node: Node) -> None:
         """What was on its way to `node` may be lost."""
+        engine = self._engine
         progress = self.progress.get(node)
         if progress is not None:
             progress.probe()
-            if self.match_index[node]:
-                self.next_index[node] = self.match_index[node] + 1
+            if engine.match_index[node]:
+                engine.next_index[node] = engine.match_index[node] + 1
 
     # ---- sending
 
     def send_heartbeats(self) -> None:
         """To every follower an append, an empty one when there is nothing to say."""
+        engine = self._engine
         # At the next whole multiple: the heartbeats of all groups that this node leads fall into
         # one step, and into one frame for each peer.
-        interval_s = self.config.heartbeat_interval_s
-        due = (math.floor(self.now / interval_s) + 1) * interval_s
-        self.heartbeat_at = due if due > self.now else due + interval_s  # of floats
+        interval_s = engine.config.heartbeat_interval_s
+        due = (math.floor(engine.now / interval_s) + 1) * interval_s
+        engine.heartbeat_at = due if due > engine.now else due + interval_s  # of floats
         for node in self.peers:
             self._send_appends(node, heartbeat=True)
 
@@ -139,7 +155,7 @@ class Replication(Engine):
         if not any(map(self._lacks_commit_index, self.peers)):
             self.commit_told_at = math.inf
         elif self.commit_told_at == math.inf:
-            self.commit_told_at = self.now + _COMMIT_UNTOLD_S
+            self.commit_told_at = self._engine.now + _COMMIT_UNTOLD_S
 
     def note_awaited(self, node: Node, index: int) -> None:
         """Somebody at `node` waits until it has applied `index`."""
@@ -149,26 +165,27 @@ class Replication(Engine):
     def _lacks_commit_index(self, node: Node) -> bool:
         """Whether `node` could be told more than it was."""
         progress = self.progress[node]
-        able = node in self.connected and progress.flow in (Flow.PIPELINE, Flow.WAIT)
-        return able and progress.sent_commit_index < self.commit_index
+        able = node in self._engine.connected and progress.flow in (Flow.PIPELINE, Flow.WAIT)
+        return able and progress.sent_commit_index < self._engine.commit_index
 
     def _owes_commit_index(self, progress: Progress) -> bool:
         """Whether a follower is to be told now, although there are no entries for it."""
         told = progress.sent_commit_index
-        due = told < progress.awaited_index or self.now >= self.commit_told_at
-        return due and told < self.commit_index
+        due = told < progress.awaited_index or self._engine.now >= self.commit_told_at
+        return due and told < self._engine.commit_index
 
     def _send_appends(self, node: Node, *, heartbeat: bool) -> None:
-        if node not in self.connected:
+        engine = self._engine
+        if node not in engine.connected:
             return
         progress = self.progress[node]
-        next_index = self.next_index[node]
+        next_index = engine.next_index[node]
         if snapshot_index := self._snapshot_for(next_index):
             # It still hears that there is a leader.
             if heartbeat or progress.flow is not Flow.SNAPSHOT:
                 progress.await_snapshot()
-                self._send_append(node, self.log.last_index + 1, [])
-                self.offer_snapshot(node, snapshot_index)
+                self._send_append(node, engine.log.last_index + 1, [])
+                self._offer_snapshot(node, snapshot_index)
             return
         if progress.flow is Flow.SNAPSHOT:
             progress.probe()
@@ -181,38 +198,54 @@ class Replication(Engine):
         elif progress.flow is Flow.PIPELINE:
             sent = self._pipeline(node, progress)
             if not sent and (heartbeat or self._owes_commit_index(progress)):
-                self._send_append(node, self.next_index[node], [], quiet=not heartbeat)
+                self._send_append(node, engine.next_index[node], [], quiet=not heartbeat)
         elif heartbeat or self._owes_commit_index(progress):
             self._send_append(node, next_index, [], quiet=not heartbeat)
 
     def _snapshot_for(self, next_index: int) -> int:
         """The least index of a snapshot that a follower needs first, or is better off with; 0: it
         gets the log."""
-        if next_index <= self.log.first_index:
-            return self.log.first_index
-        enough = max(2, self.config.replayed_entries_max + 1)  # all logs have entry 1
-        return enough if next_index == 2 and self.applied_index > enough else 0
+        engine = self._engine
+        if next_index <= engine.log.first_index:
+            return engine.log.first_index
+        enough = max(2, engine.config.replayed_entries_max + 1)  # all logs have entry 1
+        return enough if next_index == 2 and engine.applied_index > enough else 0
+
+    def _offer_snapshot(self, node: Node, index: int) -> None:
+        """Tells a follower to get a snapshot at or behind `index`, and the log from there."""
+        engine = self._engine
+        engine.send(
+            node,
+            "snapshot_offer",
+            index=index,
+            index_term=engine.log.term_at(index),
+            configuration=engine.history.current,
+        )
 
     def _pipeline(self, node: Node, progress: Progress) -> bool:
         """Sends what is new as long as there is room on the way; returns whether it sent
         anything."""
+        engine = self._engine
         sent = 0
-        last_index = self.log.last_index
-        while self.next_index[node] <= last_index:
-            if len(progress.inflight) >= self.config.append_inflight_max:
+        last_index = engine.log.last_index
+        while engine.next_index[node] <= last_index:
+            if len(progress.inflight) >= engine.config.append_inflight_max:
                 break
             if sent == _APPENDS_PER_TURN_MAX:
                 self.has_more_to_send = True
                 break
-            entries = self._batch(self.next_index[node])
-            self._send_append(node, self.next_index[node], entries)
+            entries = self._batch(engine.next_index[node])
+            self._send_append(node, engine.next_index[node], entries)
             progress.inflight.append(entries[-1][1])
-            self.next_index[node] = entries[-1][1] + 1
+            engine.next_index[node] = entries[-1][1] + 1
             sent += 1
         return sent > 0
 
     def _batch(self, start: int) -> list[tuple[bytes, int, int]]:
-        return self.log.read(start, self.log.last_index + 1, self.config.append_batch_bytes_max)
+        engine = self._engine
+        return engine.log.read(
+            start, engine.log.last_index + 1, engine.config.append_batch_bytes_max
+        )
 
     def _send_append(
         self,
@@ -222,14 +255,15 @@ class Replication(Engine):
         *,
         quiet: bool = False,
     ) -> None:
+        engine = self._engine
         progress = self.progress[node]
-        progress.sent_commit_index = self.commit_index
-        self.send(
+        progress.sent_commit_index = engine.commit_index
+        engine.send(
             node,
             "append_entries",
-            commit_index=self.commit_index,
+            commit_index=engine.commit_index,
             prevLogIdx=next_index - 1,
-            prevLogTerm=self.log.term_at(next_index - 1),
+            prevLogTerm=engine.log.term_at(next_index - 1),
             entries=entries,
             quiet=quiet,
         )
@@ -239,22 +273,24 @@ class Replication(Engine):
     def repeats_itself(self, node: Node, message: Message) -> bool:
         """Whether a follower answers a heartbeat as it did the last one, and nothing is on its way
         to it: most answers. All that they tell is that it was there."""
+        engine = self._engine
         progress = self.progress.get(node)
-        if progress is None or progress.answer != message or not self.is_leader:
+        if progress is None or progress.answer != message or not engine.is_leader:
             return False
         if progress.flow is not Flow.PIPELINE or progress.inflight:
             return False
-        self.heard_at[node] = self.now
+        engine.heard_at[node] = engine.now
         return True
 
-    def _on_append_reply(self, node: Node, message: Message) -> None:
-        if message["term"] > self.current_term:
-            self.step_down(message["term"])
+    def on_append_reply(self, node: Node, message: Message) -> None:
+        engine = self._engine
+        if message["term"] > engine.current_term:
+            self._elections.step_down(message["term"])
             return
         progress = self.progress.get(node)
-        if not self.is_leader or message["term"] < self.current_term or progress is None:
+        if not engine.is_leader or message["term"] < engine.current_term or progress is None:
             return
-        self.heard_at[node] = self.now
+        engine.heard_at[node] = engine.now
         progress.applied_index = message["applied_index"]
         progress.disk_full = message["disk_full"]
         progress.disk_low = message["disk_low"]
@@ -266,40 +302,42 @@ class Replication(Engine):
 
     def _on_success(self, node: Node, progress: Progress, message: Message) -> None:
         """The follower's log is durable and the same as ours up to next_node_idx - 1."""
+        engine = self._engine
         match_index = message["next_node_idx"] - 1
-        if match_index > self.log.last_index:
+        if match_index > engine.log.last_index:
             log.error(
                 "a replica acknowledged entries that were never sent",
-                extra={"fields": {"group": self.group, "replica": node.id, "index": match_index}},
+                extra={"fields": {"group": engine.group, "replica": node.id, "index": match_index}},
             )
             return
-        match_index = max(match_index, self.match_index[node])
-        self.match_index[node] = match_index
+        match_index = max(match_index, engine.match_index[node])
+        engine.match_index[node] = match_index
         progress.answered(match_index)
         if message["waits_for_packs"]:
             progress.flow = Flow.WAIT
             progress.inflight.clear()
-            self.next_index[node] = match_index + 1
+            engine.next_index[node] = match_index + 1
         elif progress.flow is not Flow.PIPELINE:
             progress.flow = Flow.PIPELINE
             progress.inflight.clear()
-            self.next_index[node] = match_index + 1
-        elif self.next_index[node] <= match_index:
-            self.next_index[node] = match_index + 1
+            engine.next_index[node] = match_index + 1
+        elif engine.next_index[node] <= match_index:
+            engine.next_index[node] = match_index + 1
 
     def _on_rejection(self, node: Node, progress: Progress, message: Message) -> None:
         """The follower lacks the entry prev, or has another one there."""
-        prev, match_index = message["prev"], self.match_index[node]
-        last_prev = self.next_index[node] - 1  # of all appends since the last probe
+        engine = self._engine
+        prev, match_index = message["prev"], engine.match_index[node]
+        last_prev = engine.next_index[node] - 1  # of all appends since the last probe
         if prev > last_prev or (progress.flow is not Flow.PIPELINE and prev < last_prev):
             return  # the answer to an append before the last probe
         if prev <= match_index:
             # In this term it had acknowledged that entry: an old answer, or a disk that forgot.
             log.warning(
                 "a replica rejects what it had acknowledged",
-                extra={"fields": {"group": self.group, "replica": node.id, "index": prev}},
+                extra={"fields": {"group": engine.group, "replica": node.id, "index": prev}},
             )
             return
         progress.probe()
         # Never below what it acknowledged, and always lower than the last attempt: this ends.
-        self.next_index[node] = max(match_index + 1, 2, min(message["next_node_idx"], prev))
+        engine.next_index[node] = max(match_index + 1, 2, min(message["next_node_idx"], prev))

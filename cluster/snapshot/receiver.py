@@ -339,14 +339,16 @@ class SnapshotReceiver:
             async with self._locks[group]:
                 await self._check_packs(host, group, [p for p in packs if p.digest not in lost])
                 begun = await asyncio.wrap_future(
-                    host.run_on(group, lambda raft: raft.begin_install(index, term))
+                    host.run_on(group, lambda raft: raft.snapshots.begin_install(index, term))
                 )
                 if begun:
                     await self._in_thread(self._switch, group, staged, lost)
                     await asyncio.wrap_future(
                         host.run_on(
                             group,
-                            lambda raft: raft.finish_install(index, term, manifest.configuration),
+                            lambda raft: raft.snapshots.finish_install(
+                                index, term, manifest.configuration
+                            ),
                         )
                     )
                 await self._in_thread(staged.discard)

@@ -99,8 +99,8 @@ class Cluster:
 
     def leader(self, group: int) -> Node | None:
         """The node that leads in the highest term, among those that run."""
-        leading = [node for node in self.alive() if node.raft(group).is_leader]
-        return max(leading, key=lambda node: node.raft(group).current_term, default=None)
+        leading = [node for node in self.alive() if node.raft(group).engine.is_leader]
+        return max(leading, key=lambda node: node.raft(group).engine.current_term, default=None)
 
     def process_ended(self, node: Node) -> None:
         self.network.process_ended(node, 0.05 if self.rng.random() < 0.7 else 1.0)
@@ -201,7 +201,10 @@ class Cluster:
         if leader is None:
             return False
         raft = leader.raft(group)
-        return raft.no_op_index is not None and raft.commit_index >= raft.no_op_index
+        return (
+            raft.engine.no_op_index is not None
+            and raft.engine.commit_index >= raft.engine.no_op_index
+        )
 
     def _last_write(self, group: int) -> int:
         """A write that goes through; returns its index."""
@@ -222,7 +225,7 @@ class Cluster:
         leader = self.leader(group)
         if leader is None:
             return []
-        replicas = leader.raft(group).history.current.replicas
+        replicas = leader.raft(group).engine.history.current.replicas
         nodes = [self.nodes[replica.replica_id] for replica in replicas]
         return [node for node in nodes if not node.wiped]
 
@@ -240,19 +243,22 @@ class Cluster:
                 told.append(f"{node} is {'wiped' if node.wiped else 'down'}")
                 continue
             raft = node.raft(group)
+            engine = raft.engine
             peers = {
                 peer.id: (
                     progress.flow.value,
-                    raft.match_index.get(peer),
-                    raft.next_index.get(peer),
+                    engine.match_index.get(peer),
+                    engine.next_index.get(peer),
                 )
-                for peer, progress in raft.progress.items()
+                for peer, progress in raft.replication.progress.items()
             }
             told.append(
-                f"{node}: {raft.role()} of term {raft.current_term}, log {raft.log.first_index}.."
-                f"{raft.log.last_index}, commit {raft.commit_index}, handed {raft.handed_over}, "
+                f"{node}: {raft.role()} of term {engine.current_term}, "
+                f"log {raft.log.first_index}..{raft.log.last_index}, "
+                f"commit {engine.commit_index}, handed {engine.handed_over}, "
                 f"applied {node.states[group].position.applied_index}, connected "
-                f"{sorted(peer.id for peer in raft.connected)}, {peers if raft.is_leader else ''}"
+                f"{sorted(peer.id for peer in engine.connected)}, "
+                f"{peers if engine.is_leader else ''}"
             )
         return "; ".join(told)
 

@@ -22,7 +22,6 @@ from quorepo.cluster import apply, inline_packs
 from quorepo.cluster.raft import (
     appending,
     commands,
-    configuration,
     durable,
     elections,
     engine,
@@ -66,16 +65,6 @@ def source(owner: Any, name: str, old: str, new: str) -> Change:
     return change
 
 
-def _configuration_of_applied_entries_only() -> None:
-    def begin(self: Any, start: Any) -> None:
-        base = start.applied_configuration or start.founding
-        self._leaving, self._replicas, self.configuration_version = {}, {}, 0
-        self.history = configuration.ConfigurationHistory(start.applied_index, base)
-        self.adopt_configuration()
-
-    membership.Membership._begin_membership = begin  # type: ignore[method-assign]
-
-
 def _learners_are_counted() -> None:
     original = engine.Engine.set_peers
 
@@ -100,7 +89,7 @@ def _leader_syncs_late() -> None:
     source(host.RaftHost, "step", "self._journal.sync()", "self._sync_late()")()
 
     def sync_late(self: Any) -> None:
-        leads = any(group.is_leader for group in self._groups.values())
+        leads = any(group.engine.is_leader for group in self._groups.values())
         self._late = leads and not getattr(self, "_late", False)
         if not self._late:
             self._journal.sync()
@@ -129,14 +118,14 @@ MUTATIONS: dict[str, Change] = {
         _Appending,
         "_queue_answer",
         "self._answers.append((node, answer))",
-        "self._send_dict(node, answer)",
+        "engine.send_message(node, answer)",
     ),
     "leader counts itself before its sync": _leader_syncs_late,
     "applies what is not durable here": source(
         _Commands,
         "hand_over",
-        "min(self.commit_index, self.log.durable_index)",
-        "self.commit_index",
+        "min(engine.commit_index, engine.log.durable_index)",
+        "engine.commit_index",
     ),
     "vote file in memory only": _votes_in_memory,
     "folder not synced after a rename": source(
@@ -183,29 +172,32 @@ MUTATIONS: dict[str, Change] = {
         "changed = False\n",
         "changed = False\n"
         "    if last_index > prev:\n"
-        "        self.log.truncate_from(prev + 1, self.commit_index)\n"
-        "        changed = self.history.truncate_from(prev + 1)\n"
+        "        engine.log.truncate_from(prev + 1, engine.commit_index)\n"
+        "        changed = engine.history.truncate_from(prev + 1)\n"
         "        last_index = prev\n",
     ),
     "keeps what contradicts the leader": source(
-        _Appending, "_take_entries", "if self.log.term_at(index) == term:", "if True:"
+        _Appending, "_take_entries", "if engine.log.term_at(index) == term:", "if True:"
     ),
     "does not compare the entry before": source(
-        _Appending, "_on_append_entries", "elif self.log.term_at(prev) != prev_term:", "elif False:"
+        _Appending,
+        "on_append_entries",
+        "elif engine.log.term_at(prev) != prev_term:",
+        "elif False:",
     ),
     "commits what was not compared (S2)": source(
         _Appending,
-        "_on_append_entries",
+        "on_append_entries",
         'min(message["commit_index"], match_index)',
-        'min(message["commit_index"], self.log.last_index)',
+        'min(message["commit_index"], engine.log.last_index)',
     ),
     "commits entries of older terms by counting": source(
         engine.Engine, "_SyncObj__getEntries", "self.log.term_at(start)", "self.current_term"
     ),
     "answers of an older term are counted (S6)": source(
         replication.Replication,
-        "_on_append_reply",
-        'or message["term"] < self.current_term or',
+        "on_append_reply",
+        'or message["term"] < engine.current_term or',
         "or",
     ),
     # votes
@@ -213,16 +205,16 @@ MUTATIONS: dict[str, Change] = {
         _Elections, "_is_up_to_date", "return bool(", "return True or bool("
     ),
     "votes twice in a term": source(
-        _Elections, "_on_request_vote", "if self.voted_for != node.id:", "if False:"
+        _Elections, "on_request_vote", "if engine.voted_for != node.id:", "if False:"
     ),
     "votes of an older term are counted": source(
         _Elections,
-        "_on_response_vote",
-        'if not self.is_candidate or message["term"] != self.current_term:',
-        "if not self.is_candidate:",
+        "on_response_vote",
+        'if not engine.is_candidate or message["term"] != engine.current_term:',
+        "if not engine.is_candidate:",
     ),
     "one vote is a majority": source(
-        _Elections, "_on_response_vote", "if self.is_majority(self._votes):", "if True:"
+        _Elections, "on_response_vote", "if engine.is_majority(self._votes):", "if True:"
     ),
     # packs
     "follower takes entries without packs": source(
@@ -256,57 +248,60 @@ MUTATIONS: dict[str, Change] = {
     "reads without asking the voters": source(
         _ReadIndex,
         "_begin_round",
-        "self._questions, {self.me}",
-        "self._questions, {self.me, *self.other_voters}",
+        "self._questions, {engine.me}",
+        "self._questions, {engine.me, *engine.other_voters}",
     ),
     "reads before the no-op is committed": source(
-        _ReadIndex, "_begin_round", "or self.commit_index < no_op_index", ""
+        _ReadIndex, "_begin_round", "or engine.commit_index < no_op_index", ""
     ),
     "reads confirmed by an older round": source(
-        _ReadIndex, "_on_leadership_pong", 'if number > message["round"]:', "if False:"
+        _ReadIndex, "on_leadership_pong", 'if number > message["round"]:', "if False:"
     ),
     "reads do not wait for the state": source(
-        _ReadIndex, "_wait_until_applied", "if self.applied_index >= index:", "if True:"
+        _ReadIndex, "_wait_until_applied", "if self._engine.applied_index >= index:", "if True:"
     ),
     # members
     "two changes of members at once (S3)": source(
         _Membership,
         "why_denied",
-        "if self.history.current_index > self.commit_index:",
+        "if engine.history.current_index > engine.commit_index:",
         "if False:",
     ),
     "changes members before its no-op is committed": source(
         _Membership,
         "why_denied",
-        "if self.no_op_index is None or self.commit_index < self.no_op_index:",
+        "if engine.no_op_index is None or engine.commit_index < engine.no_op_index:",
         "if False:",
     ),
-    "configuration from applied entries only (S3)": _configuration_of_applied_entries_only,
+    "configuration from applied entries only (S3)": source(
+        membership.Membership, "_read_unapplied", "if is_configuration(data):", "if False:"
+    ),
     "learners are counted": _learners_are_counted,
     # snapshots
     "log cut beyond the durable state": source(
         snapshots.Snapshots,
         "compact",
-        "limits = [kept, durable_index, self.applied_index",
-        "limits = [kept, self.applied_index",
+        "limits = [kept, durable_index, engine.applied_index",
+        "limits = [kept, engine.applied_index",
     ),
     "snapshot acknowledged before the switch (D5)": source(
         snapshots.Snapshots,
-        "_on_snapshot_offer",
+        "on_snapshot_offer",
         "self._snapshot_client.offered(",
-        'self.acknowledge_to(node, message["index"])\n        self._snapshot_client.offered(',
+        'self._appending.acknowledge_to(node, message["index"])\n'
+        "        self._snapshot_client.offered(",
     ),
     "snapshot in place of committed entries (S2)": source(
         snapshots.Snapshots,
         "begin_install",
-        "if self.is_leader or self.installing or index <= self.commit_index:",
-        "if self.is_leader or self.installing:",
+        "if engine.is_leader or engine.installing or index <= engine.commit_index:",
+        "if engine.is_leader or engine.installing:",
     ),
     "entries handed over while the state is switched": source(
-        _Commands, "hand_over", "nothing = self.installing or", "nothing ="
+        _Commands, "hand_over", "nothing = engine.installing or", "nothing ="
     ),
     "entries taken while the state is switched": source(
-        _Appending, "_on_append_entries", "if self.installing:", "if False:"
+        _Appending, "on_append_entries", "if engine.installing:", "if False:"
     ),
     "switch without a record": source(
         staging.StagedSnapshot,
@@ -347,7 +342,7 @@ MUTATIONS: dict[str, Change] = {
         "note_applied",
         "if self._term_of(up_to_index) != term_before:\n        "
         "self._refuse_overtaken(self._term_of(up_to_index))",
-        "self._refuse_overtaken(self.current_term)",
+        "self._refuse_overtaken(engine.current_term)",
     ),
     "a result by index, whatever the term": source(
         _Commands, "note_applied", "if term == self._term_of(index):", "if True:"
@@ -355,7 +350,9 @@ MUTATIONS: dict[str, Change] = {
     "request ids are not remembered": source(
         machine, "_apply_command", "known = batch.result(command.request_id, scope)", "known = None"
     ),
-    "one clock is enough": source(_Commands, "_append", "self.entry_time_ms()", "self.clock_ms()"),
+    "one clock is enough": source(
+        _Commands, "_append", "self._log_time.entry_time_ms()", "engine.clock_ms()"
+    ),
     "log time follows the leader's clock back": source(
         machine, "_advance", "max(position.log_time_ms, entry.time_ms)", "entry.time_ms"
     ),

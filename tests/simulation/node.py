@@ -384,7 +384,9 @@ class Node(Ledger):
 
         def ask() -> None:
             if self.life == life and self.host is not None:
-                future = self.host.run_on(group, lambda raft: raft.compact(durable, pinned))
+                future = self.host.run_on(
+                    group, lambda raft: raft.snapshots.compact(durable, pinned)
+                )
                 future.add_done_callback(cut)
                 self.wake()
 

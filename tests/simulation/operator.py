@@ -48,7 +48,7 @@ class Operator:
         rng = self.rng
         if not node.life:
             return
-        current = node.raft(group).history.current
+        current = node.raft(group).engine.history.current
         replicas = list(current.replicas)
         learners = [replica for replica in replicas if not replica.votes]
         voters = [replica for replica in replicas if replica.votes]
@@ -103,9 +103,9 @@ class Operator:
     def _is_removed(self, node: Node, group: int, replica_id: str) -> bool:
         """For good: a removal that is not committed may be undone."""
         raft = node.raft(group)
-        history = raft.history
+        history = raft.engine.history
         removed = replica_id in history.current.removed_replica_ids
-        return removed and raft.commit_index >= history.current_index
+        return removed and raft.engine.commit_index >= history.current_index
 
     def _wipe(self, voters: Sequence[log_pb2.Replica]) -> None:
         """A disk is lost for ever. Only one at a time, and only if the others are a majority."""
@@ -130,9 +130,9 @@ class Operator:
         nodes = [node for node in cluster.nodes.values() if not node.wiped]
         if any(not node.life for node in nodes):
             return False
-        indexes = {node.raft(group).history.current_index for node in nodes}
+        indexes = {node.raft(group).engine.history.current_index for node in nodes}
         return len(indexes) == 1 and all(
-            node.raft(group).commit_index >= max(indexes) for node in nodes
+            node.raft(group).engine.commit_index >= max(indexes) for node in nodes
         )
 
     def _propose(

@@ -80,11 +80,11 @@ class Rules:
         go with virtual time, plus the furthest step that each took. Of those who elected it, or of
         the voters by now: it may not have heard of these yet."""
         if led not in self.electors:  # its first entry comes with the term
-            self.electors[led] = voters_of(node.raft(led[0]).history.current)
+            self.electors[led] = voters_of(node.raft(led[0]).engine.history.current)
         ahead_ms = int.from_bytes(data[1:9], "big") - node.true_ms() - _CLOCKS_AGREE_MS
         if ahead_ms <= 0:
             return
-        voters = voters_of(node.raft(led[0]).history.current)
+        voters = voters_of(node.raft(led[0]).engine.history.current)
         if ahead_ms > max(map(self._furthest_step_ms, (voters, self.electors[led]))):
             raise Violation(f"clocks: {node} dates entry {index} {ahead_ms} ms ahead")
 
@@ -97,7 +97,7 @@ class Rules:
         """What is committed anywhere stays in every log, whatever a leader says who has to have it:
         one of an older term than the commit's may be heard late (453327890061)."""
         entry = self.committed.get((group, index))
-        has_to = node.raft(group).current_term >= self.commit_terms.get((group, index), 0)
+        has_to = node.raft(group).engine.current_term >= self.commit_terms.get((group, index), 0)
         if entry is not None and has_to and node.journal.term_at(group, index) == entry.term:
             raise Violation(f"truncation: {node} removes entry {index}, which is committed")
 
@@ -240,19 +240,21 @@ class Rules:
         for group in self.groups:
             raft = node.raft(group)
             before = node.commit_seen[group]
-            if raft.commit_index < before:
-                raise Violation(f"commit: {node} goes back from {before} to {raft.commit_index}")
-            node.commit_seen[group] = raft.commit_index
-            if raft.is_leader:
+            if raft.engine.commit_index < before:
+                raise Violation(
+                    f"commit: {node} goes back from {before} to {raft.engine.commit_index}"
+                )
+            node.commit_seen[group] = raft.engine.commit_index
+            if raft.engine.is_leader:
                 self._check_leader(node, group, raft)
 
     def _check_leader(self, node: Node, group: int, raft: Any) -> None:
-        term = raft.current_term
+        term = raft.engine.current_term
         key = (group, term)
         leader = self.leaders.get(key)
         if leader is None:
             self.leaders[key] = node.replica_id
-            voters = voters_of(raft.history.current)
+            voters = voters_of(raft.engine.history.current)
             votes = {v for v in voters if self.votes.get((*key, v)) == node.replica_id}
             if 2 * len(votes | {node.replica_id} & voters) <= len(voters):
                 raise Violation(f"votes: {node} leads term {term} with votes of {sorted(votes)}")
@@ -264,14 +266,14 @@ class Rules:
 
     def _check_commit(self, node: Node, group: int, raft: Any) -> None:
         """A majority of its voters has durably what a leader commits, and it commits its own."""
-        index, term = raft.commit_index, raft.current_term
-        voters = self._voters(raft.history.current)
+        index, term = raft.engine.commit_index, raft.engine.current_term
+        voters = self._voters(raft.engine.history.current)
         place = (group, node.replica_id)
         before = self.commits.get(place)
         self.commits[place] = (term, index, voters)
         if before is None or before[0] != term or index <= before[1]:
             return
-        no_op = raft.no_op_index
+        no_op = raft.engine.no_op_index
         if no_op is None or index < no_op:
             raise Violation(f"commit: {node} counts entry {index} of an older term (Raft 5.4.2)")
         for committed in range(before[1] + 1, index + 1):
@@ -300,7 +302,7 @@ class Rules:
     def _check_match(self, node: Node, group: int, raft: Any, term: int) -> None:
         """What a leader believes to be on a follower's disk is there, while the follower is in
         its term: afterwards another leader may have changed it."""
-        for peer, index in raft.match_index.items():
+        for peer, index in raft.engine.match_index.items():
             other = self.nodes[peer.id]
             if index < 2 or other.wiped or other.durable_vote(group)[0] != term:
                 continue
@@ -311,18 +313,20 @@ class Rules:
 
     def _check_changes(self, node: Node, group: int, raft: Any) -> None:
         """One uncommitted change at a time, none before the leader knows what is committed."""
-        own = [index for index, term in node.changes[group].items() if term == raft.current_term]
-        uncommitted = [index for index in own if index > raft.commit_index]
+        own = [
+            index for index, term in node.changes[group].items() if term == raft.engine.current_term
+        ]
+        uncommitted = [index for index in own if index > raft.engine.commit_index]
         if len(uncommitted) > 1:
             raise Violation(f"membership: {node} has two changes under way: {uncommitted}")
-        if own and raft.commit_index < (raft.no_op_index or 0):
+        if own and raft.engine.commit_index < (raft.engine.no_op_index or 0):
             raise Violation(f"membership: {node} changes members before its no-op is committed")
 
     def check_configuration(self, node: Node, group: int) -> None:
         """In force is the newest configuration of the log, committed or not."""
         raft = node.raft(group)
         newest = max(node.changes[group], default=0)
-        if newest > raft.history.current_index:
+        if newest > raft.engine.history.current_index:
             raise Violation(f"membership: {node} ignores the configuration at {newest}")
 
     # ---- reads

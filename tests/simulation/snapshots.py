@@ -298,7 +298,7 @@ class Snapshots:
                 self._node.world.count("snapshots not needed any more")
             self._later(self._switch if answer else self._discard, pull)
 
-        self._run_on(pull, lambda raft: raft.begin_install(index, term), begun)
+        self._run_on(pull, lambda raft: raft.snapshots.begin_install(index, term), begun)
 
     def _switch(self, pull: _Pull) -> None:
         node, group, staged = self._node, pull.group, pull.staged
@@ -337,7 +337,9 @@ class Snapshots:
 
         self._run_on(
             pull,
-            lambda raft: raft.finish_install(manifest.index, manifest.term, manifest.configuration),
+            lambda raft: raft.snapshots.finish_install(
+                manifest.index, manifest.term, manifest.configuration
+            ),
             finished,
         )
 

@@ -426,14 +426,14 @@ class Cluster(Rules):
 
     def leader(self, group: int = 1) -> Node | None:
         """The node that leads in the highest term, among those that run."""
-        leading = [node for node in self.alive() if node.group(group).is_leader]
-        return max(leading, key=lambda node: node.group(group).current_term, default=None)
+        leading = [node for node in self.alive() if node.group(group).engine.is_leader]
+        return max(leading, key=lambda node: node.group(group).engine.current_term, default=None)
 
     def wait_for_leader(self, group: int = 1, seconds: float = 10.0) -> Node:
         def ready() -> bool:
             node = self.leader(group)
-            return node is not None and node.group(group).commit_index >= (
-                node.group(group).no_op_index or 1 << 62
+            return node is not None and node.group(group).engine.commit_index >= (
+                node.group(group).engine.no_op_index or 1 << 62
             )
 
         self.run_until(ready, seconds)

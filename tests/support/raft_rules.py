@@ -85,17 +85,17 @@ class Rules:
     def _check_leaders(self, node: Node) -> None:
         for number in self.groups:
             group = node.group(number)
-            if not group.is_leader:
+            if not group.engine.is_leader:
                 continue
-            key = (number, group.current_term)
+            key = (number, group.engine.current_term)
             if key not in self.leaders:
                 self._check_elected_by_majority(node, key)
             if self.leaders.setdefault(key, node.replica_id) != node.replica_id:
                 raise Violation(f"two leaders in term {key}: {self.leaders[key]} and {node}")
             # Raft 5.4.2: only entries of its own term are committed by counting.
-            known = self.first_commit.setdefault(key, group.commit_index)
-            if known < group.commit_index < (group.no_op_index or 0):
-                raise Violation(f"{node} committed {group.commit_index} of an older term")
+            known = self.first_commit.setdefault(key, group.engine.commit_index)
+            if known < group.engine.commit_index < (group.engine.no_op_index or 0):
+                raise Violation(f"{node} committed {group.engine.commit_index} of an older term")
             self._check_match_indexes(node, number)
             self._check_commit(node, number)
             self._check_changes(node, number)
@@ -108,12 +108,12 @@ class Rules:
         changes = [
             (index, term, data) for data, index, term in node.journal.log(group) if data[0] == 2
         ]
-        open_terms = [term for index, term, _ in changes if index > raft.commit_index]
-        if len(open_terms) > 1 and raft.current_term in open_terms:
+        open_terms = [term for index, term, _ in changes if index > raft.engine.commit_index]
+        if len(open_terms) > 1 and raft.engine.current_term in open_terms:
             # Two of older terms are possible: the first was committed, this leader was not told.
             raise Violation(f"{node} has two changes under way")
-        own = any(term == raft.current_term for _, term, _ in changes)
-        if own and raft.commit_index < (raft.no_op_index or 0):
+        own = any(term == raft.engine.current_term for _, term, _ in changes)
+        if own and raft.engine.commit_index < (raft.engine.no_op_index or 0):
             raise Violation(f"{node} changed members before it knew what is committed")
 
     def _check_configuration(self, node: Node) -> None:
@@ -122,7 +122,7 @@ class Rules:
         for group in self.groups:
             changes = [data for data, _, _ in node.journal.log(group) if data[0] == 2]
             newest = changes[-1][9:] if changes else self.founding.SerializeToString()
-            in_force = node.group(group).history.current
+            in_force = node.group(group).engine.history.current
             if in_force != log_pb2.Configuration.FromString(newest):
                 raise Violation(f"{node} has another configuration in force than its log")
 
@@ -139,8 +139,8 @@ class Rules:
     def _check_commit(self, node: Node, group: int) -> None:
         """When a leader's commit index moves, a majority of its voters has the entry durably."""
         raft = node.group(group)
-        index, voters = raft.commit_index, voters_of(raft.history.current)
-        key = (group, raft.current_term)
+        index, voters = raft.engine.commit_index, voters_of(raft.engine.history.current)
+        key = (group, raft.engine.current_term)
         before, voters_before = self.last_commit.get(key, (index, voters))
         self.last_commit[key] = (index, voters)
         if index <= max(before, 1):
@@ -160,11 +160,11 @@ class Rules:
         term: afterwards another leader may have changed it."""
         raft = node.group(group)
         log = node.journal.log(group)
-        for peer, index in raft.match_index.items():
+        for peer, index in raft.engine.match_index.items():
             if index == 0:
                 continue
             disk = self.nodes[peer.id].disk
-            if disk.votes.get(group, (0, None))[0] != raft.current_term:
+            if disk.votes.get(group, (0, None))[0] != raft.engine.current_term:
                 continue
             stored = disk.entries.get(group, [])
             if len(stored) < index or stored[index - 1] != log[index - 1]:

@@ -218,7 +218,7 @@ class Schedule:
         if node is None:
             return
         self.story.changes += 1
-        replicas = list(node.group(group).history.current.replicas)
+        replicas = list(node.group(group).engine.history.current.replicas)
         learners = [r for r in replicas if not r.votes]
         kind = rng.choice(("add", "promote", "promote", "remove", "demote"))
         if kind == "add" and len(replicas) < 6:
@@ -282,7 +282,7 @@ class Schedule:
         leader = self.cluster.leader(group)
         if leader is None:
             raise Violation(f"group {group} has no leader")
-        replicas = leader.group(group).history.current.replicas
+        replicas = leader.group(group).engine.history.current.replicas
         return [self.cluster.nodes[replica.replica_id] for replica in replicas]
 
     def _wait_until_all_have(self, group: int, index: int) -> None:

@@ -141,7 +141,7 @@ def test_leader_fallback_timeout_s_is_how_long_a_leader_goes_on_alone(timeout_s:
         if node is not leader:
             cluster.crash(node)
     began = cluster.now
-    cluster.run_until(lambda: not leader.group().is_leader, 60.0)
+    cluster.run_until(lambda: not leader.group().engine.is_leader, 60.0)
     assert timeout_s - 0.2 < cluster.now - began < timeout_s + 0.2  # of virtual time
 
 
@@ -269,9 +269,9 @@ def test_a_log_is_cut_no_further_than_its_state_is_durable(tmp_path: Path) -> No
         tmp_path, configured(compaction_entries_min=30, trailing_entries=7)
     ) as replica:
         replica.grow(lambda extent: extent.last_index == 30)
-        cut = replica.host.run_on(GROUP, lambda raft: raft.compact(12, None))
+        cut = replica.host.run_on(GROUP, lambda raft: raft.snapshots.compact(12, None))
         assert cut.result() == 12
-        cut = replica.host.run_on(GROUP, lambda raft: raft.compact(30, None))
+        cut = replica.host.run_on(GROUP, lambda raft: raft.snapshots.compact(30, None))
         assert cut.result() == 30 - 7
 
 
@@ -347,12 +347,12 @@ def test_replayed_entries_max_is_the_longest_log_that_a_new_replica_is_sent(
     cluster.run(1.0)
     newcomer = cluster.add_node("n9@1")
     offers: list[int] = []
-    newcomer.group()._snapshot_client = SimpleNamespace(
+    newcomer.group().snapshots._snapshot_client = SimpleNamespace(
         offered=lambda group, index, configuration, leader: offers.append(index)
     )
     learner = log_pb2.Replica(replica_id="n9@1", node="n9", stores_packs=True)
     configuration = log_pb2.Configuration(
-        replicas=[*leader.group().history.current.replicas, learner]
+        replicas=[*leader.group().engine.history.current.replicas, learner]
     )
     assert leader.host is not None
     leader.host.change_configuration(GROUP, configuration, 10.0)

@@ -14,9 +14,9 @@ def drained_cluster(seed: int) -> tuple[Cluster, Node, Node]:
     leader = cluster.wait_for_leader()
     drained = next(node for node in cluster.alive() if node is not leader)
     replicas = []
-    for replica in leader.group().history.current.replicas:
+    for replica in leader.group().engine.history.current.replicas:
         copied = voter(replica.replica_id)
-        copied.may_lead = replica.replica_id != drained.group().me.id
+        copied.may_lead = replica.replica_id != drained.group().engine.me.id
         replicas.append(copied)
     assert cluster.result(cluster.change(leader, replicas)).outcome is Outcome.APPLIED
     cluster.run(0.5)

@@ -31,7 +31,7 @@ def with_spaces(seed: int) -> tuple[Cluster, list[Node], list[Space]]:
     nodes = [leader, *(node for node in cluster.alive() if node is not leader)]
     spaces = [Space() for _ in nodes]
     for node, space in zip(nodes, spaces, strict=True):
-        node.group().space = space
+        node.group().engine.space = space
     return cluster, nodes, spaces
 
 
@@ -74,7 +74,7 @@ def test_a_follower_with_a_full_disk_takes_no_entries_until_there_is_room() -> N
     assert cluster.apply(leader, "by the others").outcome is Outcome.APPLIED
     cluster.run(1.0)
     assert follower.group().log.last_index == last_index
-    assert leader.group().progress[follower.group().me].disk_full
+    assert leader.group().replication.progress[follower.group().engine.me].disk_full
     assert cluster.leader() is leader  # it was heard all the time
     space.is_full = False
     cluster.run(1.0)

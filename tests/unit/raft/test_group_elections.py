@@ -15,7 +15,7 @@ def followers_of(cluster: Cluster, leader: Node) -> list[Node]:
 
 
 def terms(cluster: Cluster) -> list[int]:
-    return [node.group().current_term for node in cluster.alive()]
+    return [node.group().engine.current_term for node in cluster.alive()]
 
 
 @pytest.mark.parametrize("voters", [1, 2, 3, 5])
@@ -24,8 +24,8 @@ def test_one_leader_is_elected(voters: int) -> None:
     leader = cluster.wait_for_leader(seconds=3.0)
     cluster.run(3.0)
     assert cluster.leader() is leader
-    assert len({node.group().current_term for node in cluster.alive()}) == 1
-    assert all(node.group().leader == leader.group().me for node in cluster.alive())
+    assert len({node.group().engine.current_term for node in cluster.alive()}) == 1
+    assert all(node.group().engine.leader == leader.group().engine.me for node in cluster.alive())
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -66,7 +66,7 @@ def test_replica_that_was_cut_off_does_not_disturb_the_leader() -> None:
     cluster = Cluster(2)
     leader = cluster.wait_for_leader()
     lonely, other = followers_of(cluster, leader)
-    term = leader.group().current_term
+    term = leader.group().engine.current_term
     cluster.partition([leader, other], [lonely])
     cluster.run(10.0)
     cluster.heal()
@@ -82,7 +82,7 @@ def test_follower_that_alone_lost_the_leader_is_not_elected() -> None:
     lonely, _ = followers_of(cluster, leader)
     cluster.blocked.add(frozenset((leader.replica_id, lonely.replica_id)))
     cluster.disconnect(leader, lonely)
-    term = leader.group().current_term
+    term = leader.group().engine.current_term
     cluster.run(5.0)
     assert cluster.leader() is leader
     assert terms(cluster) == [term] * 3
@@ -100,7 +100,7 @@ def test_leader_without_majority_steps_down_in_time() -> None:
     leader = cluster.wait_for_leader()
     cluster.partition([leader], followers_of(cluster, leader), notice_s=60.0)
     cluster.run(cluster.config.leader_fallback_timeout_s + 0.2)
-    assert not leader.group().is_leader
+    assert not leader.group().engine.is_leader
     assert leader.group().role() == "follower"
 
 
@@ -141,7 +141,7 @@ def test_a_restarted_voter_that_met_nobody_grants_no_vote() -> None:
     cluster.crash(restarted, power=False)
     cluster.restart(restarted)
     assert restarted.host is not None
-    ask = peer_pb2.GroupMessage(group=1, term=restarted.group().current_term + 1)
+    ask = peer_pb2.GroupMessage(group=1, term=restarted.group().engine.current_term + 1)
     ask.request_vote.last_log_index = 1000
     ask.request_vote.last_log_term = ask.term
     for vote in (None, candidate.replica_id):
@@ -154,7 +154,7 @@ def test_a_restarted_voter_that_met_nobody_grants_no_vote() -> None:
 def test_second_leader_in_one_term_ends_the_process() -> None:
     cluster = Cluster(7)
     leader = cluster.wait_for_leader()
-    lie = peer_pb2.GroupMessage(group=1, term=leader.group().current_term)
+    lie = peer_pb2.GroupMessage(group=1, term=leader.group().engine.current_term)
     lie.append_entries.prev_log_index = 1
     assert leader.host is not None
     leader.host.deliver("n9@1", [lie])
@@ -222,9 +222,9 @@ def test_demoted_replica_never_campaigns() -> None:
     for node in cluster.alive():
         if node is not learner:
             cluster.crash(node)
-    term = learner.group().current_term
+    term = learner.group().engine.current_term
     cluster.run(10.0)
-    assert learner.group().current_term == term
+    assert learner.group().engine.current_term == term
     assert learner.group().role() == "learner"
 
 
@@ -237,7 +237,7 @@ def lone_candidate() -> Node:
     cluster.run(0.2)
     assert node.host is not None
     for term in range(2):  # a second election, so that there is an older term
-        cluster.run_until(lambda: node.group()._pre_votes is not None, 5.0)
+        cluster.run_until(lambda: node.group().elections._pre_votes is not None, 5.0)
         granted = peer_pb2.GroupMessage(group=1, term=term)
         granted.pre_vote_granted.SetInParent()
         for voter_id in ("n1@1", "n2@1"):
@@ -245,7 +245,7 @@ def lone_candidate() -> Node:
         cluster.poke(node)
         cluster.run(0.01)
     assert node.group().role() == "candidate"
-    assert node.group().current_term == 2
+    assert node.group().engine.current_term == 2
     return node
 
 

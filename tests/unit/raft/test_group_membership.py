@@ -15,7 +15,7 @@ def followers_of(cluster: Cluster, leader: Node) -> list[Node]:
 
 
 def replicas_of(node: Node) -> list[log_pb2.Replica]:
-    return list(node.group().history.current.replicas)
+    return list(node.group().engine.history.current.replicas)
 
 
 def moving(seed: int, voters: int = 3) -> tuple[Cluster, Node]:
@@ -109,11 +109,11 @@ def test_removed_replica_hears_of_it_and_keeps_quiet() -> None:
     assert cluster.result(cluster.change(leader, rest)).outcome is Outcome.APPLIED
     cluster.run(0.5)
     assert removed.group().role() == "learner"
-    term = removed.group().current_term
+    term = removed.group().engine.current_term
     cluster.run(10.0)
-    assert removed.group().current_term == term
+    assert removed.group().engine.current_term == term
     assert cluster.leader() is leader
-    assert removed.group().me not in leader.group().peers
+    assert removed.group().engine.me not in leader.group().replication.peers
 
 
 def test_leader_cannot_remove_or_demote_itself() -> None:
@@ -168,9 +168,9 @@ def test_learner_that_needs_a_snapshot_is_not_promoted() -> None:
     raft = leader.group()
     replicas = [voter(r.replica_id) for r in replicas_of(leader)]
     payload = log_pb2.Configuration(replicas=replicas).SerializeToString()
-    assert raft.why_denied(payload) == ""
-    raft.match_index[RaftNode(learner.replica_id)] = raft.log.first_index - 1
-    assert "still needs a snapshot" in raft.why_denied(payload)
+    assert raft.membership.why_denied(payload) == ""
+    raft.engine.match_index[RaftNode(learner.replica_id)] = raft.log.first_index - 1
+    assert "still needs a snapshot" in raft.membership.why_denied(payload)
 
 
 def test_only_the_leader_changes_members() -> None:

@@ -19,13 +19,12 @@ from support.raft_schedule import run_schedule
 from quorepo.cluster.raft import (
     appending,
     commands,
-    configuration,
     elections,
     engine,
     membership,
     read_index,
 )
-from quorepo.cluster.raft.interface import GroupStart
+from quorepo.storage.errors import FatalError
 
 pytestmark = pytest.mark.slow
 
@@ -56,16 +55,6 @@ def votes_forgotten_by_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(raft_disk.MemoryVotes, "store", store)
 
 
-def configuration_of_applied_entries_only(monkeypatch: pytest.MonkeyPatch) -> None:
-    def begin(self: membership.Membership, start: GroupStart) -> None:
-        base = start.applied_configuration or start.founding
-        self._leaving, self._replicas, self.configuration_version = {}, {}, 0
-        self.history = configuration.ConfigurationHistory(start.applied_index, base)
-        self.adopt_configuration()
-
-    monkeypatch.setattr(membership.Membership, "_begin_membership", begin)
-
-
 def learners_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     original = engine.Engine.set_peers
 
@@ -82,13 +71,13 @@ MUTANTS: dict[str, Patch] = {
         APPENDING,
         "_queue_answer",
         "self._answers.append((node, answer))",
-        "self._send_dict(node, answer)",
+        "engine.send_message(node, answer)",
     ),
     "applies what is not durable here": source(
         COMMANDS,
         "hand_over",
-        "min(self.commit_index, self.log.durable_index)",
-        "self.commit_index",
+        "min(engine.commit_index, engine.log.durable_index)",
+        "engine.commit_index",
     ),
     "removes what matches (S1)": source(
         APPENDING,
@@ -96,24 +85,24 @@ MUTANTS: dict[str, Patch] = {
         "changed = False\n",
         "changed = False\n"
         "    if last_index > prev:\n"
-        "        self.log.truncate_from(prev + 1, self.commit_index)\n"
-        "        changed = self.history.truncate_from(prev + 1)\n"
+        "        engine.log.truncate_from(prev + 1, engine.commit_index)\n"
+        "        changed = engine.history.truncate_from(prev + 1)\n"
         "        last_index = prev\n",
     ),
     "keeps what contradicts the leader": source(
-        APPENDING, "_take_entries", "if self.log.term_at(index) == term:", "if True:"
+        APPENDING, "_take_entries", "if engine.log.term_at(index) == term:", "if True:"
     ),
     "does not compare the entry before": source(
-        APPENDING, "_on_append_entries", "elif self.log.term_at(prev) != prev_term:", "elif False:"
+        APPENDING, "on_append_entries", "elif engine.log.term_at(prev) != prev_term:", "elif False:"
     ),
     "answers a heartbeat for the tail of another term": source(
-        APPENDING, "answers_at_once", 'or message["prevLogTerm"] != self.log.last_term', ""
+        APPENDING, "answers_at_once", 'or message["prevLogTerm"] != engine.log.last_term', ""
     ),
     "commits what was not compared (S2)": source(
         APPENDING,
-        "_on_append_entries",
+        "on_append_entries",
         'min(message["commit_index"], match_index)',
-        'min(message["commit_index"], self.log.last_index)',
+        'min(message["commit_index"], engine.log.last_index)',
     ),
     "follower takes entries without packs": source(
         APPENDING, "_holds_packs", "if not needs:", "if True:"
@@ -128,28 +117,30 @@ MUTANTS: dict[str, Patch] = {
         elections.Elections, "_is_up_to_date", "return bool(", "return True or bool("
     ),
     "votes twice in a term": source(
-        elections.Elections, "_on_request_vote", "if self.voted_for != node.id:", "if False:"
+        elections.Elections, "on_request_vote", "if engine.voted_for != node.id:", "if False:"
     ),
     "votes are not durable": votes_forgotten_by_the_disk,
     "reads without asking the voters": source(
         read_index.ReadIndex,
         "_begin_round",
-        "self._questions, {self.me}",
-        "self._questions, {self.me, *self.other_voters}",
+        "self._questions, {engine.me}",
+        "self._questions, {engine.me, *engine.other_voters}",
     ),
     "two changes of members at once (S3)": source(
         membership.Membership,
         "why_denied",
-        "if self.history.current_index > self.commit_index:",
+        "if engine.history.current_index > engine.commit_index:",
         "if False:",
     ),
     "changes members before its no-op is committed": source(
         membership.Membership,
         "why_denied",
-        "if self.no_op_index is None or self.commit_index < self.no_op_index:",
+        "if engine.no_op_index is None or engine.commit_index < engine.no_op_index:",
         "if False:",
     ),
-    "configuration from applied entries only (S3)": configuration_of_applied_entries_only,
+    "configuration from applied entries only (S3)": source(
+        membership.Membership, "_read_unapplied", "if is_configuration(data):", "if False:"
+    ),
     "learners are counted": learners_are_counted,
     "an unanswered forward counts as refused": source(
         COMMANDS, "forwards_unanswered", "Outcome.UNKNOWN", "Outcome.NOT_APPLIED"
@@ -159,7 +150,7 @@ MUTANTS: dict[str, Patch] = {
         "note_applied",
         "if self._term_of(up_to_index) != term_before:\n        "
         "self._refuse_overtaken(self._term_of(up_to_index))",
-        "self._refuse_overtaken(self.current_term)",
+        "self._refuse_overtaken(engine.current_term)",
     ),
     "a result by index, whatever the term": source(
         COMMANDS, "note_applied", "if term == self._term_of(index):", "if True:"
@@ -174,8 +165,6 @@ def test_missing_rule_is_found(name: str, monkeypatch: pytest.MonkeyPatch) -> No
         for members_change in (False, True):
             try:
                 run_schedule(seed, membership=members_change)
-            except BaseException as error:
-                if isinstance(error, KeyboardInterrupt):
-                    raise
+            except (AssertionError, FatalError):  # a NameError would only show a broken mutant
                 return
     pytest.fail(f"no seed below {SEEDS} notices that the engine {name}")

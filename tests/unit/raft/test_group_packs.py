@@ -42,10 +42,10 @@ def test_nothing_is_committed_that_a_majority_has_no_packs_for() -> None:
     cluster.pack_fetch_fails = 1.0
     leader = cluster.wait_for_leader()
     leader.disk.packs.add(b"p")
-    commit_index = leader.group().commit_index
+    commit_index = leader.group().engine.commit_index
     verdict = cluster.apply(leader, Command("with pack", (b"p",)), timeout_s=3.0)
     assert (verdict.outcome, verdict.reason) == (Outcome.UNKNOWN, "timeout")
-    assert leader.group().commit_index == commit_index
+    assert leader.group().engine.commit_index == commit_index
     # The log is held back, but heartbeats are not: nobody asks for an election.
     assert cluster.leader() is leader
 
@@ -62,7 +62,9 @@ def test_a_pack_that_all_have_lost_keeps_no_replica_from_what_is_committed() -> 
     cluster.run(2.0)
     assert late.group().log.last_index < leader.group().log.last_index
     cluster.lost_packs.add(b"p")
-    cluster.run_until(lambda: late.group().commit_index == leader.group().commit_index, 2.0)
+    cluster.run_until(
+        lambda: late.group().engine.commit_index == leader.group().engine.commit_index, 2.0
+    )
 
 
 def test_a_pack_that_all_have_lost_commits_nothing() -> None:
@@ -72,10 +74,10 @@ def test_a_pack_that_all_have_lost_commits_nothing() -> None:
     leader = cluster.wait_for_leader()
     leader.disk.packs.add(b"p")
     cluster.lost_packs.add(b"p")
-    commit_index = leader.group().commit_index
+    commit_index = leader.group().engine.commit_index
     verdict = cluster.apply(leader, Command("pack", (b"p",)), timeout_s=3.0)
     assert verdict.outcome is Outcome.UNKNOWN
-    assert leader.group().commit_index == commit_index
+    assert leader.group().engine.commit_index == commit_index
 
 
 def test_fetch_that_failed_is_started_again() -> None:
@@ -137,7 +139,7 @@ def test_log_that_is_held_back_is_not_sent_again_and_again() -> None:
     before = cluster.bytes_sent
     cluster.run(10.0)
     assert cluster.bytes_sent - before < 100_000
-    assert slow.group().leader == leader.group().me
+    assert slow.group().engine.leader == leader.group().engine.me
 
 
 def test_packs_do_not_matter_for_what_is_in_the_log_already() -> None:
@@ -164,8 +166,8 @@ def test_packs_that_arrive_in_a_later_term_acknowledge_nothing() -> None:
     leader.disk.packs.add(b"p")
     cluster.propose(leader, Command("with pack", (b"p",)), timeout_s=0.1)
     cluster.run(0.1)
-    assert slow.group()._held_back is not None
-    term = slow.group().current_term
+    assert slow.group().appending._held_back is not None
+    term = slow.group().engine.current_term
     ask = peer_pb2.GroupMessage(group=1, term=term + 5)
     ask.request_vote.last_log_index = 1000
     ask.request_vote.last_log_term = term
@@ -176,7 +178,7 @@ def test_packs_that_arrive_in_a_later_term_acknowledge_nothing() -> None:
     sent: list[peer_pb2.GroupMessage] = []
     slow.send = lambda to_replica, messages: sent.extend(messages)  # type: ignore[method-assign]
     slow.host.step()
-    assert slow.group().current_term == term + 5
+    assert slow.group().engine.current_term == term + 5
     assert not [message for message in sent if message.WhichOneof("kind") == "append_reply"]
 
 

@@ -104,10 +104,10 @@ def test_what_expired_in_the_queue_is_never_appended() -> None:
     raft = cluster.wait_for_leader().group()
     cluster.run(0.3)
     late, last_index = Attempt(cluster.now - 1, 4, lambda _: None), raft.log.last_index
-    raft.submit(late, b"late")
-    raft.deadlines.expire(cluster.now)
+    raft.commands.submit(late, b"late")
+    raft.engine.deadlines.expire(cluster.now)
     assert late.future.result().outcome is Outcome.NOT_APPLIED
-    raft.take_commands()
+    raft.commands.take_commands()
     assert raft.log.last_index == last_index
 
 
@@ -118,7 +118,7 @@ def test_an_answer_that_comes_behind_its_result_leaves_the_outcome_unknown() -> 
     cluster.run(0.3)
     raft = followers_of(cluster, leader)[0].group()
     attempt = Attempt(cluster.now + 9, 4, lambda _: None)
-    raft._wait_for(attempt, index, raft.current_term)
+    raft.commands._wait_for(attempt, index, raft.engine.current_term)
     assert attempt.future.result().outcome is Outcome.UNKNOWN
 
 
@@ -128,8 +128,8 @@ def test_a_snapshot_over_an_entry_that_is_waited_for_leaves_its_outcome_unknown(
     cluster.run(0.3)
     raft = followers_of(cluster, leader)[0].group()
     attempt = Attempt(cluster.now + 9, 4, lambda _: None)
-    raft._wait_for(attempt, raft.applied_index + 1, raft.current_term)
-    raft.note_installed(raft.applied_index + 5, raft.current_term)
+    raft.commands._wait_for(attempt, raft.engine.applied_index + 1, raft.engine.current_term)
+    raft.commands.note_installed(raft.engine.applied_index + 5, raft.engine.current_term)
     assert attempt.future.result().outcome is Outcome.UNKNOWN
 
 

@@ -70,7 +70,7 @@ def test_commit_index_never_covers_what_was_not_compared() -> None:
     node = lone_follower()
     tell(node, append_from(1, (1, 0), [(2, 1, b"a"), (3, 1, b"b"), (4, 1, b"c")]))
     tell(node, append_from(2, (2, 1), [], commit=4), sender="n2@1")
-    assert node.group().commit_index == 2
+    assert node.group().engine.commit_index == 2
 
 
 def test_quiet_append_is_answered_only_where_it_does_not_fit_the_log(
@@ -89,7 +89,7 @@ def test_quiet_append_is_answered_only_where_it_does_not_fit_the_log(
         assert [(m.append_reply.success, m.append_reply.next_index) for m in said] == (
             [] if fits else [(False, 3)]
         )
-    assert node.group().commit_index == 2
+    assert node.group().engine.commit_index == 2
 
 
 def test_committed_entry_is_never_removed() -> None:
@@ -105,7 +105,7 @@ def test_append_of_an_older_term_changes_nothing() -> None:
     tell(node, append_from(3, (1, 0), [(2, 3, b"new")]), sender="n2@1")
     tell(node, append_from(2, (1, 0), [(2, 2, b"old")], commit=2))
     assert log_of(node) == [(0, b""), (3, b"new")]
-    assert node.group().commit_index == 1
+    assert node.group().engine.commit_index == 1
 
 
 def test_acknowledgement_of_an_old_term_is_not_counted() -> None:
@@ -117,14 +117,14 @@ def test_acknowledgement_of_an_old_term_is_not_counted() -> None:
     cluster.propose(leader, "not on a majority")
     cluster.run(0.1)
     index = leader.group().log.last_index
-    stale = peer_pb2.GroupMessage(group=1, term=leader.group().current_term - 1)
+    stale = peer_pb2.GroupMessage(group=1, term=leader.group().engine.current_term - 1)
     stale.append_reply.success = True
     stale.append_reply.next_index = index + 1
     assert leader.host is not None
     for follower in followers_of(cluster, leader):
         leader.host.deliver(follower.replica_id, [stale])
     leader.host.step()
-    assert leader.group().commit_index < index
+    assert leader.group().engine.commit_index < index
 
 
 def test_acknowledgements_of_strangers_and_learners_are_not_counted() -> None:
@@ -135,14 +135,14 @@ def test_acknowledgements_of_strangers_and_learners_are_not_counted() -> None:
     cluster.propose(leader, "not on a majority")
     cluster.run(0.1)
     index = leader.group().log.last_index
-    answer = peer_pb2.GroupMessage(group=1, term=leader.group().current_term)
+    answer = peer_pb2.GroupMessage(group=1, term=leader.group().engine.current_term)
     answer.append_reply.success = True
     answer.append_reply.next_index = index + 1
     assert leader.host is not None
     for stranger in ("n7@1", "n8@1"):
         leader.host.deliver(stranger, [answer])
     leader.host.step()
-    assert leader.group().commit_index < index
+    assert leader.group().engine.commit_index < index
 
 
 def test_acknowledged_write_survives_a_power_cut_of_all_nodes() -> None:
@@ -278,7 +278,7 @@ def test_leader_does_not_count_itself_for_what_it_has_not_synced() -> None:
     cluster.run(0.1)
     for follower in followers_of(cluster, leader):
         assert len(follower.disk.entries[1]) == index + 1
-    assert leader.group().commit_index == index
+    assert leader.group().engine.commit_index == index
     del leader.journal.sync
     cluster.run(0.2)
-    assert leader.group().commit_index == index + 1
+    assert leader.group().engine.commit_index == index + 1

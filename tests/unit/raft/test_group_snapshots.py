@@ -34,7 +34,7 @@ def follower_that_switches(cluster: Cluster) -> tuple[Node, Node]:
     cluster.run(1.0)
     follower = next(node for node in cluster.alive() if node is not leader)
     raft = follower.group()
-    assert raft.begin_install(raft.commit_index + 100, raft.current_term)
+    assert raft.snapshots.begin_install(raft.engine.commit_index + 100, raft.engine.current_term)
     return leader, follower
 
 
@@ -46,7 +46,7 @@ def test_entries_are_not_taken_while_the_state_is_switched() -> None:
     cluster.run(2.0)
     assert follower.group().log.last_index == last_index
     assert cluster.leader() is leader  # it was heard all the time
-    follower.group().cancel_install()
+    follower.group().snapshots.cancel_install()
     cluster.run(2.0)
     cluster.check_at_rest()
 
@@ -58,9 +58,9 @@ def test_a_snapshot_of_a_later_term_raises_the_term_first() -> None:
     leader = cluster.wait_for_leader()
     follower = next(node for node in cluster.alive() if node is not leader)
     raft = follower.group()
-    term = raft.current_term + 1
-    assert raft.begin_install(raft.commit_index + 100, term)
-    assert raft.current_term == term
+    term = raft.engine.current_term + 1
+    assert raft.snapshots.begin_install(raft.engine.commit_index + 100, term)
+    assert raft.engine.current_term == term
 
 
 def test_entries_are_not_handed_over_while_the_state_is_switched(
@@ -69,14 +69,14 @@ def test_entries_are_not_handed_over_while_the_state_is_switched(
     cluster = Cluster(2)
     _, follower = follower_that_switches(cluster)
     raft, sink = follower.group(), Recorder()
-    monkeypatch.setattr(raft, "sink", sink)
-    raft.set_handed_over(raft.commit_index - 1)  # as with an apply that is slow
-    raft.hand_over()
-    raft.now += 1.0  # longer than it waits for more
-    raft.hand_over()
+    monkeypatch.setattr(raft.commands, "sink", sink)
+    raft.engine.handed_over = raft.engine.commit_index - 1  # as with an apply that is slow
+    raft.commands.hand_over()
+    raft.engine.now += 1.0  # longer than it waits for more
+    raft.commands.hand_over()
     assert sink.indexes == []
-    raft.cancel_install()
-    raft.hand_over()
-    raft.now += 1.0  # nobody waits for it: it may wait for more for a moment
-    raft.hand_over()
-    assert sink.indexes == [raft.commit_index]
+    raft.snapshots.cancel_install()
+    raft.commands.hand_over()
+    raft.engine.now += 1.0  # nobody waits for it: it may wait for more for a moment
+    raft.commands.hand_over()
+    assert sink.indexes == [raft.engine.commit_index]

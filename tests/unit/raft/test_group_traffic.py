@@ -21,9 +21,9 @@ def at_rest(seed: int) -> tuple[Cluster, Node, list[Node]]:
 def test_followers_apply_soon_after_a_write_that_nobody_there_waits_for() -> None:
     cluster, leader, followers = at_rest(1)
     index = cluster.apply(leader, "unawaited").index
-    assert all(node.group().applied_index < index for node in followers)
+    assert all(node.group().engine.applied_index < index for node in followers)
     cluster.run(0.1)
-    assert all(node.group().applied_index >= index for node in followers)
+    assert all(node.group().engine.applied_index >= index for node in followers)
 
 
 def test_a_follower_that_proposed_applies_at_once() -> None:
@@ -99,21 +99,21 @@ def test_an_idle_group_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -
     cluster.run(3 * cluster.config.leader_fallback_timeout_s)
     assert not turns
     assert cluster.messages > before
-    assert leader.group().is_leader  # it heard them all the same
+    assert leader.group().engine.is_leader  # it heard them all the same
 
 
 def test_an_idle_leader_that_is_not_heard_steps_down() -> None:
     cluster, leader, followers = at_rest(9)
     cluster.partition([leader], followers, notice_s=60.0)
     cluster.run(1.1 * cluster.config.leader_fallback_timeout_s)
-    assert not leader.group().is_leader
+    assert not leader.group().engine.is_leader
 
 
 def test_an_idle_replica_tells_when_its_disk_is_low(monkeypatch: pytest.MonkeyPatch) -> None:
     cluster, leader, (follower, _) = at_rest(11)
     assert follower.host is not None
     assert leader.host is not None
-    monkeypatch.setattr(follower.group().space, "low", lambda: True)
+    monkeypatch.setattr(follower.group().engine.space, "low", lambda: True)
     follower.host.space_changed()
     cluster.run(0.2)
     for host in (follower.host, leader.host):

@@ -330,7 +330,7 @@ def test_nonsense_from_a_peer_is_dropped() -> None:
     cluster = Cluster(5)
     leader = cluster.wait_for_leader()
     assert leader.host is not None
-    term = leader.group().current_term
+    term = leader.group().engine.current_term
     nonsense = [
         peer_pb2.GroupMessage(group=1, term=term + 9),
         peer_pb2.GroupMessage(group=77, term=1, term_notice=peer_pb2.TermNotice()),
@@ -338,5 +338,5 @@ def test_nonsense_from_a_peer_is_dropped() -> None:
     ]
     leader.host.deliver("n1@1", nonsense)
     leader.host.step()
-    assert leader.group().current_term == term
+    assert leader.group().engine.current_term == term
     assert cluster.apply(leader, "goes on").outcome is Outcome.APPLIED

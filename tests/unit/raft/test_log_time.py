@@ -141,7 +141,7 @@ def test_a_leader_that_heard_no_voter_left_goes_by_those_who_elected_it() -> Non
         for replica in cluster.founding.replicas
     ]
     cluster.change(leader, replicas)
-    cluster.run_until(lambda: leader.group().other_voters != {elector.group().me})
+    cluster.run_until(lambda: leader.group().engine.other_voters != {elector.group().engine.me})
     waiting = cluster.propose(leader, "with a voter that was never heard")
     cluster.run(0.3)
     assert waiting.verdict is None

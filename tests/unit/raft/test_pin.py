@@ -55,6 +55,12 @@ def test_every_override_replaces_something() -> None:
         assert hasattr(pysyncobj.syncobj.SyncObj, name), name
 
 
+def test_every_shared_field_is_a_field_of_pysyncobj() -> None:
+    """With a misspelt name, pysyncobj and the parts would each keep a value of their own."""
+    assigned = pysyncobj.syncobj.SyncObj.__init__.__code__.co_names
+    assert set(engine._SHARED_FIELDS.values()) <= set(assigned)
+
+
 @pytest.mark.parametrize("name", ["loads", "load", "dumps", "dump", "to_bytes"])
 def test_engine_never_pickles(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """X1, X2: a whole story with pysyncobj's pickle taken away."""
