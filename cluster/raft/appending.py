@@ -1,11 +1,10 @@
-"""The follower's side of the log: taking entries, refusing them, and saying so only once they are
-durable.
+"""The follower's side of the log: it takes or refuses entries, and answers once they are durable.
 
-Owns: the rules of AppendEntries (Raft 5.3), the pack gate in front of a follower's log, the
-answers that wait for the journal's sync. Must not know how the leader chooses what to send.
+Owns the rules of AppendEntries (Raft 5.3), the check for packs before an append, and the answers
+that wait for the journal's sync. Must not know how the leader chooses what to send.
 
-Defects answered here: S1 (everything behind prev was deleted, matching or not), S2 and D5 (the
-commit index ran over entries that nobody had compared), S6 (answers without a term).
+This avoids pysyncobj's defects S1 (it deletes all entries after prev, even matching ones), S2 and
+D5 (it commits entries that were never compared) and S6 (its answers have no term).
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ class HeldBack:
 
 
 class Appending:
-    """The part of a group that follows."""
+    """The part of a group that takes entries from the leader."""
 
     def __init__(self, engine: Engine, elections: Elections, membership: Membership) -> None:
         self._engine = engine
@@ -56,13 +55,15 @@ class Appending:
         self._membership = membership
         self._answers: list[tuple[Node, Message]] = []  # wait for the sync
         self._held_back: HeldBack | None = None
-        self._committed_somewhere = 0  # a leader said so of the log up to here
+        self._committed_somewhere = 0  # the highest commit index that any leader sent
 
     # ---- taking entries
 
     def answers_at_once(self, node: Node, message: Message) -> bool:
-        """Answers a heartbeat that finds this replica as the last one left it: most messages. No
-        turn has to follow, since nothing waits for the journal or changes. False: any other."""
+        """Handles the most common append without a turn; returns False for any other.
+
+        A heartbeat that changes nothing here need not wait for the journal.
+        """
         engine = self._engine
         index = message["prevLogIdx"]
         if (
@@ -107,7 +108,7 @@ class Appending:
                 self._answer(node, message, success=True, next_index=match_index + 1)
 
     def follow(self, node: Node, term: int) -> None:
-        """`node` leads `term`, which is not below ours."""
+        """Accepts `node` as the leader of `term`, which is not below the current term."""
         engine = self._engine
         other = engine.is_leader or (engine.leader is not None and engine.leader != node)
         if term == engine.current_term and other:
@@ -123,8 +124,8 @@ class Appending:
         self._elections.note_contact(node)
 
     def _beyond_commit(self, message: Message) -> tuple[int, int, list[LogEntry]]:
-        """The append without what is committed here: that part is in every later leader's log
-        (Raft 5.4.3) and maybe cut from ours."""
+        """The append without the entries that are committed here. Every later leader has the same
+        entries (Raft 5.4.3), and our log may have dropped them."""
         engine = self._engine
         prev, prev_term, entries = message["prevLogIdx"], message["prevLogTerm"], message["entries"]
         commit_index = engine.commit_index
@@ -151,10 +152,10 @@ class Appending:
         return index
 
     def _take_entries(self, node: Node, prev: int, entries: Sequence[LogEntry]) -> int:
-        """Appends what is new; returns up to where the log is the leader's now.
+        """Appends the new entries; returns the index up to which the log matches the leader's.
 
-        Entries are removed only when they contradict the leader's, never because they lie behind
-        the append: an older append may arrive after a newer one was acknowledged (S1).
+        It removes entries only if they contradict the leader's. Entries after the end of the append
+        stay, because an older append may arrive after a newer one was acknowledged (S1).
         """
         engine = self._engine
         last_index = engine.log.last_index
@@ -188,13 +189,13 @@ class Appending:
         return match_index
 
     def _commit_up_to(self, index: int) -> None:
-        """`index` is committed by the leader and was compared with its log (Raft 5.3, S2)."""
+        """Commits up to `index`, which must be compared with the leader's log (Raft 5.3, S2)."""
         engine = self._engine
         if index > engine.commit_index:
             engine.commit_index = index
             engine.history.commit(index)
 
-    # ---- packs (architecture, invariant 2)
+    # ---- packs come before their entry (cluster/DESIGN.md, invariant 2)
 
     def _holds_packs(self, node: Node, index: int, payload: bytes) -> bool:
         """Whether this node durably holds the packs that the command adds; asks for them
@@ -207,8 +208,11 @@ class Appending:
         return False
 
     def _missing_packs(self, index: int, payload: bytes) -> Sequence[PackNeed]:
-        """What the gate wants first. An entry that is committed passes without packs that all have
-        lost: to wait would bring none back, and would keep this replica from all that follows."""
+        """The packs that must arrive before the entry.
+
+        A committed entry passes without packs that every node has lost. Waiting would not bring
+        them back, and would block all later entries.
+        """
         engine = self._engine
         needs = engine.gate.missing(engine.group, payload)
         if needs and index <= self._committed_somewhere and engine.gate.lost(engine.group, needs):
@@ -216,7 +220,7 @@ class Appending:
         return needs
 
     def _want_packs_behind(self, node: Node, index: int, entries: Sequence[LogEntry]) -> None:
-        """Entry `index` is held back: the packs of those behind it can come at the same time."""
+        """Asks for the packs of later entries while entry `index` is held back."""
         needs: list[PackNeed] = []
         for data, behind, _ in entries:
             if behind > index and is_command(data):
@@ -239,8 +243,8 @@ class Appending:
         if held is None or not (arrived or engine.now >= held.look_again_at):
             return
         if engine.leader != held.leader:
-            # Another term began, and `leader` is of the current one. Whoever leads it may have
-            # another log, even if it is the same replica again: nothing may be claimed of it.
+            # A new term has begun. Its leader may have a different log, even if it is the same
+            # replica, so the earlier comparison no longer counts.
             self._held_back = None
             return
         if engine.space.full():
@@ -252,8 +256,8 @@ class Appending:
             self._want(needs, held.leader)
             return
         self._held_back = None
-        # The log up to the entry before was compared with this leader's, in this term, when that
-        # entry was held back; since then neither of the two has removed anything.
+        # When the entry was held back, the log before it matched this leader's log in this term.
+        # Neither replica has removed an entry since.
         self._queue_answer(held.leader, True, held.index, held.index - 1)
 
     # ---- answers
@@ -277,13 +281,12 @@ class Appending:
         self._answers.append((node, answer))
 
     def acknowledge_to(self, node: Node, index: int) -> None:
-        """Tells `node`, which leads, that the log up to `index` is the same as its own; whatever
-        was held back before is forgotten."""
+        """Tells the leader that the logs match up to `index`, and forgets any held-back entry."""
         self._held_back = None
         self._queue_answer(node, True, index + 1, index)
 
     def release_answers(self) -> None:
-        """The journal is synced: what the answers say is durable now (Raft 5.3, defect D1)."""
+        """Sends the queued answers. The journal must be synced first (Raft 5.3, defect D1)."""
         answers, self._answers = self._answers, []
         for node, answer in answers:
             # An answer of an older term would speak for a log that a newer leader may have changed.

@@ -1,11 +1,9 @@
-"""From a proposal to its verdict: the queue, forwarding, the leader's append, handing over to
-apply, the result.
+"""A proposal's way to its verdict: queue, forwarding, the leader's append, apply and result.
 
-Owns: every open attempt of this replica, and what may be said of it when (raft-engine.md, "What a
-proposer may conclude"). Must not know what a command means.
+Owns this replica's open attempts and decides their outcomes. Must not know what a command means.
 
-An attempt is one (index, term) in the log, and whoever proposed it waits for this replica's own
-state:
+An attempt becomes at most one entry, (index, term). The proposer waits for this replica's own
+state, and may conclude the following:
 
     applied with that term at that index             APPLIED, with the result
     a later term is committed at or below that index  NOT_APPLIED: no log will ever hold it again
@@ -46,12 +44,12 @@ __all__ = ["Attempt", "Commands"]
 
 log = logging.getLogger(__name__)
 
-# Of one turn of the Raft thread: what is appended in a turn is synced in one fdatasync.
+# Limits for one turn of the Raft thread. One fdatasync covers all appends of a turn.
 _COMMANDS_PER_TURN_MAX = 1024
 _HANDED_OVER_BYTES_PER_TURN_MAX = 4 * 1024 * 1024
 
-# A replica where nobody waits for its state applies what came within this time together: a
-# transaction of SQLite costs as much as many entries in it.
+# If no request waits, a replica collects entries for this long and applies them together, because
+# an SQLite transaction costs as much as many entries in it.
 _UNAWAITED_S = 0.05
 _UNAWAITED_ENTRIES_MAX = 64
 
@@ -64,7 +62,7 @@ class Attempt(Wait[Proposal]):
     ) -> None:
         super().__init__(deadline)
         self.payload_bytes = payload_bytes
-        self.sent = False  # left the queue: it may be, or come, in some log
+        self.sent = False  # it left the queue, so it may reach a log
         self.forward_id: int | None = None
         self.index: int | None = None
         self._on_end = on_end
@@ -114,7 +112,7 @@ class Commands:
         self._terms: list[tuple[int, int]] = []
         self._handed: collections.deque[tuple[int, int]] = collections.deque()  # index, bytes
         self._handed_bytes = 0
-        self.hand_over_at = math.inf  # when that is due although nobody waits for it
+        self.hand_over_at = math.inf  # when collected entries are handed over
 
     # ---- taking commands
 
@@ -174,8 +172,8 @@ class Commands:
         try:
             missing = engine.gate.missing(engine.group, payload)
         except (DecodeError, ValueError, FatalError) as error:
-            # Once in the log it would end every replica. The proposer has a bug, or is newer than
-            # this program; that is no reason to end here, where nothing was written yet.
+            # In the log, this command would end every replica. The proposer has a bug or a newer
+            # version. Nothing is written yet, so refusing is enough.
             log.error(
                 "a command does not parse",
                 extra={"fields": {"group": engine.group, "error": str(error)}},
@@ -229,7 +227,7 @@ class Commands:
         engine.send(leader, "apply_command", request_id=attempt.forward_id, command=payload)
 
     def on_apply_command(self, node: Node, message: Message) -> None:
-        """A follower forwards: the same queue, and the answer goes back to it."""
+        """Queues a command that a follower forwarded; the answer goes back to that follower."""
         self._engine.queue_command(COMMAND, message["command"], (node, message["request_id"]))
 
     def on_apply_command_response(self, node: Node, message: Message) -> None:
@@ -243,12 +241,11 @@ class Commands:
         self._wait_for(attempt, message["log_idx"], message["log_term"])
 
     def _wait_for(self, attempt: Attempt, index: int, term: int) -> None:
-        """The attempt is entry (index, term) of some log: its verdict comes with this replica's
-        apply."""
+        """Notes that the attempt became entry (index, term); applying that index decides it."""
         attempt.sent = True
         if index <= self._engine.applied_index:
-            # Its result passed by before the leader's answer arrived (a connection was lost
-            # between).
+            # The index was applied before the leader's answer arrived (a connection broke in
+            # between), so the result is gone.
             other = (
                 bool(self._terms) and index >= self._terms[0][0] and self._term_of(index) != term
             )
@@ -261,7 +258,7 @@ class Commands:
         self._waiting[index].append((term, attempt))
 
     def forget_attempt(self, attempt: Attempt) -> None:
-        """The attempt has its verdict: nobody looks for it any more."""
+        """Removes an attempt that has its verdict from the tables."""
         if attempt.forward_id is not None:
             self._forwarded.pop(attempt.forward_id, None)
         if attempt.index is not None and attempt.index in self._waiting:
@@ -272,14 +269,14 @@ class Commands:
                 del self._waiting[attempt.index]
 
     def forwards_unanswered(self) -> None:
-        """The leader changed, or the connection to it is gone: its answers will not come."""
+        """Ends the forwarded attempts, because the leader changed or its connection broke."""
         for attempt in list(self._forwarded.values()):
             attempt.end(Outcome.UNKNOWN, "leader-changed")
 
     # ---- apply
 
     def hand_over(self) -> None:
-        """Gives the apply sink what is committed and durable here, in order, a bounded way ahead.
+        """Gives the apply sink the committed, durable entries in order, up to the backlog's limit.
 
         An entry is handed over once (S5): any exception here ends the process.
         """
@@ -317,7 +314,7 @@ class Commands:
             self.sink.submit(engine.group, entries)
 
     def _may_collect(self) -> bool:
-        """Whether what is committed may wait for more."""
+        """Whether committed entries may wait to be applied together with later entries."""
         engine = self._engine
         awaited = self._waiting or self._forwarded or self._reads.has_reads()
         if awaited or engine.commit_index - engine.handed_over > _UNAWAITED_ENTRIES_MAX:
@@ -327,7 +324,7 @@ class Commands:
         return engine.now < self.hand_over_at
 
     def has_more_to_hand_over(self) -> bool:
-        """Whether `hand_over` stopped for the length of its turn only."""
+        """Whether `hand_over` stopped only because of the limit for one turn."""
         engine = self._engine
         if engine.handed_over >= engine.commit_index or engine.now < self.hand_over_at < math.inf:
             return False
@@ -363,8 +360,7 @@ class Commands:
         self._forget_old_terms()
 
     def note_installed(self, index: int, term: int) -> None:
-        """The state came from elsewhere and holds everything up to `index`; what the entries before
-        it gave to their proposers is not known here."""
+        """Continues after a snapshot of `index`. The results of the entries in it are unknown."""
         self._engine.applied_index = index
         self._engine.handed_over = index
         self._terms = [(index, term)]
@@ -381,9 +377,11 @@ class Commands:
         return self._terms[bisect.bisect_right(self._terms, (index, 1 << 64)) - 1][1]
 
     def _refuse_overtaken(self, term: int) -> None:
-        """An entry of `term` is committed. Terms never fall within a log, and every later leader
-        has that entry: so an entry of an older term behind it is in no log of any leader to
-        come."""
+        """Refuses the waiting attempts of older terms, once an entry of `term` is committed.
+
+        Every later leader has that entry, and terms never fall within a log. So no later leader can
+        have an entry of an older term after it.
+        """
         for attempts in list(self._waiting.values()):
             for attempt_term, attempt in list(attempts):
                 if attempt_term < term:

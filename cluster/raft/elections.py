@@ -1,12 +1,11 @@
-"""Who leads: pre-vote, votes, stepping down, fast failover, handing the leadership over.
+"""Electing a leader: pre-vote, votes, stepping down and fast failover.
 
-Owns: the election deadline and the votes of this replica's own campaign. Must not know of the
-log's content beyond its last index and term, nor of followers' progress. The start of an election
-itself is pysyncobj's.
+Owns the election deadline and the votes of this replica's campaign. Must not know more of the log
+than its last index and term, nor the followers' progress. pysyncobj starts the election itself.
 
-Safety rests on two things only: one durable vote per term, and votes counted by distinct voters
-of the configuration in force (Raft 5.2, 5.4.1). Pre-vote, stickiness and hurrying decide when
-somebody asks for votes, never whether one may be given.
+Safety rests on two rules: a replica gives one durable vote per term, and a candidate counts
+distinct voters of the configuration in force (Raft 5.2, 5.4.1). Pre-vote, sticking to a leader and
+hurrying only decide when a replica asks for votes.
 """
 
 from __future__ import annotations
@@ -25,15 +24,15 @@ __all__ = ["Elections"]
 
 log = logging.getLogger(__name__)
 
-# A follower that lost its connection to the leader asks for votes this soon: later than the next
-# heartbeat, in case only its own side of the connection broke, and at a random moment, because all
-# survivors notice at once. The next attempts of the same failover hurry too, so that a split vote
-# does not cost a full timeout. Then the network may be slower than this: the timeouts hold again.
+# A follower that lost its connection to the leader asks for votes early. It waits for one more
+# heartbeat, in case only its own side of the connection broke, and then for a random time, because
+# all survivors notice at once. The next attempts hurry too, so that a split vote does not cost a
+# full timeout. After those the normal timeouts apply, because the network may just be slow.
 _HURRY_HEARTBEATS = 1.2
 _HURRY_SPREAD_S = 0.15
 _HURRIED_ATTEMPTS_MAX = 4
 
-# Silence after which a voter that should not lead tries all the same, in longest election timeouts.
+# A voter that should not lead campaigns after a silence of this many longest election timeouts.
 _LAST_RESORT_TIMEOUTS = 4.0
 
 
@@ -59,13 +58,15 @@ class Elections:
     # ---- what a tick does
 
     def note_peer_met(self) -> None:
-        """A peer has compared this disk with what it knows of it, and let it speak."""
+        """Notes that a peer has checked this replica's disk and accepted the connection."""
         self._met_a_peer = True
 
     def _knows_itself(self) -> bool:
-        """Whether this replica may vote at all, for others or itself. One whose disk is an old copy
-        would vote a second time; it learns that at its first contact. Alone, there is nobody to
-        ask."""
+        """Whether this replica may vote, for itself or for others.
+
+        A replica whose disk is an old copy could vote twice in a term, and only a peer can detect
+        that. A sole voter has no peer to ask.
+        """
         return self._met_a_peer or not self._engine.other_voters
 
     def own_replica(self) -> log_pb2.Replica | None:
@@ -83,8 +84,8 @@ class Elections:
     def _campaigns_at(self) -> float:
         """When this replica asks for votes unless a leader is heard; never, for a learner.
 
-        A voter that should not lead (its node is drained) waits until nobody else did: its log may
-        be the only one that can win, and no leader at all would be worse. It hands over then.
+        A voter on a drained node should not lead, so it lets the others try first. It campaigns in
+        the end, because its log may be the only log that can win. It then transfers the leadership.
         """
         own = self.own_replica()
         if own is None or not own.votes or not self._knows_itself():
@@ -100,13 +101,12 @@ class Elections:
         return math.inf if self._engine.is_leader else self._campaigns_at()
 
     def decide_election(self) -> None:
-        """Before pysyncobj's tick: whether it may start an election, or else a pre-vote when it
-        is time."""
+        """Starts a pre-vote if it is due, and decides whether the next tick starts an election."""
         engine = self._engine
         engine.may_be_elected = False
         at = math.inf if engine.is_leader else self._campaigns_at()
         if at == math.inf:
-            # A learner, a replica that was removed, or one that met nobody yet never campaigns.
+            # Learners, removed replicas and replicas that have met no peer do not campaign.
             self._campaign = ""
             return
         if not self._campaign and engine.now >= at:
@@ -114,7 +114,7 @@ class Elections:
         engine.may_be_elected = bool(self._campaign)
 
     def note_election(self) -> None:
-        """After a tick in which pysyncobj started an election: this replica voted for itself."""
+        """Notes that pysyncobj's tick started an election and voted for this replica."""
         engine = self._engine
         log.info(
             "election started",
@@ -161,7 +161,7 @@ class Elections:
             self._election_deadline = engine.now + engine.election_timeout_s()
 
     def note_leader_lost(self, node: Node) -> None:
-        """The connection to `node` is gone: when it led, there is no need to wait for silence."""
+        """Brings the election forward if `node`, whose connection broke, was the leader."""
         if node != self._contact or self._engine.is_leader:
             return
         self._contact_lost = True
@@ -188,7 +188,7 @@ class Elections:
         self._pre_votes = None
 
     def note_contact(self, node: Node) -> None:
-        """A message of the current term's leader: no election is needed."""
+        """Postpones the election, because the leader of the current term was heard."""
         engine = self._engine
         self._contact = node
         self._contact_at = engine.now
@@ -200,7 +200,7 @@ class Elections:
         self._election_deadline = engine.now + engine.election_timeout_s()
 
     def leadership_lost(self) -> None:
-        """This replica led and does no more."""
+        """Restarts the election timer after this replica has stopped leading."""
         self._contact = None
         self._contact_lost = False
         self._set_next_deadline()
@@ -216,14 +216,13 @@ class Elections:
         if message["term"] < engine.current_term:
             engine.send(node, "term_notice")
         elif self._knows_itself() and not self._sticks_to_leader() and self._is_up_to_date(message):
-            # The term of the question comes back, so that the asker knows which one was answered.
+            # Echo the term, so that the asker can match the answer to its question.
             engine.send(node, "pre_vote_granted", term=message["term"])
 
     def _sticks_to_leader(self) -> bool:
-        """Whether there is a leader worth keeping (dissertation, 4.2.3).
+        """Whether this replica refuses pre-votes to keep its leader (dissertation, 4.2.3).
 
-        One that this replica hears, unless their connection broke and nothing was heard since: then
-        the silence that the timeout would wait for has been explained.
+        It keeps a leader that it heard recently, unless their connection has broken since.
         """
         engine = self._engine
         if engine.is_leader:
@@ -232,7 +231,7 @@ class Elections:
         return fresh and not self._contact_lost
 
     def _is_up_to_date(self, message: Message) -> bool:
-        """Raft 5.4.1: a log that ends in a later term, or in the same one and not before ours."""
+        """Whether the candidate's log is at least as up to date as ours (Raft 5.4.1)."""
         theirs = (message["last_log_term"], message["last_log_index"])
         return bool(theirs >= (self._engine.log.last_term, self._engine.log.last_index))
 
@@ -242,12 +241,11 @@ class Elections:
             self._count_pre_votes()
 
     def on_request_vote(self, node: Node, message: Message) -> None:
-        """Raft 5.2, 5.4.1. A candidate asks the voters of its configuration, which may be newer
-        than ours:
+        """Grants or withholds this replica's vote (Raft 5.2, 5.4.1).
 
-        a replica that does not know yet that it became a voter has to answer, or a group whose
-        promoted replica is needed for the majority could not elect anybody (dissertation, 4.2.3).
-        Learners are not asked by anybody.
+        A replica answers even if it believes that it is a learner. Candidates ask only voters, so
+        the candidate may know of a promotion that has not arrived here, and the majority may depend
+        on this vote (dissertation, 4.2.3).
         """
         engine = self._engine
         self._promises.note_term_of(node, message["term"])

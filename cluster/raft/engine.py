@@ -53,8 +53,8 @@ _SHARED_FIELDS = {
 
 
 class Node(str, PysyncobjNode):  # type: ignore[misc]
-    """A replica by its id. A string, because tables and sets of nodes are looked into all the time:
-    pysyncobj's own hash and comparison, in Python, took a tenth of the Raft thread."""
+    """A replica's id. It is a string because nodes are keys in many hot tables: pysyncobj's hash
+    and comparison, written in Python, would take a tenth of the Raft thread's time."""
 
     id: str = ""  # plain; pysyncobj has a property here
 
@@ -81,7 +81,7 @@ class EngineTransport(Transport):  # type: ignore[misc]
 
 
 class NothingToPoll:
-    """In place of pysyncobj's poller: there are no sockets, and waiting is the host's."""
+    """Replaces pysyncobj's poller: the engine has no sockets, and the host does the waiting."""
 
     def poll(self, timeout: float) -> None:
         pass
@@ -183,10 +183,9 @@ class Engine(SyncObj):  # type: ignore[misc]
         )
 
     def _begin_from_log(self, applied_index: int) -> None:
-        """Puts our log in the place of the empty one in memory that SyncObj was constructed with.
+        """Replaces the empty log that SyncObj.__init__ made, and restores term, vote and indexes.
 
-        Nothing has looked at that one: autoTick is off, and there is no peer yet. So everything
-        that SyncObj.__init__ restores from a journal is restored here.
+        Nothing has used the empty log: autoTick is off, and there is no peer yet.
         """
         if applied_index > self.log.last_index:
             raise FatalError(
@@ -196,9 +195,8 @@ class Engine(SyncObj):  # type: ignore[misc]
                 exit_code=FatalError.EXIT_IO_ERROR,
             )
         self._SyncObj__raftLog = self.log
-        # Never raised to the last entry's term, as pysyncobj does: GroupLog refuses a vote file
-        # that is older than the log, because this replica may have voted in the terms that the
-        # file lost.
+        # pysyncobj would raise the term to that of the last entry. GroupLog refuses a vote file
+        # that is older than the log instead: this replica may have voted in the lost terms.
         self.current_term = self.log.getCurrentTerm()
         self.voted_for = self.log.getVotedForNodeId()
         # What is applied is committed, and index 1 is the same in every log (entries.FIRST_ENTRY).
@@ -208,7 +206,7 @@ class Engine(SyncObj):  # type: ignore[misc]
     # ---- pysyncobj's term, state, peers and queue
 
     def set_term(self, term: int, vote: str | None) -> None:
-        """Durable on return: pysyncobj's method hands it to our vote file (defect D1)."""
+        """Stores term and vote in the vote file; they are durable on return (defect D1)."""
         self._SyncObj__setCurrentTerm(term, vote)
 
     def set_state(self, state: int) -> None:
@@ -235,7 +233,7 @@ class Engine(SyncObj):  # type: ignore[misc]
         self._applyCommand(payload, callback, kind)
 
     def has_commands(self) -> bool:
-        """Whether `next_command` has one now."""
+        """Whether the queue holds a command."""
         return bool(self._SyncObj__commandsQueue._FastQueue__queue)
 
     def next_command(self) -> tuple[bytes, Any]:
@@ -268,10 +266,10 @@ class Engine(SyncObj):  # type: ignore[misc]
         return self.rng.uniform(low, high)
 
     def present_decisions(self) -> None:
-        """Shows pysyncobj's next tick what is due, in place of times: see the module."""
+        """Sets each deadline of pysyncobj to "passed" or "never" for its next tick."""
         self._SyncObj__raftElectionDeadline = _PASSED if self.may_be_elected else _NEVER
         if not self.is_leader:
-            return  # the rest is looked at by a leader only
+            return  # only a leader uses the other deadlines
         due = self.now >= self.heartbeat_at
         self._SyncObj__newAppendEntriesTime = _PASSED if due else _NEVER
         self._SyncObj__lastResponseTime = {
@@ -286,22 +284,22 @@ class Engine(SyncObj):  # type: ignore[misc]
     # ---- overrides of pysyncobj's private methods
 
     def _SyncObj__onBecomeLeader(self) -> None:
-        """Its no-op carries no time, and its tables would count replies of an earlier term of
-        office."""
+        """The original appends a no-op without a time, and counts replies of an earlier term."""
         self.hooks.become_leader()
 
     def _SyncObj__sendAppendEntries(self) -> None:
-        """S4, X2: one next index for probing and pipelining, unbounded in flight, pickled
-        chunks."""
+        """The original does not tell probing from pipelining, sends without limit, and pickles (S4,
+        X2)."""
         self.hooks.send_heartbeats()
 
     def _SyncObj__getEntries(
         self, start: int, count: int | None = None, maxSizeBytes: int | None = None
     ) -> list[tuple[bytes, int, int]]:
-        """What the commit rule sees of the log (nothing else calls this any more): only what our
-        journal has synced, because the rule counts the leader itself without asking (D1;
-        dissertation, 10.2.1). It skips an index that it gets no entry for, so nothing above the
-        synced end is committed."""
+        """Shows the commit rule only entries that our journal has synced.
+
+        The rule always counts the leader itself (D1; dissertation, 10.2.1). But it skips an index
+        for which it gets no entry, so it commits nothing that is not synced here.
+        """
         assert count == 1, "only the commit rule reads entries through pysyncobj"
         if start > self.log.durable_index:
             return []
@@ -316,30 +314,27 @@ class Engine(SyncObj):  # type: ignore[misc]
         return self.log.last_term
 
     def _SyncObj__applyLogEntries(self) -> bool:
-        """S5: an exception applies an entry twice or for ever. Ours hands over, see commands.py."""
+        """After an exception, the original applies an entry again, possibly for ever (S5)."""
         self.hooks.hand_over()
         return False
 
     def _checkCommandsToApply(self) -> None:
-        """S3, S6, X2: guesses at configuration changes, reuses request ids, unpickles. Ours:
-        commands.py."""
+        """The original allows unsafe member changes, reuses ids and unpickles (S3, S6, X2)."""
         self.hooks.take_commands()
 
     def _SyncObj__onLeaderChanged(self) -> None:
-        """Its table of forwarded commands is not used; the group notices the change in its tick."""
+        """Does nothing: Commands tracks forwarded commands, and the turn notices a new leader."""
 
     def _SyncObj__connectedToAnyone(self) -> bool:
-        """An election starts only after a majority answered the pre-vote: that is connection
-        enough."""
+        """Always true: Elections has already decided whether an election may start."""
         return True
 
     def _SyncObj__generateRaftTimeout(self) -> float:
-        """Not its module-wide random numbers: ours are passed in."""
+        """Uses the random generator that was passed in, not the global one."""
         return self.election_timeout_s()
 
     def _SyncObj__tryLogCompaction(self) -> None:
-        """D2, D3: it cuts the journal by a pickled dump. Ours is cut by the host, from SQLite's
-        index."""
+        """Does nothing: Snapshots cuts the log. The original needs a pickled dump (D2, D3)."""
 
     def _refuse(self, *_: Any, **__: Any) -> NoReturn:
         """Replaces the unsafe methods that must never run. Most of them unpickle (X1, X2) or change

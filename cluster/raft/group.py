@@ -69,13 +69,13 @@ log = logging.getLogger(__name__)
 
 
 class LeaderWait(Wait[str]):
-    """Somebody who waits for a leader."""
+    """A caller's wait for a leader."""
 
     late = "no leader was elected in time"
 
 
 class Transfer(Wait[bool]):
-    """A leadership on its way to another replica."""
+    """A request to pass the leadership to another replica."""
 
     def __init__(self, deadline: float, to: str | None) -> None:
         super().__init__(deadline)
@@ -160,7 +160,7 @@ class RaftGroup:
         self._connection_changes = 0
         self._transfer: Transfer | None = None
         self.due_at = engine.now  # the next turn, if nothing happens; on the monotonic clock
-        self._more_due_at = engine.now  # the same but for heartbeats and elections
+        self._more_due_at = engine.now  # like `due_at`, without heartbeats and elections
         self._leader_waits: list[LeaderWait] = []
         self._leadership_seen: tuple[Node | None, int] = (None, engine.current_term)
         self._handlers = self._message_handlers()
@@ -188,9 +188,9 @@ class RaftGroup:
     # ---- what happens to a group between turns
 
     def receive(self, node: Node, message: Message, now: float) -> bool:
-        """A message from a peer, checked by wire.py. Returns whether a turn has to follow."""
+        """Handles a peer's decoded message. Returns whether a turn has to follow."""
         self.engine.now = now
-        # Taken out: answers that differ in nothing else are the same.
+        # Remove the clock, so that `repeats_itself` can compare whole answers.
         self.log_time.note_clock(node, message.pop("clock_ms", 0))
         if message["type"] == "next_node_idx" and self.replication.repeats_itself(node, message):
             return False
@@ -225,8 +225,10 @@ class RaftGroup:
     # ---- one turn
 
     def only_beats(self, now: float) -> bool:
-        """Sends a leader's heartbeats if they are all that is due since the last turn. Only for a
-        group to which nothing happened in between. False: a turn has to follow."""
+        """Sends a leader's heartbeats if nothing else is due; returns False if a turn is needed.
+
+        The host calls this only if nothing has happened to the group since its last turn.
+        """
         engine = self.engine
         if (
             not engine.is_leader
@@ -244,8 +246,7 @@ class RaftGroup:
         return True
 
     def turn(self, now: float) -> None:
-        """Everything that is due. The journal has to be synced afterwards, then `after_sync`
-        called."""
+        """Does everything that is due. The host then syncs the journal and calls `after_sync`."""
         engine = self.engine
         engine.now = now
         engine.deadlines.expire(now)
@@ -266,7 +267,7 @@ class RaftGroup:
             self.replication.replicate()
 
     def after_sync(self, now: float) -> None:
-        """The journal is synced: what waited for that may go on."""
+        """Sends the answers and hands over the entries that waited for the journal's sync."""
         self.engine.now = now
         self.appending.release_answers()
         self.commands.hand_over()
@@ -284,7 +285,7 @@ class RaftGroup:
             self.commands.has_more_commands
             or (engine.is_leader and self.replication.has_more_to_send)
             or self.commands.has_more_to_hand_over()
-            # A leader that is the only voter commits by itself, what the last turn has synced.
+            # A sole voter gets no answers: it needs another turn to commit what it just synced.
             or (
                 engine.is_leader
                 and not engine.other_voters
@@ -304,8 +305,8 @@ class RaftGroup:
     # ---- leadership
 
     def _become_leader(self) -> None:
-        """Raft 5.2, 5.4.2, 8: a majority voted; the no-op makes what predecessors left
-        committable."""
+        """Takes office after a majority has voted. Committing the new no-op also commits the
+        entries of earlier terms (Raft 5.2, 5.4.2, 8)."""
         engine = self.engine
         own = self.elections.own_replica()
         if own is None or not own.votes:
@@ -334,7 +335,7 @@ class RaftGroup:
             self.commands.leaving = False
 
     def _note_leadership(self) -> None:
-        """Who leads in which term may have changed since the last look."""
+        """Tells waiting proposals, reads and callers when the leader or the term has changed."""
         engine = self.engine
         leadership = (engine.leader, engine.current_term)
         if leadership != self._leadership_seen:
@@ -355,8 +356,8 @@ class RaftGroup:
     # ---- handing over the leadership
 
     def transfer(self, transfer: Transfer) -> None:
-        """Begins to hand over to `transfer.to`, or to the voter that is furthest (dissertation,
-        3.10)."""
+        """Starts a transfer to `transfer.to`, or else to the voter with the longest matching log
+        (dissertation, 3.10)."""
         target = self._transfer_target(transfer.to)
         busy = self._transfer is not None and not self._transfer.done
         if not self.engine.is_leader or target is None or busy:
@@ -365,7 +366,7 @@ class RaftGroup:
         transfer.target = target
         self.engine.deadlines.add(transfer)
         self._transfer = transfer
-        self.commands.leaving = True  # so that the target can catch up for good
+        self.commands.leaving = True  # the log stops growing, so the target can catch up
 
     def _transfer_target(self, to: str | None) -> Node | None:
         engine = self.engine
@@ -401,7 +402,7 @@ class RaftGroup:
     def _note_timeout_now(self, transfer: Transfer, reason: int) -> None:
         transfer.asked = reason == 0
 
-    # ---- what others may see
+    # ---- status
 
     def promises_of(self, replica_id: str) -> Heard:
         """The least that the disk of that replica must still hold."""
@@ -438,7 +439,7 @@ class RaftGroup:
                     else progress is not None and progress.flow is Flow.SNAPSHOT,
                 )
             )
-        # A replica that is cut off never learns that its leader is none any more.
+        # A replica that is cut off cannot know whether its leader still leads.
         reachable = engine.leader == engine.me or engine.leader in engine.connected
         leader = engine.leader if reachable else None
         return GroupStatus(
@@ -455,7 +456,7 @@ class RaftGroup:
         )
 
     def status_key(self) -> tuple[object, ...]:
-        """What of the status is told at once; indexes are told a little later."""
+        """The fields of the status whose changes are published at once."""
         engine = self.engine
         return (
             engine.state,
@@ -466,7 +467,7 @@ class RaftGroup:
         )
 
     def status_indexes(self) -> tuple[object, ...]:
-        """All the rest of the status, as far as it changes."""
+        """The other fields that can change; they are published with a short delay."""
         engine = self.engine
         log, followers = self.log, self.replication.progress.values() if engine.is_leader else ()
         return (
@@ -482,5 +483,5 @@ class RaftGroup:
         )
 
     def stop(self) -> None:
-        """Ends every wait with what can be said now."""
+        """Ends every wait with the outcome that is known now."""
         self.engine.deadlines.stop()

@@ -1,11 +1,10 @@
-"""One group's log as pysyncobj wants it: a `pysyncobj.journal.Journal` over journal and vote file.
+"""One group's log and vote, on top of the node's journal and the group's vote file.
 
-Owns: translating pysyncobj's positions in a list into Raft indexes. Must not know of messages,
-elections or files. For the Raft thread only.
+Owns the checks that protect committed entries. Must not know of messages, elections or files. Only
+the Raft thread calls it.
 
-pysyncobj asks for `log[-1]` and `log[0]` several times in every tick, so these two are kept; and
-it takes `log[n:]` to look at a few entries of it, so a slice without an end is a view that reads
-when asked.
+The log also implements `pysyncobj.journal.Journal`, which counts by position as a list does. The
+first and last entry are cached, and a slice without an end is a view that reads on demand.
 """
 
 from __future__ import annotations
@@ -89,9 +88,7 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
 
         Raises:
             FatalError: the vote file is missing or older than the log (EXIT_IO_ERROR): a replica
-            stores
-                a term before it takes entries of it, so `setCurrentTerm(t, ...)` must come before
-                `add` of an entry of term t.
+                stores a term before it appends entries of that term.
         """
         self._journal = journal
         self._group = group
@@ -190,8 +187,7 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
         self._journal.drop_prefix(self._group, index)
 
     def restart_at(self, index: int, term: int, commit_index: int) -> None:
-        """Forgets all entries: the log begins with (index, term), of which only the term is known.
-        Durable on return."""
+        """Replaces all entries by an empty entry (index, term); durable on return."""
         if index <= commit_index:
             raise FatalError(
                 f"group {self._group} was asked to begin its log anew at entry {index}, but "
@@ -212,7 +208,7 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
         return max(first, self._first_let_go(bytes_max))
 
     def holds_back(self, bytes_max: int) -> bool:
-        """Whether the journal is too long because of this log, of which cuts leave `bytes_max`."""
+        """Whether this log keeps too many old segments alive. A cut leaves `bytes_max` of it."""
         return self._first_let_go(bytes_max) > self.first_index
 
     def _first_let_go(self, bytes_max: int) -> int:
@@ -289,7 +285,7 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
         return self._votes.voted_for
 
     def onOneSecondTimer(self) -> None:
-        """Nothing is left for later."""
+        """Does nothing: this log defers no writes to a timer."""
 
     def _destroy(self) -> None:
         """Syncs; the journal belongs to the node and stays open."""

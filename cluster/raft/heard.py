@@ -1,10 +1,10 @@
-"""What this replica heard another one promise: the least that its disk must still hold.
+"""What other replicas have promised this replica: the least that their disks must still hold.
 
-Owns: which promises survive anything that Raft does to a log. Must not know who asks or why.
+Owns the promises that stay valid whatever Raft does to a log. Must not know how they are used.
 
     term         it voted, campaigned or acknowledged in this term; its vote file is not older
-    acked        (term, index): the leader of `term`, this replica, has its word for the log up to
-                 `index`. As long as its term is that one, nobody shortens its log below
+    acked        (term, index): it acknowledged the log up to `index` while this replica led
+                 `term`. While it stays in that term, its log cannot end before `index`
     committed    acknowledged and committed: no leader of any term removes it
 
 An acknowledged entry that was not committed may rightly be gone in a later term, so an index alone
@@ -29,7 +29,7 @@ class Heard:
     committed: int = 0
 
     def and_also(self, other: Heard) -> Heard:
-        """Both."""
+        """Combines two sets of promises."""
         return Heard(
             max(self.term, other.term),
             max(self.acked, other.acked),
@@ -37,8 +37,7 @@ class Heard:
         )
 
     def broken_by(self, term: int, last_index: int) -> str:
-        """Why a log that ends at `last_index`, with a vote file of `term`, is not what made these
-        promises; empty when it may be."""
+        """Names the promise that a disk with this term and last index breaks; empty if none."""
         if term < self.term:
             return f"it took part in term {self.term}, and its disk knows term {term}"
         index = self.committed
@@ -58,22 +57,22 @@ class Promises:
         self._led_term = 0
 
     def note_leading(self) -> None:
-        """This replica leads the current term: acknowledgements are of it."""
+        """Notes that the coming acknowledgements belong to the current term."""
         self._led_term = self._engine.current_term
 
     def note_term_of(self, node: Node, term: int) -> None:
-        """`node` made `term` durable before it said what came just now."""
+        """Notes that `node` has stored `term` durably."""
         known = self._heard.get(node)
         if known is None or known.term < term:
             self._heard[node] = (known or Heard()).and_also(Heard(term=term))
 
     def note_acknowledged(self) -> None:
-        """This replica led until now: what was acknowledged to it stays true."""
+        """Keeps the followers' acknowledgements when this replica stops leading."""
         for node in self._engine.match_index:
             self._heard[node] = self.heard_of(node, leading=True)
 
     def heard_of(self, node: Node, *, leading: bool) -> Heard:
-        """All promises of `node` so far; `leading`: with those to the leader that this one is."""
+        """All promises of `node`; with `leading`, its current match index counts too."""
         heard = self._heard.get(node, Heard())
         index = self._engine.match_index.get(node, 0) if leading else 0
         if not index:

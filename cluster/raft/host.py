@@ -55,9 +55,9 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 
-# Indexes in the published status may be this old, since they change with every step; who leads, who
-# is connected and who is a member is told at once.
-_INTERVAL_S = 0.02
+# Indexes change with every step, so the published status may lag by this long. Changes of the
+# leader, the connections and the members are published at once.
+_STATUS_INTERVAL_S = 0.02
 
 
 class RaftHost:
@@ -141,7 +141,7 @@ class RaftHost:
         self._thread.start()
 
     def stop(self) -> None:
-        """Ends the thread. Who waits is answered with what is true then; safe to repeat."""
+        """Ends the thread, and every wait with the outcome known then. Safe to repeat."""
         self._inbox.stop()
         if self._thread.is_alive() and threading.current_thread() is not self._thread:
             self._thread.join()
@@ -158,7 +158,7 @@ class RaftHost:
             self._end()
 
     def _end(self) -> None:
-        """Answers everybody who still waits."""
+        """Ends all remaining waits."""
         if self._inbox.end():
             for group in self._groups.values():
                 group.stop()
@@ -435,7 +435,10 @@ def _refused(reason: str) -> Future[Proposal]:
 
 
 class Inbox:
-    """Thread-safe but for `take` and `rest`, which are the Raft thread's."""
+    """The queue of work for the Raft thread, which sleeps in `rest` until work arrives.
+
+    Only the Raft thread calls `take` and `rest`; the other methods are thread-safe.
+    """
 
     def __init__(self) -> None:
         self.work: collections.deque[
@@ -448,7 +451,7 @@ class Inbox:
         self._ended = False
 
     def open(self) -> None:
-        """There is a thread from now on."""
+        """Prepares the inbox for a thread that is about to start."""
         self._poller = Poller()
 
     def post(
@@ -472,7 +475,7 @@ class Inbox:
         self.post(lambda: self._served().remove(connection), waiter=connection)
 
     def take(self) -> None:
-        """Does what there is now, and nothing that comes meanwhile: it must end under any load."""
+        """Runs the work that is queued now. Later work waits, so that this ends under any load."""
         for _ in range(len(self.work)):
             action, arguments, _ = self.work.popleft()
             action(*arguments)
@@ -485,7 +488,7 @@ class Inbox:
             self._resting = not self.work
         # Connections are served under any load too.
         ready = self._served().wait(timeout_s if self._resting else 0)
-        self._resting = False  # before: what comes by a connection needs no second waking
+        self._resting = False  # first, so that work from a connection causes no wake-up
         self._served().serve(ready)
         return True
 
@@ -496,7 +499,7 @@ class Inbox:
             self._wake()
 
     def end(self) -> bool:
-        """Stops everybody who still waits; False when that was done before."""
+        """Stops all queued waiters; returns False if the inbox had already ended."""
         with self._lock:
             if self._ended:
                 return False
@@ -522,7 +525,7 @@ class Inbox:
 
 
 class StatusBoard:
-    """The newest picture of each group."""
+    """The latest status of each group. The Raft thread writes it, and any thread may read it."""
 
     def __init__(self, groups: Mapping[int, RaftGroup], now: float) -> None:
         self._groups = groups
@@ -533,17 +536,17 @@ class StatusBoard:
         self._stale: set[int] = set()
 
     def get(self, group: int) -> GroupStatus:
-        """Thread-safe: a picture is replaced, never changed."""
+        """Thread-safe, because a status is replaced and never changed."""
         return self._published[group]
 
     def publish(self, changed: Iterable[int], now: float) -> None:
-        """Something may have happened to the groups `changed`. For the Raft thread."""
+        """Rebuilds each outdated status that is due. Only the Raft thread calls this."""
         self._stale.update(changed)
         for number in list(self._stale):
             group = self._groups[number]
             key = group.status_key()
             is_same = key == self._keys.get(number)
-            if is_same and now < self._at[number] + _INTERVAL_S:
+            if is_same and now < self._at[number] + _STATUS_INTERVAL_S:
                 continue
             self._stale.discard(number)
             indexes = group.status_indexes()
@@ -555,5 +558,5 @@ class StatusBoard:
             self._at[number] = now
 
     def wake_at(self) -> list[float]:
-        """When the pictures that are out of date may be replaced."""
-        return [self._at[number] + _INTERVAL_S for number in self._stale]
+        """When each outdated status is due to be rebuilt."""
+        return [self._at[number] + _STATUS_INTERVAL_S for number in self._stale]

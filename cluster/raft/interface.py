@@ -151,7 +151,7 @@ class ApplySink(Protocol):
 
 
 class PackGate(Protocol):
-    """Invariant 2: a replica appends an entry only once it durably holds the packs that it adds."""
+    """Lets a replica append an entry only once it durably holds the packs that the entry adds."""
 
     def missing(self, group: int, data: bytes) -> Sequence[PackNeed]:
         """Packs that `data` adds and this node does not hold. Called on the Raft thread."""

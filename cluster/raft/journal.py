@@ -6,11 +6,11 @@ what entries hold. The format is segment.py's, opening is recovery.py's.
 
 Rules that everything here follows:
 
-- What was written is never written again: conflicts and compaction are records of their own. -
-`sync` is one write and one fdatasync for all groups. Only `durable_index` may be acknowledged. -
-After any I/O error the process has to end. The journal refuses every further call; it never tries
-again. - One thread (the Raft thread) uses a journal. Others may read `first_index`, `last_index`,
-`durable_index`.
+- Written records are never overwritten: conflicts and compaction are records of their own.
+- `sync` is one write and one fdatasync for all groups. Only `durable_index` may be acknowledged.
+- After any I/O error the process has to end. The journal refuses every further call.
+- Only the Raft thread uses a journal. Other threads may read `first_index`, `last_index` and
+  `durable_index`.
 """
 
 from __future__ import annotations
@@ -53,9 +53,9 @@ _MOVED_BYTES_MAX = 1024 * 1024
 _QUEUED_BYTES_MAX = 32 * 1024 * 1024
 _EMPTY = LogIndex()  # what a group without entries looks like; never changed
 
-_AHEAD_BYTES_MAX = 256 * 1024
+_AHEAD_BYTES_MAX = 256 * 1024  # zeros that SegmentWriter adds at the end of a segment
 
-_OPEN_SEGMENTS_MAX = 8
+_OPEN_SEGMENTS_MAX = 8  # files that SegmentReader keeps open
 _RUN_BYTES_MAX = 1024 * 1024  # read at once
 _RUN_GAP_BYTES_MAX = 4096  # of other groups' records between two entries that are read at once
 
@@ -566,7 +566,7 @@ class SegmentWriter:
 
 
 class SegmentReader:
-    """Random access to the records of a journal's segments."""
+    """Reads records back from a journal's segments, and verifies each record again."""
 
     def __init__(self, segments: dict[int, Segment]) -> None:
         """`segments` is the journal's own table; this class sees its changes."""

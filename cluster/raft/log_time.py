@@ -1,16 +1,15 @@
 """The time that a leader stamps on entries: what a majority's clocks say.
 
-Owns: the other replicas' clocks, as they told them, and the choice. Must not know what ends by log
-time, which is the latest time of any entry so far (state/machine.py) and never goes back: one entry
-with the time of a clock that is weeks ahead would end every retention, for ever.
+Owns the clocks that other replicas reported, and the choice among them. Must not know what expires
+by log time. Log time is the latest time of any entry (cluster/state/machine.py) and never goes
+back, so a single entry from a clock that is weeks ahead would end every retention period.
 
-An entry is committed once a majority stores it; its time is the latest one that the clocks of a
-majority have reached. So neither a minority that is ahead moves log time, nor one that is behind
-holds it. Every message tells its sender's clock, votes too: a leader knows a majority's from its
-first entry on. Between messages the clocks go on with this replica's monotonic one.
+An entry gets the latest time that the clocks of a majority have reached. So a minority can neither
+advance log time nor hold it back. Every message, votes included, carries its sender's clock, so a
+leader knows a majority's clocks from its first entry on. Between messages, the reported clocks
+advance with this replica's monotonic clock.
 
-A replica of a version that does not tell its clock is taken to agree with the leader, whose clock
-alone was log time there.
+An older version reports no clock. Such a replica counts as agreeing with the leader.
 """
 
 from __future__ import annotations
@@ -21,7 +20,7 @@ from quorepo.cluster.raft.engine import Engine, Node
 
 __all__ = ["LogTime"]
 
-# A clock that is off by no more is as good as the others, which were on their way for a while.
+# Within this difference the leader uses its own clock, because reported clocks arrive late.
 _AGREED_MS = 1000
 
 
@@ -30,11 +29,11 @@ class LogTime:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        # Of each replica that was heard: its clock minus our monotonic one; None: it told none.
+        # Each heard replica's clock minus our monotonic clock; None if it reported no clock.
         self._clocks_ms: dict[Node, float | None] = {}
 
     def note_clock(self, node: Node, clock_ms: int) -> None:
-        """`node` told its clock just now; 0: it did not."""
+        """Notes the clock that `node` just reported; 0 means that it reported none."""
         self._clocks_ms[node] = clock_ms - 1000 * self._engine.now if clock_ms else None
 
     def _told_ms(self, nodes: Iterable[Node], own_ms: int) -> list[float]:
@@ -54,6 +53,6 @@ class LogTime:
         if majority <= len(known):
             agreed_ms = known[majority - 1]
         else:
-            # Who elected it was heard, but is no voter any more. The slowest of all counts.
+            # Replicas that elected this leader are no longer voters. Use the slowest known clock.
             agreed_ms = min(self._told_ms(self._clocks_ms, own_ms))
         return own_ms if abs(own_ms - agreed_ms) <= _AGREED_MS else int(agreed_ms)

@@ -1,8 +1,8 @@
-"""Who the replicas are: taking a configuration into force, and refusing unsafe ones.
+"""The replicas of a group: putting a configuration into force, and refusing unsafe changes.
 
-Owns: pysyncobj's sets of nodes, filled from the newest configuration in the log (defect S3:
-pysyncobj fills them from applied entries, and lets several changes run at once). Must not know
-why somebody changes members.
+Owns pysyncobj's sets of nodes, and fills them from the newest configuration in the log. pysyncobj
+itself uses applied entries and allows several changes at once (defect S3). Must not know why the
+members change.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ __all__ = ["Membership"]
 
 _SCAN_BYTES = 1024 * 1024  # of the log read at a time when a group starts
 
-# A replica that was removed is sent the log for this long, until it has the entry that says so:
-# otherwise it would never learn of it, and ask for votes for ever.
+# A removed replica gets the log for at most this long, until it has the entry that removes it.
+# Without that entry it would ask for votes for ever.
 _FAREWELL_S = 5.0
 
 # A learner may become a voter when it lacks no more entries than this: it is counted from then on.
@@ -32,7 +32,7 @@ PROMOTION_LAG_ENTRIES_MAX = 256
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Leaving:
-    """A replica that is not counted any more and has not heard of it yet."""
+    """A removed replica that does not know of its removal yet."""
 
     replica: log_pb2.Replica
     index: int  # of the entry that removed it
@@ -92,7 +92,7 @@ class Membership:
         self._set_followers()
 
     def _set_followers(self) -> None:
-        """Whom a leader sends the log to: the configuration in force, and who has to hear of it."""
+        """Has the log sent to the current replicas and to those that are leaving."""
         for node in self._replicas:
             self._leaving.pop(node, None)
         self._replication.set_followers(
@@ -101,11 +101,11 @@ class Membership:
         self.configuration_version += 1
 
     def is_letting_go(self) -> bool:
-        """Whether removed replicas are still told so."""
+        """Whether a removed replica still has to learn of its removal."""
         return bool(self._leaving)
 
     def let_go(self) -> None:
-        """Forgets removed replicas that know it, or cannot be told."""
+        """Forgets removed replicas that know of their removal or cannot be reached."""
         engine = self._engine
         gone = [
             node
@@ -125,7 +125,7 @@ class Membership:
         return [*self._replicas.values(), *(leaving.replica for leaving in self._leaving.values())]
 
     def append_configuration(self, index: int, payload: bytes) -> None:
-        """The leader appended a configuration that `why_denied` had nothing against."""
+        """Puts into force a configuration that passed `why_denied` and was just appended."""
         self._engine.history.append(index, log_pb2.Configuration.FromString(payload))
         self.adopt_configuration()
 
@@ -136,8 +136,8 @@ class Membership:
             proposed = log_pb2.Configuration.FromString(payload)
         except DecodeError as error:
             return f"it does not parse: {error}"
-        # Until its own no-op is committed a leader may sit on a change that another leader decided
-        # against (the bug of the single-server change algorithm, raft-dev 2015).
+        # Until its no-op is committed, a leader's change could compete with an uncommitted change
+        # of an earlier leader (the bug of the single-server change algorithm, raft-dev 2015).
         if engine.no_op_index is None or engine.commit_index < engine.no_op_index:
             return "the leader is new and does not know yet what is committed"
         if engine.history.current_index > engine.commit_index:
@@ -158,7 +158,8 @@ class Membership:
             node = Node(replica.replica_id)
             match_index = engine.match_index.get(node, 0)
             if match_index < engine.log.first_index:
-                # Few entries may stand for a state of hours: with it goes the majority till then.
+                # The snapshot may take hours even if few entries are missing, and the majority
+                # could depend on this replica all that time.
                 return f"replica {replica.replica_id!r} still needs a snapshot"
             behind = engine.log.last_index - match_index
             if node not in engine.connected or behind > PROMOTION_LAG_ENTRIES_MAX:

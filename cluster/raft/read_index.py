@@ -13,14 +13,14 @@ of a leader after the read arrived, and that leader was still the leader then:
    had committed anything when the index was taken;
 3. the replica that was asked waits until its own state has applied that far.
 
-A replica that asks the leader says its own term with that. If it is a voter, and in the leader's
-term, its question confirms the leader for the reads that wait for its answer, for it was sent after
-they began: of three voters nobody else has to be asked. For any other read it says nothing.
+A replica sends its own term with its question. A question from a voter in the leader's term counts
+as that voter's confirmation, but only for the reads that wait for this question, because they began
+before it was sent. With three voters, the leader then needs no further message.
 
-No clock is involved: a paused leader's reads wait, they are never stale. All reads that wait
-share one round, and a round answers all older ones. Reads repeat nothing, so a lost answer is
-simply asked for again. A round first asks as many voters as it needs, and all of them when these
-did not answer soon.
+Safety depends on no clock: reads on a paused leader wait, and are never stale. All waiting reads
+share one round, and a confirmed round also answers all older rounds. Reads change nothing, so a
+replica simply asks again if an answer is lost. A round first asks only enough voters for a
+majority, and asks all voters if those are slow.
 """
 
 from __future__ import annotations
@@ -40,11 +40,11 @@ from quorepo.cluster.raft.wire import Message
 
 __all__ = ["Read", "ReadIndex"]
 
-# Questions of other replicas that a leader keeps while it cannot answer yet; above it says so.
+# A leader queues at most this many questions of other replicas, and refuses the rest.
 _QUESTIONS_MAX = 4096
-# A leader asks the voters again for rounds that are this many heartbeats old.
+# A leader begins no new round while this many are open.
 _ROUNDS_MAX = 1024
-# After this time a round waits for all voters, no more for those that were asked first.
+# A round that is still open after this time asks all voters.
 _FEW_ASKED_S = 0.02
 _SILENT_HEARTBEATS = 2.5
 
@@ -60,7 +60,7 @@ class Read(Wait[int]):
 
 
 class Reads:
-    """The waits of one reader for several groups; told together that the host ends."""
+    """One reader's waits in several groups; they are stopped together when the host ends."""
 
     def __init__(self, groups: Iterable[int], deadline: float) -> None:
         self.by_group = {group: Read(deadline) for group in groups}
@@ -76,8 +76,8 @@ class Reads:
 
 @dataclasses.dataclass(slots=True)
 class Question:
-    """Who wants to know the read index: reads of this replica, or another replica by its id for
-    it. `confirms` when that was in this term as it asked."""
+    """A request for the read index, from local `reads` or from another replica, `node`. `confirms`
+    says that `node` asked in the leader's term."""
 
     reads: list[Read]
     node: Node | None = None
@@ -104,7 +104,7 @@ class ReadIndex:
         self._replication = replication
         self._new_reads: list[Read] = []
         self._new_reads_at = -math.inf  # not to be asked before
-        self._asked: dict[int, tuple[float, list[Read]]] = {}  # by id: when, and who waits
+        self._asked: dict[int, tuple[float, list[Read]]] = {}  # by id: time sent, reads
         self._questions: list[Question] = []  # leader: not yet in a round
         self._rounds: collections.OrderedDict[int, Round] = collections.OrderedDict()
         self._last_round = 0
@@ -116,7 +116,7 @@ class ReadIndex:
         self._new_reads.append(read)
 
     def has_reads(self) -> bool:
-        """Whether somebody waits for this replica's state, or soon will."""
+        """Whether a read waits for this replica's state, or soon will."""
         return bool(self._new_reads or self._asked or self._unapplied)
 
     def reads_wake_at(self) -> float:
@@ -136,7 +136,7 @@ class ReadIndex:
         return engine.leader is not None and engine.leader in engine.connected
 
     def advance_reads(self) -> None:
-        """After pysyncobj's tick: asks whoever has to be asked."""
+        """Asks the voters if this replica leads, and otherwise the leader. Runs after the tick."""
         if self._engine.is_leader:
             self._begin_round()
         else:
@@ -159,7 +159,7 @@ class ReadIndex:
             self._new_reads = []
 
     def _ask_again_unanswered(self) -> None:
-        """A question without an answer for an election timeout was lost on the way."""
+        """Requeues the reads whose question has had no answer for an election timeout."""
         patience_s = self._engine.config.election_timeout_s_min
         for read_id, (asked_at, reads) in list(self._asked.items()):
             if asked_at + patience_s > self._engine.now:
@@ -168,7 +168,7 @@ class ReadIndex:
             self._new_reads.extend(reads)
 
     def reads_unanswered(self) -> None:
-        """The leader changed, or the connection to it is gone: its answers will not come."""
+        """Requeues the asked reads, because the leader changed or its connection broke."""
         for _, reads in self._asked.values():
             self._new_reads.extend(reads)
         self._asked.clear()
@@ -181,7 +181,7 @@ class ReadIndex:
         if message["index"]:
             self._wait_until_applied(asked[1], message["index"])
         else:
-            # It does not lead any more, and this replica will hear who does.
+            # The asked replica refused. Wait for a heartbeat, which names the current leader.
             self._new_reads.extend(asked[1])
             self._new_reads_at = self._engine.now + self._engine.config.heartbeat_interval_s
 
@@ -218,8 +218,8 @@ class ReadIndex:
             self._ask_voters(self._likely_voters()[: (len(engine.other_voters) + 1) // 2])
 
     def _likely_voters(self) -> list[Node]:
-        """Those that were heard lately first; else in an order that is the same in all groups, so
-        that the questions of a node's groups travel together."""
+        """The connected voters, recently heard ones first. Otherwise the order is the same in all
+        groups, so that the questions of a node's groups travel together."""
         engine = self._engine
         silent_since = engine.now - _SILENT_HEARTBEATS * engine.config.heartbeat_interval_s
         return sorted(
@@ -232,8 +232,7 @@ class ReadIndex:
             self._engine.send(node, "leadership_ping", round=self._last_round)
 
     def _ask_all_voters(self) -> None:
-        """For rounds that wait too long. Questions on a connection that was lost are not repeated
-        by anybody else."""
+        """Asks all voters if a round is late. Nothing else repeats a question that was lost."""
         engine = self._engine
         late = [round_ for round_ in self._rounds.values() if engine.now >= round_.ask_all_at]
         if late:
@@ -281,7 +280,7 @@ class ReadIndex:
                 del self._rounds[key]
 
     def _answer_confirming(self, round_: Round) -> None:
-        """Answers those whose own question makes a majority of what the round has."""
+        """Answers each question whose sender completes the round's majority."""
         left = []
         for question in round_.questions:
             asker = {question.node} if question.node is not None and question.confirms else set()
@@ -303,7 +302,7 @@ class ReadIndex:
             self._new_reads.extend(question.reads)
 
     def reads_of_lost_leadership(self) -> None:
-        """This replica led and does no more: nobody can be confirmed by it."""
+        """Refuses all open questions, because this replica has stopped leading."""
         questions = [q for round_ in self._rounds.values() for q in round_.questions]
         questions += self._questions
         self._rounds.clear()
@@ -321,7 +320,7 @@ class ReadIndex:
                 heapq.heappush(self._unapplied, (index, next(self._unapplied_order), read))
 
     def release_reads(self) -> None:
-        """The state has applied more."""
+        """Resolves the reads whose index is now applied."""
         while self._unapplied and self._unapplied[0][0] <= self._engine.applied_index:
             index, _, read = heapq.heappop(self._unapplied)
             read.resolve(index)

@@ -1,16 +1,15 @@
-"""The leader's side of the log: what to send to whom, and what the answers mean.
+"""The leader's side of the log: what it sends to each follower, and what the answers mean.
 
-Owns: each follower's progress; when it is probed, when appends are pipelined, how many may be on
-their way. Must not know how entries come into the log, nor what they say.
+Owns each follower's progress: probing, pipelining and the limit of appends in flight. Must not know
+how entries get into the log, nor what they contain.
 
-Every append of a follower carries prev = next index - 1, heartbeats too. So an append that was
-lost on the way shows at the latest when the follower refuses the heartbeat behind it. Answers
-only ever say what was true and durable on the follower in this term, so late and repeated ones do
-no harm (defects S1, S4, S6).
+Every append, heartbeats included, carries prev = next index - 1. So if an append is lost, the
+follower refuses the next heartbeat at the latest. An answer states only what was durable on the
+follower in this term, so late and repeated answers do no harm (defects S1, S4, S6).
 
-A new commit index travels with the next entries. By itself it is sent at once only to a follower
-where somebody waits for it, to the others a moment later: a message to each follower and its answer
-would be half of what a small write costs.
+A new commit index travels with the next entries. If there are none, a follower with a waiting
+request gets it at once, and the others a moment later: an extra message and answer for each
+follower would be half the cost of a small write.
 """
 
 from __future__ import annotations
@@ -32,7 +31,7 @@ log = logging.getLogger(__name__)
 # Appends for one follower in one turn of the Raft thread: reading old entries back from the disk
 # must not hold up the heartbeats of the others. The answers bring the next turn.
 _APPENDS_PER_TURN_MAX = 16
-# How long a follower may not know that an entry is committed while nobody there waits for it.
+# How long the leader may delay a new commit index for a follower where no request waits.
 _COMMIT_UNTOLD_S = 0.02
 
 
@@ -47,28 +46,28 @@ class Flow(enum.Enum):
 
 @dataclasses.dataclass(slots=True)
 class Progress:
-    """One follower in one term of office."""
+    """What the leader knows of one follower in one term, besides its next and match index."""
 
     flow: Flow = Flow.PROBE
     probe_due: bool = True  # PROBE: nothing was sent yet that the follower has to answer
     inflight: collections.deque[int] = dataclasses.field(default_factory=collections.deque)
     # last index of each append that was not answered yet (PIPELINE)
     sent_commit_index: int = 0
-    awaited_index: int = 0  # somebody there waits for this entry to be committed and applied
+    awaited_index: int = 0  # a request on the follower waits until this entry is applied
     applied_index: int = 0
     disk_full: bool = False  # as the follower says
     disk_low: bool = False
-    answer: Message | None = None  # the last one, if its log matched
+    answer: Message | None = None  # the follower's last answer, if its log matched
 
     def probe(self) -> None:
-        """From here on it has to be found out again where the follower's log ends."""
+        """Starts a new search for the end of the follower's log."""
         self.flow = Flow.PROBE
         self.probe_due = True
         self.inflight.clear()
         self.sent_commit_index = 0
 
     def await_snapshot(self) -> None:
-        """Nothing of the log is of use to it before it has a snapshot."""
+        """Stops sending entries until the follower has a snapshot."""
         self.probe()
         self.flow = Flow.SNAPSHOT
 
@@ -87,7 +86,7 @@ class Replication:
         self.progress: dict[Node, Progress] = {}
         self.peers: list[Node] = []  # other voters and learners, in a fixed order
         self.has_more_to_send = False
-        self.commit_told_at = math.inf  # when followers are told of the commit index by itself
+        self.commit_told_at = math.inf  # when the commit index is sent without entries
 
     def begin_leading(self) -> None:
         """A new term of office: nothing is known of the followers' logs (Raft, figure 2)."""
@@ -110,7 +109,7 @@ class Replication:
                 self._track_follower(node)
 
     def _track_follower(self, node: Node) -> None:
-        """Leader: `node` is part of the configuration from now on."""
+        """Starts to track `node`, of whose log the leader knows nothing yet."""
         engine = self._engine
         self.progress[node] = Progress()
         engine.match_index[node] = 0
@@ -118,7 +117,7 @@ class Replication:
         engine.heard_at[node] = engine.now
 
     def _forget_follower(self, node: Node) -> None:
-        """`node` is no part of the configuration any more."""
+        """Drops all that the leader knows of `node`."""
         engine = self._engine
         self.progress.pop(node, None)
         engine.match_index.pop(node, None)
@@ -126,7 +125,7 @@ class Replication:
         engine.heard_at.pop(node, None)
 
     def reprobe(self, node: Node) -> None:
-        """What was on its way to `node` may be lost."""
+        """Probes `node` again, because appends in flight to it may be lost."""
         engine = self._engine
         progress = self.progress.get(node)
         if progress is not None:
@@ -137,18 +136,18 @@ class Replication:
     # ---- sending
 
     def send_heartbeats(self) -> None:
-        """To every follower an append, an empty one when there is nothing to say."""
+        """Sends every follower an append, which is empty if no entries are due."""
         engine = self._engine
         # At the next whole multiple: the heartbeats of all groups that this node leads fall into
         # one step, and into one frame for each peer.
         interval_s = engine.config.heartbeat_interval_s
         due = (math.floor(engine.now / interval_s) + 1) * interval_s
-        engine.heartbeat_at = due if due > engine.now else due + interval_s  # of floats
+        engine.heartbeat_at = due if due > engine.now else due + interval_s  # floats may round down
         for node in self.peers:
             self._send_appends(node, heartbeat=True)
 
     def replicate(self) -> None:
-        """What is new since the last turn: entries, or the commit index."""
+        """Sends what is new since the last turn: entries, or the commit index."""
         self.has_more_to_send = False
         for node in self.peers:
             self._send_appends(node, heartbeat=False)
@@ -158,18 +157,18 @@ class Replication:
             self.commit_told_at = self._engine.now + _COMMIT_UNTOLD_S
 
     def note_awaited(self, node: Node, index: int) -> None:
-        """Somebody at `node` waits until it has applied `index`."""
+        """Notes that a request on `node` waits until `index` is applied there."""
         if (progress := self.progress.get(node)) is not None:
             progress.awaited_index = max(progress.awaited_index, index)
 
     def _lacks_commit_index(self, node: Node) -> bool:
-        """Whether `node` could be told more than it was."""
+        """Whether `node` can take a newer commit index than it was sent."""
         progress = self.progress[node]
         able = node in self._engine.connected and progress.flow in (Flow.PIPELINE, Flow.WAIT)
         return able and progress.sent_commit_index < self._engine.commit_index
 
     def _owes_commit_index(self, progress: Progress) -> bool:
-        """Whether a follower is to be told now, although there are no entries for it."""
+        """Whether the follower must get the commit index now, even without entries."""
         told = progress.sent_commit_index
         due = told < progress.awaited_index or self._engine.now >= self.commit_told_at
         return due and told < self._engine.commit_index
@@ -181,7 +180,7 @@ class Replication:
         progress = self.progress[node]
         next_index = engine.next_index[node]
         if snapshot_index := self._snapshot_for(next_index):
-            # It still hears that there is a leader.
+            # Heartbeats go on, so that the follower starts no election.
             if heartbeat or progress.flow is not Flow.SNAPSHOT:
                 progress.await_snapshot()
                 self._send_append(node, engine.log.last_index + 1, [])
@@ -203,8 +202,7 @@ class Replication:
             self._send_append(node, next_index, [], quiet=not heartbeat)
 
     def _snapshot_for(self, next_index: int) -> int:
-        """The least index of a snapshot that a follower needs first, or is better off with; 0: it
-        gets the log."""
+        """The lowest index of a snapshot that the follower should get first; 0 if none."""
         engine = self._engine
         if next_index <= engine.log.first_index:
             return engine.log.first_index
@@ -212,7 +210,7 @@ class Replication:
         return enough if next_index == 2 and engine.applied_index > enough else 0
 
     def _offer_snapshot(self, node: Node, index: int) -> None:
-        """Tells a follower to get a snapshot at or behind `index`, and the log from there."""
+        """Tells a follower to fetch a snapshot of `index` or later."""
         engine = self._engine
         engine.send(
             node,
@@ -223,8 +221,7 @@ class Replication:
         )
 
     def _pipeline(self, node: Node, progress: Progress) -> bool:
-        """Sends what is new as long as there is room on the way; returns whether it sent
-        anything."""
+        """Sends new entries up to the limit of appends in flight; returns whether it sent any."""
         engine = self._engine
         sent = 0
         last_index = engine.log.last_index
@@ -271,8 +268,11 @@ class Replication:
     # ---- answers
 
     def repeats_itself(self, node: Node, message: Message) -> bool:
-        """Whether a follower answers a heartbeat as it did the last one, and nothing is on its way
-        to it: most answers. All that they tell is that it was there."""
+        """Handles the most common answer without a turn; returns False for any other.
+
+        If an answer equals the previous answer and no append is in flight, it only shows that the
+        follower is alive.
+        """
         engine = self._engine
         progress = self.progress.get(node)
         if progress is None or progress.answer != message or not engine.is_leader:
@@ -332,12 +332,13 @@ class Replication:
         if prev > last_prev or (progress.flow is not Flow.PIPELINE and prev < last_prev):
             return  # the answer to an append before the last probe
         if prev <= match_index:
-            # In this term it had acknowledged that entry: an old answer, or a disk that forgot.
+            # The follower acknowledged that entry in this term: the answer is old, or its disk lost
+            # data.
             log.warning(
                 "a replica rejects what it had acknowledged",
                 extra={"fields": {"group": engine.group, "replica": node.id, "index": prev}},
             )
             return
         progress.probe()
-        # Never below what it acknowledged, and always lower than the last attempt: this ends.
+        # Probing ends: each attempt is lower than the last, and stays above the match index.
         engine.next_index[node] = max(match_index + 1, 2, min(message["next_node_idx"], prev))

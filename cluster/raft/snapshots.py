@@ -1,14 +1,12 @@
-"""Where a log begins: cutting what nobody needs, and beginning anew behind an installed snapshot.
+"""The start of a log: cutting old entries, and restarting the log after a snapshot.
 
-Owns: how much of a log is cut, telling a follower that only a snapshot helps it, and the switch of
-a group to a state that came from elsewhere. Must not know how a snapshot travels or what is in it;
-`SnapshotClient` is told that one is needed, and whoever has it calls `begin_install`, puts it into
-force, and calls `finish_install`.
+Owns how much of a log is cut, and the switch to a state from another replica. Must not know how a
+snapshot travels or what it contains. `SnapshotClient` fetches the snapshot, calls `begin_install`,
+puts the state into force, and calls `finish_install`.
 
-A snapshot is the state after a committed entry (index, term), so it is true under every leader. It
-is never newer than what some majority committed, and never taken in place of entries that this
-replica knows to be committed (defects S2 and D5: pysyncobj commits over an unverified tail, and
-answers success for a snapshot that failed to load).
+A snapshot is the state after a committed entry (index, term), so it is valid under every leader. It
+is installed only if it reaches beyond this replica's commit index. pysyncobj instead commits an
+unverified tail and acknowledges a snapshot that failed to load (defects S2 and D5).
 """
 
 from __future__ import annotations
@@ -56,7 +54,7 @@ class Snapshots:
     # ---- compaction
 
     def extent(self, journal: Journal) -> LogExtent:
-        """How long the log is, and the journal that it is in."""
+        """The sizes of this log and of the whole journal."""
         engine = self._engine
         journal_bytes, journal_segments = journal.extent()
         return LogExtent(
@@ -69,14 +67,14 @@ class Snapshots:
         )
 
     def compact(self, durable_index: int, keep_from: int | None) -> int:
-        """Cuts the log below what is worth keeping, durably; returns its first index then.
+        """Drops old entries durably; returns the new first index.
 
         Args:
-            durable_index: the state holds everything up to here, whatever happens to the power.
-            keep_from: the entry at this index and those behind it are needed by somebody.
+            durable_index: the state holds everything up to here, even after a power cut.
+            keep_from: the entries from this index on must stay.
 
-        Entries are kept for followers that were away for a short time. One entry that the state
-        holds always stays: the log knows the term of the state by it.
+        Recent entries stay for followers that were briefly away. One applied entry always stays, so
+        that the log knows the term of the state.
         """
         engine = self._engine
         config = engine.config
@@ -129,7 +127,7 @@ class Snapshots:
         return True
 
     def finish_install(self, index: int, term: int, configuration: log_pb2.Configuration) -> None:
-        """The state in force is the snapshot's: the log begins anew behind it, durably."""
+        """Restarts the log durably at the snapshot, whose state is now in force."""
         engine = self._engine
         if not engine.installing or engine.is_leader or index <= engine.commit_index:
             raise FatalError(
@@ -151,5 +149,5 @@ class Snapshots:
             self._appending.acknowledge_to(engine.leader, index)
 
     def cancel_install(self) -> None:
-        """The snapshot could not be put into force, and nothing was changed."""
+        """Resumes with the old state after an installation that changed nothing."""
         self._engine.installing = False

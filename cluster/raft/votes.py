@@ -61,8 +61,7 @@ class VoteFile:
 
         Raises:
             FatalError: EXIT_IO_ERROR when it may not be durable; EXIT_BUG for a term that falls
-            and for a
-                second vote in one term.
+                and for a second vote in one term.
         """
         if self.exists and (term, voted_for) == (self.term, self.voted_for):
             return

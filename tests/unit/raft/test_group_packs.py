@@ -1,4 +1,4 @@
-"""Whoever has the log has the packs: the gate in front of every log (architecture, invariant 2)."""
+"""A replica that has an entry also has its packs (cluster/DESIGN.md, invariant 2)."""
 
 from __future__ import annotations
 

@@ -133,9 +133,8 @@ def test_answer_to_an_older_round_confirms_no_newer_one() -> None:
     assert older < newer
     for node, number in ((others[0], older), (others[1], newer)):
         raft.reads.on_leadership_pong(node, {"term": raft.engine.current_term, "round": number})
-    assert list(raft.reads._rounds) == [
-        newer
-    ]  # the older one was confirmed by three, this one by two
+    # Three voters confirmed the older round, only two the newer round.
+    assert list(raft.reads._rounds) == [newer]
     raft.reads.on_leadership_pong(others[2], {"term": raft.engine.current_term, "round": newer})
     assert not raft.reads._rounds
 
