@@ -11,11 +11,12 @@ invent data.
 
 from __future__ import annotations
 
+import collections
 import logging
 import random
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeVar
@@ -25,7 +26,6 @@ from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.engine import Node
 from quorepo.cluster.raft.group import LeaderWait, RaftGroup, Transfer
 from quorepo.cluster.raft.group_log import GroupLog
-from quorepo.cluster.raft.inbox import Inbox
 from quorepo.cluster.raft.interface import (
     AmpleSpace,
     ApplySink,
@@ -41,20 +41,23 @@ from quorepo.cluster.raft.interface import (
     SnapshotClient,
 )
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.raft.poller import Connection, Stoppable
+from quorepo.cluster.raft.poller import Connection, Poller, Stoppable
 from quorepo.cluster.raft.read_index import Reads
-from quorepo.cluster.raft.replica_log import GroupLogLike, ReplicaLog
-from quorepo.cluster.raft.status_board import StatusBoard
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import Message, WireError, decode_message, encode_message
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["RaftHost"]
+__all__ = ["Inbox", "RaftHost", "StatusBoard"]
 
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+
+# Indexes change with every step, so the published status may lag by this long. Changes of the
+# leader, the connections and the members are published at once.
+_STATUS_INTERVAL_S = 0.02
 
 
 class RaftHost:
@@ -75,7 +78,7 @@ class RaftHost:
         clock_ms: Callable[[], int],
         rng: random.Random,
         monotonic: Callable[[], float] = time.monotonic,
-        open_log: Callable[[int], GroupLogLike] | None = None,
+        open_log: Callable[[int], GroupLog] | None = None,
         space: DiskSpace | None = None,
         snapshots: SnapshotClient | None = None,
     ) -> None:
@@ -106,7 +109,7 @@ class RaftHost:
         self._touched: set[int] = set(groups)  # groups to which something happened
         self._thread = threading.Thread(target=self._run, name="raft", daemon=True)
 
-        def default_log(group: int) -> GroupLogLike:
+        def default_log(group: int) -> GroupLog:
             return GroupLog(journal, group, VoteFile(votes_dir / f"group-{group}.vote"))
 
         self._groups = {
@@ -114,7 +117,7 @@ class RaftHost:
                 group=group,
                 replica_id=replica_id,
                 start=start,
-                log=ReplicaLog(group, (open_log or default_log)(group)),
+                log=(open_log or default_log)(group),
                 config=config,
                 sink=sink,
                 gate=gate,
@@ -138,7 +141,7 @@ class RaftHost:
         self._thread.start()
 
     def stop(self) -> None:
-        """Ends the thread. Who waits is answered with what is true then; safe to repeat."""
+        """Ends the thread, and every wait with the outcome known then. Safe to repeat."""
         self._inbox.stop()
         if self._thread.is_alive() and threading.current_thread() is not self._thread:
             self._thread.join()
@@ -155,7 +158,7 @@ class RaftHost:
             self._end()
 
     def _end(self) -> None:
-        """Answers everybody who still waits."""
+        """Ends all remaining waits."""
         if self._inbox.end():
             for group in self._groups.values():
                 group.stop()
@@ -242,15 +245,13 @@ class RaftHost:
     def _on_connected(self, replica_id: str) -> None:
         for number, group in self._groups.items():
             self._touched.add(number)
-            group.now = self._monotonic()
-            group.transport.connected(Node(replica_id))
+            group.peer_connected(Node(replica_id), self._monotonic())
 
     def _on_disconnected(self, replica_id: str) -> None:
         self._outbox.pop(replica_id, None)
         for number, group in self._groups.items():
             self._touched.add(number)
-            group.now = self._monotonic()
-            group.transport.disconnected(Node(replica_id))
+            group.peer_disconnected(Node(replica_id), self._monotonic())
 
     def _carry(self, replica_id: str, group: int, message: Message) -> bool:
         self._outbox.setdefault(replica_id, []).append(encode_message(group, message))
@@ -263,14 +264,14 @@ class RaftHost:
             self._transport.send(replica_id, messages)
 
     def _tell_transport(self) -> None:
-        version = sum(group.configuration_version for group in self._groups.values())
+        version = sum(group.membership.configuration_version for group in self._groups.values())
         if version == self._configuration_version:
             return
         self._configuration_version = version
         replicas = {
             replica.replica_id: replica
             for group in self._groups.values()
-            for replica in group.contacts()
+            for replica in group.membership.contacts()
             if replica.replica_id != self._replica_id
         }
         self._transport.set_replicas([replica for _, replica in sorted(replicas.items())])
@@ -316,12 +317,12 @@ class RaftHost:
             with self._lock:
                 pending[0] -= 1
                 pending[1] -= attempt.payload_bytes
-            raft.forget_attempt(attempt)
+            raft.commands.forget_attempt(attempt)
 
         attempt = Attempt(self._monotonic() + timeout_s, len(payload), ended)
 
         def submit() -> None:
-            raft.submit(attempt, payload, configuration=configuration)
+            raft.commands.submit(attempt, payload, configuration=configuration)
             self._touched.add(group)
 
         self._post(submit, waiter=attempt)
@@ -345,7 +346,7 @@ class RaftHost:
     def _submit_reads(self, reads: Reads) -> None:
         for group, read in reads.by_group.items():
             self._touched.add(group)
-            self._groups[group].submit_read(read)
+            self._groups[group].reads.submit_read(read)
 
     def wait_for_leader(self, group: int, timeout_s: float) -> Future[str]:
         """The replica id of the leader; the future raises Unavailable after `timeout_s`."""
@@ -384,7 +385,7 @@ class RaftHost:
 
         def run() -> None:
             self._touched.add(group)
-            self._groups[group].look_for_packs(arrived=True)
+            self._groups[group].appending.look_for_packs(arrived=True)
 
         self._post(run)
 
@@ -413,7 +414,9 @@ class RaftHost:
         """How long the log of each group and the whole journal are. Thread-safe."""
         return self.run_on(
             min(self._groups),
-            lambda _: {n: group.extent(self._journal) for n, group in self._groups.items()},
+            lambda _: {
+                n: group.snapshots.extent(self._journal) for n, group in self._groups.items()
+            },
         )
 
     # ---- status
@@ -429,3 +432,131 @@ def _refused(reason: str) -> Future[Proposal]:
     future: Future[Proposal] = Future()
     future.set_result(Proposal(Outcome.NOT_APPLIED, reason=reason))
     return future
+
+
+class Inbox:
+    """The queue of work for the Raft thread, which sleeps in `rest` until work arrives.
+
+    Only the Raft thread calls `take` and `rest`; the other methods are thread-safe.
+    """
+
+    def __init__(self) -> None:
+        self.work: collections.deque[
+            tuple[Callable[..., None], tuple[Any, ...], Stoppable | None]
+        ] = collections.deque()
+        self._lock = threading.Lock()
+        self._poller: Poller | None = None  # while there is a thread
+        self._resting = False  # the thread is in the poller, or on its way, with nothing to do
+        self._stopping = False
+        self._ended = False
+
+    def open(self) -> None:
+        """Prepares the inbox for a thread that is about to start."""
+        self._poller = Poller()
+
+    def post(
+        self, action: Callable[..., None], *arguments: Any, waiter: Stoppable | None = None
+    ) -> None:
+        """Has the thread call `action`; when it ends first, `waiter` is stopped in its place."""
+        with self._lock:
+            if not self._ended:
+                self.work.append((action, arguments, waiter))
+                self._wake()
+                return
+        if waiter is not None:
+            waiter.stop()
+
+    def serve(self, connection: Connection) -> None:
+        """Has the thread serve `connection`, which it closes when it ends."""
+        self.post(lambda: self._served().add(connection), waiter=connection)
+
+    def release(self, connection: Connection) -> None:
+        """Closes a connection that was given to `serve`."""
+        self.post(lambda: self._served().remove(connection), waiter=connection)
+
+    def take(self) -> None:
+        """Runs the work that is queued now. Later work waits, so that this ends under any load."""
+        for _ in range(len(self.work)):
+            action, arguments, _ = self.work.popleft()
+            action(*arguments)
+
+    def rest(self, timeout_s: float) -> bool:
+        """Waits until there is something to do; False: the thread is to end."""
+        with self._lock:
+            if self._stopping:
+                return False
+            self._resting = not self.work
+        # Connections are served under any load too.
+        ready = self._served().wait(timeout_s if self._resting else 0)
+        self._resting = False  # first, so that work from a connection causes no wake-up
+        self._served().serve(ready)
+        return True
+
+    def stop(self) -> None:
+        """Ends the `rest` that is under way, or else the next one."""
+        with self._lock:
+            self._stopping = True
+            self._wake()
+
+    def end(self) -> bool:
+        """Stops all queued waiters; returns False if the inbox had already ended."""
+        with self._lock:
+            if self._ended:
+                return False
+            self._ended = True
+            left = list(self.work)
+            self.work.clear()
+            poller, self._poller = self._poller, None
+        if poller is not None:
+            poller.close()
+        for _, _, waiter in left:
+            if waiter is not None and not waiter.done:
+                waiter.stop()
+        return True
+
+    def _served(self) -> Poller:
+        assert self._poller is not None, "open comes first"
+        return self._poller
+
+    def _wake(self) -> None:
+        if self._resting and self._poller is not None:
+            self._resting = False
+            self._poller.wake()
+
+
+class StatusBoard:
+    """The latest status of each group. The Raft thread writes it, and any thread may read it."""
+
+    def __init__(self, groups: Mapping[int, RaftGroup], now: float) -> None:
+        self._groups = groups
+        self._published = {number: group.build_status() for number, group in groups.items()}
+        self._keys: dict[int, tuple[object, ...]] = {}
+        self._indexes: dict[int, tuple[object, ...]] = {}
+        self._at = dict.fromkeys(groups, now)
+        self._stale: set[int] = set()
+
+    def get(self, group: int) -> GroupStatus:
+        """Thread-safe, because a status is replaced and never changed."""
+        return self._published[group]
+
+    def publish(self, changed: Iterable[int], now: float) -> None:
+        """Rebuilds each outdated status that is due. Only the Raft thread calls this."""
+        self._stale.update(changed)
+        for number in list(self._stale):
+            group = self._groups[number]
+            key = group.status_key()
+            is_same = key == self._keys.get(number)
+            if is_same and now < self._at[number] + _STATUS_INTERVAL_S:
+                continue
+            self._stale.discard(number)
+            indexes = group.status_indexes()
+            if is_same and indexes == self._indexes[number]:
+                continue  # as most groups are most of the time
+            self._published[number] = group.build_status()
+            self._keys[number] = key
+            self._indexes[number] = indexes
+            self._at[number] = now
+
+    def wake_at(self) -> list[float]:
+        """When each outdated status is due to be rebuilt."""
+        return [self._at[number] + _STATUS_INTERVAL_S for number in self._stale]
