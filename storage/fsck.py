@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from binascii import unhexlify
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 from typing import Final
 
 from quorepo.storage.errors import CorruptPack
@@ -18,7 +19,14 @@ from quorepo.storage.fsck_names import Name, classify_name
 from quorepo.storage.fsck_policy import FsckPolicy
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packfile import BLOB, COMMIT, TAG, TREE
-from quorepo.storage.tree_deltas import Origin, TreeEnds, ends_of, replaced_entries
+from quorepo.storage.tree_deltas import (
+    Entry,
+    Origin,
+    TreeEnds,
+    ends_of,
+    outline_of,
+    replaced_entries,
+)
 
 __all__ = ["Fsck"]
 
@@ -26,7 +34,9 @@ _TYPE_NUMBERS: Final = {b"commit": COMMIT, b"tree": TREE, b"blob": BLOB, b"tag":
 _KINDS: Final = {b"40000": TREE, b"160000": 0, b"120000": BLOB}  # else BLOB; 0: not followed
 _WARNINGS_MAX = 20
 _NAME_BYTES_SHOWN = 200
-_MEMORY_MAX = 200_000  # entries and names that are remembered as checked
+_MEMORY_MAX = 50_000  # entries and names that are remembered as checked
+_OUTLINED_ENTRIES_MIN = 32  # smaller trees are parsed whole in the same time
+_TWIN_SEARCHES_MAX = 64  # each goes through the whole tree
 
 _IDENT: Final = rb"[^<>\n]* <[^<>\n]*> (?:0|[1-9][0-9]{0,17}) [+-][0-9]{4}\n"
 _DATE: Final = re.compile(rb"(-?[0-9]+)")
@@ -46,8 +56,6 @@ _SYMLINK_MESSAGES: Final = (
     (Name.GITIGNORE, "gitignoreSymlink", ".gitignore is a symlink"),
     (Name.MAILMAP, "mailmapSymlink", ".mailmap is a symlink"),
 )
-
-Entry = tuple[bytes, bytes, bytes]  # mode as text, name, raw id
 
 
 class Fsck:
@@ -158,6 +166,8 @@ class Fsck:
             if replaced is not None:
                 self._check_fresh(oid, set(map(self._entry, replaced)))
                 return
+            if self._check_by_outline(oid, content, origin):
+                return
         entries, ends = self._canonical_entries(content)
         if ends is None:
             entries = self._parse_tree_slowly(oid, content)
@@ -167,6 +177,21 @@ class Fsck:
         self._check_fresh(oid, set(entries))
         if origin is not None and ends is not None and not problems:
             self._right_trees.keep(origin.name, ends)
+
+    def _check_by_outline(self, oid: bytes, content: bytes, origin: Origin) -> bool:
+        """Checks a tree whose delta adds, removes or renames entries. False: it must be checked
+        whole, which also finds the words for a mistake."""
+        base_ends = None if origin.base is None else self._right_trees.get(origin.base)
+        if base_ends is None or len(base_ends) < _OUTLINED_ENTRIES_MIN:
+            return False
+        outline = outline_of(origin.delta, content, base_ends, self._tree)
+        if outline is None or _order_problems(outline.joints):
+            return False
+        if _may_have_twins(outline.joints, content):
+            return False
+        self._check_fresh(oid, set(outline.new))
+        self._right_trees.keep(origin.name, outline.ends)
+        return True
 
     def trust_tree(self, oid: bytes, content: bytes) -> None:
         """Remembers the entries of a stored tree as checked: the store is closed under references.
@@ -343,6 +368,19 @@ def _order_problems(entries: Sequence[Entry]) -> list[tuple[str, str]]:
     if len({name for _, name, _ in entries}) != len(entries):
         problems.append(("duplicateEntries", "contains duplicate file entries"))
     return problems
+
+
+def _may_have_twins(joints: Sequence[Entry], content: bytes) -> bool:
+    """Whether a new entry of a sorted tree may have the name of an entry inside a run.
+
+    The file "a" and the folder "a" sort apart, but every name between them begins with "a". So the
+    new one has such a neighbour, and the neighbours of new entries are joints.
+    """
+    pairs = pairwise(name for _, name, _ in joints)
+    names = [min(a, b) for a, b in pairs if a.startswith(b) or b.startswith(a)]
+    if len(names) > _TWIN_SEARCHES_MAX:
+        return True
+    return any(content.count(b" %b\0" % name) > 1 for name in names)
 
 
 def _ident_problem(line: bytes) -> tuple[str, str] | None:

@@ -5,6 +5,7 @@ Must not know what an object means, nor how it is found.
 
 from __future__ import annotations
 
+import sys
 import threading
 from collections import OrderedDict
 
@@ -20,9 +21,10 @@ class ObjectCache:
     The newest object is kept even when it alone exceeds the bound. Thread-safe.
     """
 
-    __slots__ = ("_bytes", "_bytes_max", "_lock", "_objects")
+    __slots__ = ("_bytes", "_bytes_max", "_lock", "_objects", "_objects_max")
 
-    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
+    def __init__(self, bytes_max: int = CACHE_BYTES_MAX, objects_max: int = sys.maxsize) -> None:
+        self._objects_max = objects_max
         self._bytes_max = bytes_max
         self._bytes = 0
         self._objects: OrderedDict[tuple[int, int], tuple[int, bytes]] = OrderedDict()
@@ -43,7 +45,7 @@ class ObjectCache:
                 return
             self._objects[key] = (type_num, content)
             self._bytes += len(content) + _OVERHEAD_BYTES
-            while self._bytes > self._bytes_max and len(self._objects) > 1:
+            while len(self._objects) > (1 if self._bytes > self._bytes_max else self._objects_max):
                 _, (_, dropped) = self._objects.popitem(last=False)
                 self._bytes -= len(dropped) + _OVERHEAD_BYTES
 

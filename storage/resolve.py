@@ -45,6 +45,8 @@ __all__ = ["PackResolver"]
 PACK_HEADER_BYTES: Final = 12
 _PROGRESS_EVERY_S: Final = 0.5
 _PROGRESS_EVERY_OBJECTS: Final = 512
+# A base mostly lies just before its deltas. More small objects cost memory and save no time.
+_CACHED_OBJECTS_MAX: Final = 512
 
 # (raw id, type number 1-4, content, of a tree where it comes from)
 ObjectSink = Callable[[bytes, int, bytes, Origin | None], None]
@@ -88,7 +90,7 @@ class PackResolver:
         self._progress_next_s = time.monotonic() + _PROGRESS_EVERY_S
         self._end = 0  # where the trailer starts
         self._inflated_bytes = 0
-        self._cache = ObjectCache(limits.worker_cache_bytes_max)
+        self._cache = ObjectCache(limits.worker_cache_bytes_max, _CACHED_OBJECTS_MAX)
         # Entries that wait: for the entry with that number, or for an object with that id.
         self._waiting: defaultdict[int, list[int]] = defaultdict(list)
         self._waiting_for_oid: defaultdict[bytes, list[int]] = defaultdict(list)

@@ -7,17 +7,29 @@ folder is looked at by what it changed, not entry by entry. Must not know what m
 
 from __future__ import annotations
 
+import re
 from array import array
-from bisect import bisect_right
-from collections.abc import Iterable, Sequence
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, islice
 from typing import NamedTuple
 
-__all__ = ["Origin", "TreeEnds", "ends_of", "replaced_entries", "replaced_ranges"]
+__all__ = [
+    "Entry",
+    "Origin",
+    "TreeEnds",
+    "ends_of",
+    "outline_of",
+    "replaced_entries",
+    "replaced_ranges",
+]
 
 # What is kept in all, in numbers of 4 bytes; a place in the table takes as much as some 30 of them.
 _KEPT_MAX = 1_000_000
 _KEY_COST = 30
+_RUN_ENTRIES_MIN = 2  # a run has a first and a last entry
+
+Entry = tuple[bytes, bytes, bytes]  # mode as text, name, raw id
 
 # The number of its entry in the pack, or the id of one that is not in it.
 TreeName = int | bytes
@@ -29,6 +41,14 @@ class Origin(NamedTuple):
     name: TreeName
     base: TreeName | None  # None: it lies there whole
     delta: bytes
+
+
+class Outline(NamedTuple):
+    """A tree without the inner entries of the runs that it shares with its base."""
+
+    new: list[Entry]  # between the runs
+    joints: list[Entry]  # those, and the first and last of each run, in the order of the tree
+    ends: Sequence[int]  # of all entries
 
 
 class TreeEnds:
@@ -52,9 +72,7 @@ class TreeEnds:
         self._ends[tree] = ends
 
 
-def ends_of(
-    entries: Iterable[tuple[bytes, bytes, bytes]], hash_bytes: int, start: int = 0
-) -> array[int]:
+def ends_of(entries: Iterable[Entry], hash_bytes: int, start: int = 0) -> array[int]:
     """Where entries (mode, name, id) end that follow each other from `start` on."""
     more = hash_bytes + 2  # the id, a space and a NUL
     sizes = [len(mode) + len(name) + more for mode, name, _ in entries]
@@ -94,20 +112,71 @@ def replaced_entries(
 def replaced_ranges(delta: bytes, size: int) -> list[tuple[int, int]] | None:
     """Where the result of a delta may differ from its base, if all else stays in its place and both
     have `size` bytes. None otherwise. The delta is one that `apply_delta` has taken."""
+    ranges = []
+    at = 0
+    for offset, length in _instructions(delta):
+        if offset is None:
+            ranges.append((at, at + length))
+        elif offset != at:
+            return None
+        at += length
+    return ranges if at == size else None
+
+
+def outline_of(
+    delta: bytes, content: bytes, base_ends: Sequence[int], entry: re.Pattern[bytes]
+) -> Outline | None:
+    """Parses the tree `content` only between the runs of whole entries that its delta copied.
+
+    `entry` matches one entry. None: something else lies between two runs.
+    """
+    new: list[Entry] = []
+    joints: list[Entry] = []
+    ends = array("I")
+    parsed = 0
+
+    def parse_up_to(stop: int) -> bool:
+        position = parsed
+        while position < stop and (match := entry.match(content, position, stop)):
+            position = match.end()
+            ends.append(position)
+            new.append(found := (match[1], match[2], match[3]))
+            joints.append(found)
+        return position == stop
+
+    at = 0
+    for offset, length in _instructions(delta):
+        at += length
+        if offset is None:
+            continue
+        first = bisect_left(base_ends, offset) + 1 if offset else 0
+        behind = bisect_right(base_ends, offset + length)
+        if behind - first < _RUN_ENTRIES_MIN:
+            continue
+        shift = at - length - offset
+        start = shift + (base_ends[first - 1] if first else 0)
+        if not parse_up_to(start):
+            return None
+        ends.extend([end + shift for end in base_ends[first:behind]])
+        parsed = ends[-1]
+        joints += entry.findall(content, start, base_ends[first] + shift)
+        joints += entry.findall(content, ends[-2], parsed)
+    return Outline(new, joints, ends) if parse_up_to(len(content)) else None
+
+
+def _instructions(delta: bytes) -> Iterator[tuple[int | None, int]]:
+    """(offset in the base, length) of each copy, (None, length) of each insertion."""
     position = 0
     for _ in range(2):  # the two sizes
         while delta[position] & 0x80:
             position += 1
         position += 1
-    ranges = []
-    at = 0
     end = len(delta)
     while position < end:
         instruction = delta[position]
         position += 1
         if not instruction & 0x80:
-            ranges.append((at, at + instruction))
-            at += instruction
+            yield None, instruction
             position += instruction
             continue
         offset = length = 0
@@ -123,8 +192,6 @@ def replaced_ranges(delta: bytes, size: int) -> list[tuple[int, int]] | None:
         if instruction & 0x08:
             offset |= delta[position] << 24
             position += 1
-        if offset != at:
-            return None
         if instruction & 0x10:
             length = delta[position]
             position += 1
@@ -134,5 +201,4 @@ def replaced_ranges(delta: bytes, size: int) -> list[tuple[int, int]] | None:
         if instruction & 0x40:
             length |= delta[position] << 16
             position += 1
-        at += length or 0x10000
-    return ranges if at == size else None
+        yield offset, length or 0x10000

@@ -13,7 +13,7 @@ from bisect import bisect_right
 from collections.abc import Collection, Sequence
 
 from quorepo.storage.packs import COMMIT, PackSet
-from quorepo.storage.tree_deltas import TreeEnds, ends_of
+from quorepo.storage.tree_deltas import Entry, TreeEnds, ends_of
 from quorepo.storage.tree_modes import KIND_OF
 
 __all__ = [
@@ -27,7 +27,6 @@ __all__ = [
 
 _LAST_MAX = 200  # trees: a new one is the next one's parent, mostly
 
-Entry = tuple[bytes, bytes, bytes]  # mode, name, object id
 Replaced = dict[bytes, list[tuple[int, bytes]]]  # by name: (what sort of thing, object id)
 
 _MODES = (b"100644", b"40000", b"100755", b"120000")  # of today's git; others are read in full

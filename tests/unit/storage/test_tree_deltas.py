@@ -1,5 +1,8 @@
 """A folder is checked by what a delta changes in it, with the verdict of a look at all of it."""
 
+import random
+
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.packing import tree
@@ -91,3 +94,51 @@ def test_a_delta_that_moves_something_is_told_apart() -> None:
     old = bytes(range(200))
     assert replaced_ranges(make_delta(old, old[:100] + old[101:]), 199) is None
     assert replaced_ranges(make_delta(old, old[:100] + b"0" + old[101:]), 200) == [(100, 101)]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_large_folders_with_new_and_moved_entries_are_judged_as_if_they_came_whole(seed):
+    chance = random.Random(seed)
+    endings = [b"", b"-x", b".c", b".h", b".o", b".py", b"0"]
+    names = [bytes([letter]) + ending for letter in b"abcdefghij" for ending in endings]
+
+    def entry(name):
+        return chance.choice(["100644", "40000"]), name, chance.randbytes(20)
+
+    def key(entry):
+        return entry[1] + b"/" * (entry[0] == "40000")
+
+    refusals, parsed, taken = set(), [], 0
+    for _ in range(150):
+        by_delta, whole = Checked(), Checked()
+        listed = sorted(map(entry, chance.sample(names, 50)), key=key)
+        before = tree(*listed)
+        assert by_delta.verdict(before, Origin(0, None, b"")) is whole.verdict(before, None) is None
+        parse = by_delta.fsck._canonical_entries
+        by_delta.fsck._canonical_entries = lambda c, parse=parse: parsed.append(c) or parse(c)
+        for number in range(1, 6):
+            low, high = sorted(chance.sample(range(len(listed)), 2))
+            unused = sorted({*names, b".git"} - {name for _, name, _ in listed})
+            listed = chance.choice([
+                listed[:low] + listed[low + 2 :],
+                sorted([*listed, entry(chance.choice(unused))], key=key),
+                sorted([*listed, entry(chance.choice(names[:: len(endings)]))], key=key),
+                listed[:high] + listed[low:],
+                listed[:low] + listed[high:] + listed[low:high],
+            ])  # fmt: skip
+            content = tree(*listed)
+            if chance.random() < 0.1:
+                cut = chance.randrange(len(content))
+                content = content[:cut] + content[cut + chance.randrange(1, 40) :]
+            delta = make_delta(before, content, tree_entry_pattern(20))
+            verdict = whole.verdict(content, None)
+            assert by_delta.verdict(content, Origin(number, number - 1, delta)) == verdict
+            if verdict is not None:
+                refusals.add(verdict)
+                break
+            assert by_delta.referred == whole.referred
+            taken += content not in parsed
+            before = content
+    assert taken > 50
+    for message_id in ("duplicateEntries", "treeNotSorted", "badTree"):
+        assert any(message_id in refusal for refusal in refusals)
