@@ -33,6 +33,7 @@ from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.state.commands import COMMAND_VERSION, DIRECTORY_GROUP
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -41,7 +42,6 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.logs import fields
 
 __all__ = ["LIFETIME_MAX", "Admission", "AuthorityFiles"]

@@ -24,8 +24,8 @@ from quorepo.cluster.peer.held import HeldPacks
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.inventory import repository_ids, repository_packs
-from quorepo.storage.layout import (
+from quorepo.storage.disk.inventory import repository_ids, repository_packs
+from quorepo.storage.disk.layout import (
     GroupLayout,
     PackNowhere,
     ensure_repository,
@@ -33,9 +33,9 @@ from quorepo.storage.layout import (
     retire_packs,
     retire_repository,
 )
+from quorepo.storage.disk.unsynced_packs import spare_file, store_pack, sync_packs
 from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.unsynced_packs import spare_file, store_pack, sync_packs
 
 __all__ = ["AppliedCallback", "ApplyThread", "DiskActions"]
 

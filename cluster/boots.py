@@ -16,9 +16,9 @@ import secrets
 from pathlib import Path
 
 from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import write_durably
 
 __all__ = ["FORMER_MAX", "Boot", "begin_boot"]
 

@@ -17,7 +17,7 @@ from quorepo.cluster.metrics import ClusterMetrics
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import LogExtent, RaftConfig
 from quorepo.cluster.state.store import StateStore
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.logs import fields
 
 __all__ = ["Compactor"]

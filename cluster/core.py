@@ -59,7 +59,7 @@ from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.self_view import SelfView
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
-from quorepo.storage.disk_space import DiskReserve, keep_spare
+from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.errors import FatalError, Unavailable
 from quorepo.storage.logs import fields
 

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from quorepo.cluster.disk_probe import DiskProbe
 from quorepo.cluster.metrics import ClusterMetrics
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.storage.disk_space import INODES_KEY, RESERVE_KEY, DiskReserve
+from quorepo.storage.disk.disk_space import INODES_KEY, RESERVE_KEY, DiskReserve
 from quorepo.storage.logs import fields
 
 __all__ = ["DiskWatch"]

@@ -20,8 +20,8 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator,
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, Unavailable
-from quorepo.storage.layout import GroupLayout
 
 __all__ = ["FINGERPRINTS_MAX", "Doubts", "Place", "diverged", "fingerprints", "watch_divergence"]
 

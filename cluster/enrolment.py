@@ -32,9 +32,9 @@ from quorepo.cluster.peer.certificates import (
     sign_node,
 )
 from quorepo.cluster.raft.durable import DirectoryLock
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError, Unavailable
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import write_durably
 from quorepo.storage.logs import fields
 
 __all__ = ["TlsFiles", "enrol_founder", "enrol_with_secret", "own_key", "renew", "renewal_is_due"]

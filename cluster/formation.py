@@ -33,9 +33,9 @@ from quorepo.cluster.identity import NodeIdentity
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import write_durably
 from quorepo.storage.logs import fields
 
 __all__ = ["Formation", "FormationPlan", "PeerCalls", "remove_node", "replica_of", "voter"]

@@ -18,8 +18,8 @@ from google.protobuf.message import DecodeError
 
 from quorepo.cluster.boots import Boot, begin_boot
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError
-from quorepo.storage.layout import write_durably
 
 __all__ = ["FORMAT_VERSION", "NodeIdentity"]
 

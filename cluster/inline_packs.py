@@ -25,8 +25,8 @@ from quorepo.cluster.state.database import fatal_from_os
 from quorepo.cluster.state.machine_packs import pack_problem
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.layout import GroupLayout, write_durably
-from quorepo.storage.unsynced_packs import store_pack, sync_packs
+from quorepo.storage.disk.layout import GroupLayout, write_durably
+from quorepo.storage.disk.unsynced_packs import store_pack, sync_packs
 
 __all__ = ["restore_packs", "sync_packs_now", "without_bytes"]
 

@@ -14,7 +14,7 @@ from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.members import Intentions, intentions
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 
 __all__ = ["CommittedMembers"]
 

@@ -28,9 +28,9 @@ from quorepo.cluster.peer.clients import Keepalive, PeerAddress, open_channel, t
 from quorepo.cluster.peer.join_token import read_join_token
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.internal.v1 import peer_pb2, peer_pb2_grpc
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError, Unavailable
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import write_durably
 from quorepo.storage.logs import fields
 
 __all__ = ["JoinPlan", "enrol_with_token"]

@@ -40,10 +40,10 @@ from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.disk_space import DiskReserve
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import fsync_dir, write_durably
 from quorepo.storage.errors import FatalError, Rejected
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import fsync_dir, write_durably
 
 __all__ = [
     "GroupLook",

@@ -24,8 +24,8 @@ from quorepo.cluster.snapshot.staging import finish_interrupted
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.sweep import sweep_uploads
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.disk_space import DiskReserve
-from quorepo.storage.layout import GroupLayout, fsync_dir
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir
 
 __all__ = ["NodeDisk", "founding_configuration", "open_disk"]
 

@@ -26,9 +26,9 @@ from quorepo.cluster.snapshot.pace import Pace
 from quorepo.cluster.state.pack_table import PackPlace, count_live_packs, live_packs
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
+from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack, retire_packs
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import GroupLayout, ensure_repository, promote_pack, retire_packs
 from quorepo.storage.logs import fields
 
 __all__ = ["PackRepair"]

@@ -2,10 +2,10 @@
 
 Whoever proposes ReplacePacks or Prune built the new pack. Before this node says that it holds that
 pack (an answer to StagePack) or takes the entry into its journal (the gate), a worker process
-compares it with the packs that it replaces: `storage/replacement.py`. The verdict on ReplacePacks
-depends on nothing but bytes named by digests, so it may be had at any time. That on Prune depends
-on the refs at the revision that it was computed from; once this node's state is beyond that
-revision, apply refuses the entry, and no check is needed.
+compares it with the packs that it replaces: `storage/upkeep/replacement.py`. The verdict on
+ReplacePacks depends on nothing but bytes named by digests, so it may be had at any time. That on
+Prune depends on the refs at the revision that it was computed from; once this node's state is
+beyond that revision, apply refuses the entry, and no check is needed.
 
 Each check has a worker process of its own, one at a time, which ends with it: checks are rare and
 may need much memory. Owns which replacements have passed. Must not parse packs, and never blocks
@@ -30,13 +30,13 @@ from quorepo.cluster.state.effects import object_format_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PruneNews
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import CorruptPack, InvalidArgument, QuorepoError, Unavailable
-from quorepo.storage.kept_worker import KeptWorker
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
-from quorepo.storage.packs import describe
-from quorepo.storage.worker_pool import WorkerPool
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.workers.kept_worker import KeptWorker
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["Replacement", "ReplacementChecks", "replacement_of"]
 

@@ -33,11 +33,11 @@ from quorepo.cluster.snapshot.pace import Pace
 from quorepo.cluster.state.pack_table import PackPlace, live_packs
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
+from quorepo.storage.disk.suspects import take_suspects
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import GroupLayout, fsync_dir, write_durably
 from quorepo.storage.logs import fields
-from quorepo.storage.suspects import take_suspects
 
 __all__ = ["Scrubber"]
 
@@ -321,7 +321,7 @@ def _replace(layout: GroupLayout, place: PackPlace) -> None:
             os.link(source, healed)
             failpoint("scrub.heal.before_rename")
             os.rename(healed, target)
-    # Whoever has the damaged files open looks at this time (storage/packs.py).
+    # Whoever has the damaged files open looks at this time (storage/packs/pack_set.py).
     os.utime(layout.damaged)
     fsync_dir(layout.damaged)
     failpoint("scrub.heal.before_dir_fsync")

@@ -20,7 +20,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.wrong_disk import WrongDisk
 from quorepo.internal.v1 import core_pb2
-from quorepo.storage.disk_space import DiskReserve
+from quorepo.storage.disk.disk_space import DiskReserve
 
 __all__ = ["SelfView"]
 

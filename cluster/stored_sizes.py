@@ -14,8 +14,8 @@ from collections.abc import Mapping
 
 from quorepo.cluster.metrics import ClusterMetrics
 from quorepo.cluster.state.reader import StateReader
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.layout import GroupLayout
 
 __all__ = ["StoredSizes"]
 

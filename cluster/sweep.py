@@ -40,8 +40,8 @@ from quorepo.cluster.state.pack_table import (
     live_packs,
 )
 from quorepo.cluster.state.store import StateStore
-from quorepo.storage.inventory import repository_packs, retired_packs
-from quorepo.storage.layout import DERIVED_KINDS, GroupLayout, fsync_dir
+from quorepo.storage.disk.inventory import repository_packs, retired_packs
+from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.logs import fields
 
 __all__ = ["Retention", "Sweeper", "sweep_uploads"]

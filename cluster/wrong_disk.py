@@ -14,8 +14,8 @@ import os
 import time
 from pathlib import Path
 
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError, Unavailable
-from quorepo.storage.layout import write_durably
 
 __all__ = [
     "FILE_NAME",

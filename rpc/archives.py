@@ -12,7 +12,7 @@ from typing import Any
 from quorepo.rpc import objects
 from quorepo.rpc.history import tree_of
 from quorepo.rpc.repository_view import RepositoryView
-from quorepo.storage.history.source import History
+from quorepo.storage.history.history_source import History
 
 __all__ = ["Archive"]
 

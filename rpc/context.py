@@ -30,11 +30,11 @@ from quorepo.rpc.record import current_change
 from quorepo.rpc.refused_logins import RefusedLogins
 from quorepo.rpc.repositories import Repositories
 from quorepo.rpc.small_replies import SmallReplies
-from quorepo.storage.disk_space import DiskReserve
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 from quorepo.storage.logs import Work, current_work, fields, work_for
-from quorepo.storage.packs import PackCache
-from quorepo.storage.worker_pool import WorkerPool
+from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["EdgeContext", "Slots", "TakesNothing"]
 

@@ -17,11 +17,11 @@ from typing import Any
 
 from quorepo.rpc.context import EdgeContext
 from quorepo.rpc.repository_view import RepositoryView
+from quorepo.storage.disk.layout import CHANGES_KIND, derived_path
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
-from quorepo.storage.layout import CHANGES_KIND, derived_path
 from quorepo.storage.logs import fields
-from quorepo.storage.worker_pool import WorkerPool
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["Derivation"]
 

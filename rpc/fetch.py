@@ -77,7 +77,7 @@ from quorepo.storage.git.upload_pack import (
     warning_frames,
 )
 from quorepo.storage.logs import fields
-from quorepo.storage.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
 
 __all__ = ["upload_pack"]
 

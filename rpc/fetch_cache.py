@@ -22,7 +22,7 @@ from typing import Any, TypeVar
 
 from quorepo.rpc.fetch_files import FetchFiles
 from quorepo.rpc.shared_calls import SharedCalls, Tell
-from quorepo.storage.disk_space import DiskReserve
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
 from quorepo.storage.git.fetch_request import Negotiation
 from quorepo.storage.objectformat import ObjectFormat

@@ -11,9 +11,9 @@ from typing import Annotated
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field
 
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.fsck_policy import FsckPolicy
 from quorepo.storage.git.refnames import check_ref_name
 from quorepo.storage.names import normalize_path
+from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 __all__ = ["GitSection", "is_hidden"]
 

@@ -25,8 +25,8 @@ from quorepo.rpc.read_deadlines import took_too_long
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import revisions
+from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.questions import WORKER_ONLY, answer
-from quorepo.storage.history.source import Caches, History
 from quorepo.storage.history.streams import (
     PART_HEADER,
     STREAMS,
@@ -34,8 +34,8 @@ from quorepo.storage.history.streams import (
     PartList,
     parts_of,
 )
-from quorepo.storage.packs import BLOB, TREE
-from quorepo.storage.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.pack_set import BLOB, TREE
+from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
 
 __all__ = ["HistoryReads", "head_of", "resolve"]
 

@@ -14,8 +14,8 @@ from dulwich.objects import Commit, parse_tree
 
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
-from quorepo.storage.history.source import History, is_folder, mode_number
-from quorepo.storage.packs import BLOB, COMMIT, TREE, TYPE_NAMES
+from quorepo.storage.history.history_source import History, is_folder, mode_number
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE, TYPE_NAMES
 
 __all__ = [
     "GITLINK_MODE",

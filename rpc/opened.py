@@ -1,7 +1,7 @@
 """Objects that the event loop may read by itself: whether they are at hand, and who sees to it.
 
 Owns the opening of packs ahead of the next request. What is small enough to be answered at once is
-`storage/patience.py`'s matter.
+`storage/packs/patience.py`'s matter.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from quorepo.rpc.context import EdgeContext
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.git.small_fetch import open_graph
-from quorepo.storage.open_packs import open_newest
+from quorepo.storage.packs.open_packs import open_newest
 
 __all__ = ["are_open"]
 

@@ -33,9 +33,9 @@ from quorepo.rpc.transactions import Target, Transactions, Verified
 from quorepo.rpc.turns import Turns
 from quorepo.rpc.verification import pack_addition
 from quorepo.storage.errors import LimitExceeded, Unavailable
-from quorepo.storage.ingest import IngestResult
-from quorepo.storage.operations.jobs import make_small
-from quorepo.storage.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.operations.operation_jobs import make_small
+from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.verify.ingest import IngestResult
 
 __all__ = ["Built", "Done", "Operations"]
 

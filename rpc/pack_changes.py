@@ -28,9 +28,9 @@ from quorepo.rpc.context import EdgeContext
 from quorepo.rpc.origin import Origin
 from quorepo.rpc.rejections import PacksChanged
 from quorepo.rpc.repository_view import RepositoryView
-from quorepo.storage.ingest import IngestResult
 from quorepo.storage.logs import fields
-from quorepo.storage.worker_pool import WorkerPool
+from quorepo.storage.verify.ingest import IngestResult
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = [
     "Outcome",

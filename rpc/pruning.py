@@ -43,10 +43,10 @@ from quorepo.rpc.repositories import object_format_message
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.rpc.verification import pack_addition
 from quorepo.storage.errors import NotFound, Unavailable
-from quorepo.storage.ingest import IngestResult
 from quorepo.storage.logs import fields
-from quorepo.storage.packs import describe
-from quorepo.storage.upkeep_plan import turn_of
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.upkeep.upkeep_plan import turn_of
+from quorepo.storage.verify.ingest import IngestResult
 
 __all__ = ["Pruning"]
 

@@ -47,7 +47,6 @@ from quorepo.storage.errors import (
     StorageFull,
     Unavailable,
 )
-from quorepo.storage.fsck_policy import can_be_relaxed
 from quorepo.storage.git.receive_pack import (
     KEEPALIVE,
     Ng,
@@ -59,6 +58,7 @@ from quorepo.storage.git.receive_pack import (
     push_progress,
 )
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.verify.fsck_policy import can_be_relaxed
 
 __all__ = ["receive_pack"]
 

@@ -14,8 +14,8 @@ from typing import Final
 
 from quorepo.rpc.auth import user_served
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.shares import Places
-from quorepo.storage.worker_pool import WorkerPool
+from quorepo.storage.workers.shares import Places
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["QuestionWorkers"]
 

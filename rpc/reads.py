@@ -22,10 +22,10 @@ from quorepo.rpc.ref_tables import PeeledCache, RefTables, StoredTable
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.rpc.rounds import Rounds
 from quorepo.rpc.view_cache import ViewCache
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, RepositoryNotFound, Unavailable
-from quorepo.storage.layout import GroupLayout
-from quorepo.storage.packs import REMOVED_PACKS_S, PackCache
-from quorepo.storage.patience import TooMuchWork
+from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
+from quorepo.storage.packs.patience import TooMuchWork
 
 __all__ = [
     "GROUP_DIRECTORY",

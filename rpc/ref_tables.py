@@ -16,13 +16,13 @@ from pathlib import Path
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, RepositoryRow
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.git.ref_table import RefTable
 from quorepo.storage.git.ref_table_file import RefsOrigin, read_ref_table, write_ref_table
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs import TAG, PackCache, PackSet
+from quorepo.storage.packs.pack_set import TAG, PackCache, PackSet
 
 __all__ = ["PeeledCache", "RefTables", "StoredTable", "table_of"]
 

@@ -18,14 +18,14 @@ from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, Reposito
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.git_settings import is_hidden
 from quorepo.rpc.ref_tables import PeeledCache, RefTables, StoredTable, table_of
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.ref_table import RefMap, RefTable
 from quorepo.storage.git.ref_table_file import RefsOrigin
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import PackFile
-from quorepo.storage.packs import PackCache, PackSet, describe, healed_ns
-from quorepo.storage.patience import give_up
+from quorepo.storage.packs.pack_set import PackCache, PackSet, describe, healed_ns
+from quorepo.storage.packs.packfile import PackFile
+from quorepo.storage.packs.patience import give_up
 
 __all__ = ["RepositoryView"]
 

@@ -30,6 +30,7 @@ from quorepo.rpc.core_client import PROPOSE_TIMEOUT_S, Core, RepositoryDeleted, 
 from quorepo.rpc.origin import Origin
 from quorepo.rpc.reads import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.rejections import MembersTooOld, NotDeleted, Overtaken, RetentionOver
+from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import (
     AlreadyExists,
     NotFound,
@@ -37,7 +38,6 @@ from quorepo.storage.errors import (
     QuorepoError,
     Unavailable,
 )
-from quorepo.storage.layout import new_repository_id
 from quorepo.storage.logs import fields
 
 __all__ = ["Reservation", "Reservations"]

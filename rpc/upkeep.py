@@ -46,9 +46,9 @@ from quorepo.rpc.repositories import object_format_message
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.rpc.verification import pack_addition
 from quorepo.storage.errors import QuorepoError, Unavailable
-from quorepo.storage.ingest import IngestResult
 from quorepo.storage.logs import fields
-from quorepo.storage.upkeep_plan import PackSize, geometric, of_one_age, within_bytes
+from quorepo.storage.upkeep.upkeep_plan import PackSize, geometric, of_one_age, within_bytes
+from quorepo.storage.verify.ingest import IngestResult
 
 __all__ = ["Outcome", "Upkeep"]
 

@@ -15,9 +15,9 @@ from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 from time import monotonic
 
-from quorepo.storage.disk_space import DiskReserve
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import LimitExceeded, StorageFull, Unavailable
-from quorepo.storage.layout import GroupLayout
 
 __all__ = ["Incoming", "Upload", "remove_abandoned_uploads"]
 

@@ -1,7 +1,7 @@
 """Verifying what a push wants refs to point to, in a worker process.
 
 Owns what is asked of the worker and what its answer becomes in the log. Must not know the wire
-protocol; what is checked is decided in `quorepo.storage.ingest`.
+protocol; what is checked is decided in `quorepo.storage.verify.ingest`.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from quorepo.rpc.context import EdgeContext
 from quorepo.rpc.push_checks import Change
 from quorepo.rpc.reads import GROUP_STORAGE
 from quorepo.rpc.transactions import Target, Verified
+from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.ingest import IngestResult, check_tips
-from quorepo.storage.jobs import ingest
-from quorepo.storage.layout import new_repository_id
-from quorepo.storage.packs import PackSet, describe
+from quorepo.storage.packs.pack_set import PackSet, describe
+from quorepo.storage.verify.ingest import IngestResult, check_tips
+from quorepo.storage.workers.jobs import ingest
 
 __all__ = ["Verifier", "pack_addition"]
 

@@ -10,7 +10,7 @@ import threading
 from collections.abc import Set
 
 from quorepo.rpc.repository_view import RepositoryView
-from quorepo.storage.packfile import PackFile
+from quorepo.storage.packs.packfile import PackFile
 
 __all__ = ["ViewCache"]
 

@@ -19,7 +19,7 @@ from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.ref_table import RefMap
-from quorepo.storage.packs import PackSet
+from quorepo.storage.packs.pack_set import PackSet
 
 __all__ = ["check_not_hidden", "hidden_from", "shown_to"]
 

@@ -2,8 +2,8 @@
 
     python -m quorepo.storage.worker <process id of the parent> <log level>
 
-Owns the process: its limits, its pipes, and what becomes of an exception. Frames (frames.py) come
-in on standard input and go out on what was standard output:
+Owns the process: its limits, its pipes, and what becomes of an exception. Frames (job_frames.py)
+come in on standard input and go out on what was standard output:
 
     in     {"limits": {…}}                                once, first
     out    {"kind": "ready"}
@@ -32,12 +32,12 @@ from collections.abc import Iterator
 from typing import IO, Any, Final, cast
 
 from quorepo.storage.errors import CorruptPack, FatalError, LimitExceeded, QuorepoError
-from quorepo.storage.frames import encode_frame, read_frame
 from quorepo.storage.garbage import spare_what_stays
-from quorepo.storage.jobs import preload, run_job
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
-from quorepo.storage.packs import REMOVED_PACKS_S, configure_process_cache, process_cache
+from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
+from quorepo.storage.workers.job_frames import encode_frame, read_frame
+from quorepo.storage.workers.jobs import preload, run_job
 
 __all__ = ["EXIT_OUT_OF_MEMORY", "INTERNAL_ERROR", "main", "out_of_memory"]
 

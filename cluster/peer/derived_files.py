@@ -10,8 +10,8 @@ import contextlib
 from collections import defaultdict
 
 from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path
 from quorepo.storage.git.derived import stage_derived
-from quorepo.storage.layout import DERIVED_KINDS, GroupLayout, derived_path
 
 __all__ = ["IncomingDerived", "derived_chunks"]
 

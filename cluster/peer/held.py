@@ -11,9 +11,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Mapping
 
+from quorepo.storage.disk.inventory import held_packs
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.inventory import held_packs
-from quorepo.storage.layout import GroupLayout, fsync_dir
 
 __all__ = ["HeldPacks", "PackLost"]
 

@@ -18,7 +18,8 @@ and nobody answers, a caller has to wait. Callers of versions without boot recor
 
 Promises are in memory at once and on disk every few seconds and with each new start: what was
 promised in the last seconds before this node's own end is forgotten here. While the disk is full
-that is longer, and a new start has to wait, unless spare room (`storage/disk_space.py`) holds it.
+that is longer, and a new start has to wait, unless spare room (`storage/disk/disk_space.py`) holds
+it.
 
 Owns the file `known-disks.json` and the judgement; must not know streams or the Raft thread.
 """
@@ -36,10 +37,10 @@ from typing import Any
 from quorepo.cluster.peer.roster import node_of_replica
 from quorepo.cluster.raft.heard import Heard
 from quorepo.internal.v1 import peer_pb2
-from quorepo.storage.disk_space import make_room
+from quorepo.storage.disk.disk_space import make_room
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import NO_ROOM, FatalError, StorageFull
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import write_durably
 from quorepo.storage.logs import fields
 
 __all__ = ["KnownDisks", "Verdict"]

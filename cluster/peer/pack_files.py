@@ -18,14 +18,14 @@ from pathlib import Path
 from quorepo.cluster.state.pack_table import pack_holders
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import peer_pb2
-from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, QuorepoError
-from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import (
+from quorepo.storage.disk.layout import (
     GroupLayout,
     fsync_dir,
     pack_copies,
 )
-from quorepo.storage.syncing import fsync_together
+from quorepo.storage.disk.syncing import fsync_together
+from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, QuorepoError
+from quorepo.storage.failpoints import failpoint
 
 __all__ = [
     "PackReader",

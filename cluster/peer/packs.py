@@ -34,6 +34,7 @@ from quorepo.cluster.peer.pack_files import (
     sweep_temporary,
 )
 from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     CorruptPack,
     FatalError,
@@ -42,9 +43,8 @@ from quorepo.storage.errors import (
     QuorepoError,
     Unavailable,
 )
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.logs import Work, fields, work_for
-from quorepo.storage.pack_roots import ROOTS_OBJECTS_MIN
+from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
 
 __all__ = ["PackExchange", "PackLimits", "sweep_temporary"]
 

@@ -7,7 +7,8 @@ After a failed fsync the kernel may mark the lost pages clean, so that the next 
 without having written them (Rebello et al., "Can Applications Recover from fsync Failures?",
 USENIX ATC 2020). So no fsync is ever tried again: the process ends, and recovery rewrites what it
 can still verify into a new file. A full disk is another matter, while there is spare room to give
-up (`storage/disk_space.py`): what was not written is written then, or all of it into a new file.
+up (`storage/disk/disk_space.py`): what was not written is written then, or all of it into a new
+file.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-from quorepo.storage.disk_space import make_room
+from quorepo.storage.disk.disk_space import make_room
 from quorepo.storage.errors import NO_ROOM, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 

@@ -42,9 +42,9 @@ from quorepo.cluster.snapshot.staging import FORMAT_VERSION, StagedSnapshot
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
-from quorepo.storage.disk_space import DiskReserve
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, InvalidArgument, QuorepoError, Unavailable
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.logs import fields
 
 __all__ = ["SnapshotReceiver"]

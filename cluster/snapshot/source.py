@@ -25,9 +25,9 @@ from quorepo.cluster.state.machine import Position
 from quorepo.cluster.state.pack_table import live_packs
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
-from quorepo.storage.disk_space import DiskReserve
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, NotFound, Unavailable
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.logs import fields
 
 __all__ = ["SnapshotSource", "remove_copies"]

@@ -35,9 +35,7 @@ from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.pack_table import PackPlace, live_packs
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import peer_pb2
-from quorepo.storage.errors import CorruptPack, FatalError, InvalidArgument
-from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import (
+from quorepo.storage.disk.layout import (
     GroupLayout,
     ensure_repositories,
     fsync_dir,
@@ -45,6 +43,8 @@ from quorepo.storage.layout import (
     promote_packs,
     write_durably,
 )
+from quorepo.storage.errors import CorruptPack, FatalError, InvalidArgument
+from quorepo.storage.failpoints import failpoint
 
 __all__ = ["FORMAT_VERSION", "StagedSnapshot", "finish_interrupted"]
 

@@ -23,9 +23,9 @@ from quorepo.cluster.state.database import (
     create_schema,
     fatal_from_sqlite,
 )
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file, write_durably
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import GroupLayout, fsync_dir, fsync_file, write_durably
 
 __all__ = ["create_first", "current_generation", "install", "remove_stale", "state_path"]
 

@@ -28,9 +28,9 @@ from quorepo.cluster.state.lookups import (
 from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.cluster.wrong_disk import FILE_NAME
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError
-from quorepo.storage.layout import GroupLayout
-from quorepo.storage.patience import TooMuchWork
+from quorepo.storage.packs.patience import TooMuchWork
 
 __all__ = ["Glance", "Moment"]
 

@@ -48,8 +48,8 @@ from quorepo.cluster.state.rows import (
 )
 from quorepo.cluster.wrong_disk import refuse_wrong_disk
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, Unavailable
-from quorepo.storage.layout import GroupLayout
 
 __all__ = ["StateReader"]
 

@@ -16,7 +16,7 @@ journal finds done already. A crash between a deletion's commit and its retireme
 whoever opens the store, with `deleted_among` and `removed_among`. Any failure ends the process as a
 FatalError; the store refuses to go on after one.
 
-What an entry means is decided in machine.py, which files are moved how in storage/layout.py.
+What an entry means is decided in machine.py, which files are moved how in storage/disk/layout.py.
 """
 
 from __future__ import annotations
@@ -48,10 +48,10 @@ from quorepo.cluster.state.generations import (
 from quorepo.cluster.state.machine import Position, apply_entries, load_position
 from quorepo.cluster.state.pack_table import pack_holders
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.disk_space import make_room
+from quorepo.storage.disk.disk_space import make_room
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
-from quorepo.storage.layout import GroupLayout, fsync_dir, fsync_file
 from quorepo.storage.objectformat import ObjectFormat
 
 __all__ = ["FileActions", "StateStore"]

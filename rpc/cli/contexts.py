@@ -82,7 +82,7 @@ class Contexts:
 
     def save(self) -> None:
         """Raises Failure when the file can't be written."""
-        from quorepo.storage.layout import write_durably
+        from quorepo.storage.disk.layout import write_durably
 
         path = contexts_path()
         content = {

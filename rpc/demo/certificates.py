@@ -18,8 +18,8 @@ from quorepo.cluster.peer.certificates import (
     load_credentials,
     make_authority,
 )
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.layout import write_durably
 
 __all__ = ["provide_certificates"]
 

@@ -24,8 +24,8 @@ from pathlib import Path
 
 from quorepo.rpc.demo.certificates import provide_certificates
 from quorepo.rpc.users_file import load_ssh_keys
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.layout import write_durably
 
 __all__ = ["DEFAULT_BASE_PORT", "NODES_MAX", "DemoLayout", "DemoNode", "prepare"]
 

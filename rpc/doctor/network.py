@@ -29,8 +29,8 @@ from quorepo.rpc.config_types import is_wildcard, split_address
 from quorepo.rpc.doctor.findings import Finding, Machine
 from quorepo.rpc.loopback import stays_here
 from quorepo.rpc.tls import trusted_by
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError
-from quorepo.storage.layout import GroupLayout
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
 
 __all__ = [

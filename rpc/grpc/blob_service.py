@@ -24,8 +24,8 @@ from quorepo.rpc.grpc.read_messages import (
 from quorepo.rpc.history import HistoryReads, tree_of
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
-from quorepo.storage.history.source import History
-from quorepo.storage.packs import BLOB
+from quorepo.storage.history.history_source import History
+from quorepo.storage.packs.pack_set import BLOB
 from quorepo.v1 import blob_pb2, blob_pb2_grpc
 
 __all__ = ["BlobService"]

@@ -13,8 +13,8 @@ from quorepo.rpc.grpc.read_messages import commit_message, tag_message
 from quorepo.rpc.history import HistoryReads, resolve
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
-from quorepo.storage.history.source import History
-from quorepo.storage.packs import TAG, TYPE_NAMES
+from quorepo.storage.history.history_source import History
+from quorepo.storage.packs.pack_set import TAG, TYPE_NAMES
 from quorepo.v1 import commit_pb2, commit_pb2_grpc
 
 __all__ = ["CommitService"]

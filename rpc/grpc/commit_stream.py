@@ -13,8 +13,8 @@ from typing import Any
 from quorepo.rpc.api_config import ApiSection
 from quorepo.rpc.grpc.byte_streams import CHUNK_BYTES_MAX
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
-from quorepo.storage.fsck_names import Name, classify_name
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.verify.fsck_names import Name, classify_name
 from quorepo.v1 import operation_pb2
 
 __all__ = ["CommitStream"]
@@ -41,7 +41,9 @@ class CommitStream:
         self._limits = limits
         self._size = 0
         self._in_header: Sequence[Any] = ()
-        self.actions: list[dict[str, Any]] = []  # as storage/operations/jobs.py wants them
+        self.actions: list[
+            dict[str, Any]
+        ] = []  # as storage/operations/operation_jobs.py wants them
 
     async def header(self) -> operation_pb2.CommitFilesRequest.Header:
         """The first message. Raises InvalidArgument: it is something else."""

@@ -27,10 +27,10 @@ from quorepo.rpc.grpc.read_messages import (
 from quorepo.rpc.history import HistoryReads, resolve, tree_of
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patterns import compile_pattern
-from quorepo.storage.history.source import History
-from quorepo.storage.packs import BLOB, COMMIT, TREE
-from quorepo.storage.patience import TooMuchWork
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE
+from quorepo.storage.packs.patience import TooMuchWork
 from quorepo.v1 import commit_pb2
 
 __all__ = ["TreeMethods", "tree_start"]

@@ -27,10 +27,10 @@ from quorepo.rpc.grpc.read_messages import (
 from quorepo.rpc.history import HistoryReads, resolve
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.log_walk import LogQuery
 from quorepo.storage.history.revisions import peel
-from quorepo.storage.history.source import History
-from quorepo.storage.history.walk import LogQuery
-from quorepo.storage.packs import BLOB, COMMIT
+from quorepo.storage.packs.pack_set import BLOB, COMMIT
 from quorepo.v1 import commit_pb2, diff_pb2
 
 __all__ = ["WalkMethods", "commit_named"]

@@ -26,9 +26,9 @@ from quorepo.rpc.grpc.read_messages import (
 from quorepo.rpc.history import HistoryReads, resolve
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import peel
-from quorepo.storage.history.source import History
-from quorepo.storage.packs import BLOB, COMMIT, TREE
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE
 from quorepo.v1 import diff_pb2, diff_pb2_grpc
 
 __all__ = ["DiffService", "Ends", "diff_arguments"]

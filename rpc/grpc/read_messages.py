@@ -20,7 +20,7 @@ from quorepo.rpc.grpc.conversions import PageKey, time_left_s
 from quorepo.rpc.grpc.errors import Context
 from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
-from quorepo.storage.history.source import History
+from quorepo.storage.history.history_source import History
 from quorepo.v1 import commit_pb2, common_pb2, diff_pb2
 
 __all__ = [

@@ -27,9 +27,9 @@ from quorepo.rpc.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.commit_graph import parse_commit
 from quorepo.storage.git.ref_table import Block
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
-from quorepo.storage.history.source import History
-from quorepo.storage.packs import COMMIT
+from quorepo.storage.packs.pack_set import COMMIT
 from quorepo.v1 import ref_pb2
 
 __all__ = ["RefReadMethods"]

@@ -44,7 +44,7 @@ from quorepo.storage.git.refnames import check_ref_name
 from quorepo.storage.limits import exceeded_by_name
 from quorepo.storage.logs import work_for
 from quorepo.storage.names import normalize_path
-from quorepo.storage.packs import COMMIT
+from quorepo.storage.packs.pack_set import COMMIT
 from quorepo.v1 import common_pb2, errors_pb2, ref_pb2
 
 __all__ = ["Outcome", "RefUpdates"]

@@ -31,7 +31,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.git.refnames import check_ref_name
 from quorepo.storage.limits import StorageLimits, exceeded_by_name
-from quorepo.storage.packs import COMMIT
+from quorepo.storage.packs.pack_set import COMMIT
 from quorepo.v1 import common_pb2, ref_pb2
 
 __all__ = ["RefWrites", "branch_name", "ref_name", "revision_of"]

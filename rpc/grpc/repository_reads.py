@@ -17,8 +17,8 @@ from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.read_messages import check_count, fitting, read_timeout_s
 from quorepo.rpc.history import HistoryReads, head_of
 from quorepo.storage.errors import InvalidArgument, NotFound
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
-from quorepo.storage.history.source import History
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import repository_pb2
 

@@ -19,9 +19,14 @@ from urllib.parse import urlsplit
 
 from quorepo.rpc.imports.config import ImportsSection
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, QuorepoError, Rejected
-from quorepo.storage.frames import FRAME_BYTES_MAX, FRAME_HEADER, decode_frame, encode_frame
 from quorepo.storage.logs import level_of_workers, pass_on
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.workers.job_frames import (
+    FRAME_BYTES_MAX,
+    FRAME_HEADER,
+    decode_frame,
+    encode_frame,
+)
 
 __all__ = ["Fetched", "Source", "SourceFailed", "SourceNotAllowed", "fetch"]
 

@@ -3,10 +3,10 @@
     python -m quorepo.rpc.imports.source <process id of the parent> <log level>
 
 Owns what is asked of the server (dulwich speaks git) and every bound of that. One frame
-(storage/frames.py) comes in: `Request`. Frames go out: `{"received": bytes, "objects": n}` now and
-then, `{"refs": …}` before the pack, and last `{"done": …}` or `{"error": …}`. What the server sends
-is not trusted: the memory of this process is bounded, and the pack is verified elsewhere, as that
-of a push. Must not know repositories of ours.
+(storage/workers/job_frames.py) comes in: `Request`. Frames go out: `{"received": bytes, "objects":
+n}` now and then, `{"refs": …}` before the pack, and last `{"done": …}` or `{"error": …}`. What the
+server sends is not trusted: the memory of this process is bounded, and the pack is verified
+elsewhere, as that of a push. Must not know repositories of ours.
 """
 
 from __future__ import annotations
@@ -23,8 +23,8 @@ from pathlib import Path
 from typing import Any, cast
 from urllib.parse import urlsplit
 
-from quorepo.storage.frames import encode_frame, read_frame
 from quorepo.storage.logs import LogLevel, configure_logging, fields
+from quorepo.storage.workers.job_frames import encode_frame, read_frame
 
 __all__ = ["main"]
 

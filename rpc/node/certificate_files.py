@@ -25,8 +25,8 @@ from quorepo.cluster.peer.certificates import (
     read_certificates,
 )
 from quorepo.rpc.config import NodeConfig
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.layout import write_durably
 
 __all__ = ["DescribedCertificate", "described_certificates", "issue_files"]
 

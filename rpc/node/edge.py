@@ -22,11 +22,11 @@ from quorepo.rpc.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.repositories import Repositories
 from quorepo.rpc.small_replies import SmallReplies
 from quorepo.rpc.uploads import remove_abandoned_uploads
-from quorepo.storage.disk_space import DiskReserve
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
-from quorepo.storage.layout import GroupLayout
-from quorepo.storage.packs import PackCache
-from quorepo.storage.worker_pool import WorkerPool
+from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["open_edge"]
 

@@ -29,13 +29,13 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
+from quorepo.storage.disk.layout import COMMITS_KIND
 from quorepo.storage.errors import CorruptPack
 from quorepo.storage.git.derived import has_derived, read_derived, write_derived
 from quorepo.storage.git.entry_types import entry_types
-from quorepo.storage.layout import COMMITS_KIND
 from quorepo.storage.logs import fields
-from quorepo.storage.packs import COMMIT, PackFile, PackSet
-from quorepo.storage.patience import give_up
+from quorepo.storage.packs.pack_set import COMMIT, PackFile, PackSet
+from quorepo.storage.packs.patience import give_up
 
 __all__ = [
     "GRAPH_OBJECTS_MIN",

@@ -16,9 +16,9 @@ import time
 import uuid
 from pathlib import Path
 
-from quorepo.storage.layout import DERIVED_PREFIX, GroupLayout, derived_path
+from quorepo.storage.disk.layout import DERIVED_PREFIX, GroupLayout, derived_path
 from quorepo.storage.logs import fields
-from quorepo.storage.packs import PackFile
+from quorepo.storage.packs.pack_set import PackFile
 
 __all__ = ["has_derived", "read_derived", "remove_derived", "stage_derived", "write_derived"]
 

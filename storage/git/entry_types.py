@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from weakref import WeakKeyDictionary
 
-from quorepo.storage.packs import OFS_DELTA, REF_DELTA, PackFile, PackSet
+from quorepo.storage.packs.pack_set import OFS_DELTA, REF_DELTA, PackFile, PackSet
 
 __all__ = ["entry_types"]
 

@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import unquote_to_bytes
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
-from quorepo.storage.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 
 __all__ = ["FILTERS_COMBINED_MAX", "ObjectFilter", "parse_filter"]
 

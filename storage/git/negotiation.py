@@ -10,12 +10,12 @@ from collections.abc import Sequence
 from itertools import islice
 
 from quorepo.storage.git.commit_graph import is_at_hand
-from quorepo.storage.git.commits import CommitReader, existing
+from quorepo.storage.git.commit_reader import CommitReader, existing
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.reachability import VisibleObjects, check_wants
 from quorepo.storage.git.shallow import client_shallow, plan_shallow
 from quorepo.storage.git.walk import ancestors, wants_reach_common
-from quorepo.storage.packs import PackSet
+from quorepo.storage.packs.pack_set import PackSet
 
 __all__ = ["negotiate", "negotiate_at_once"]
 

@@ -13,7 +13,7 @@ from typing import Any
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.fetch_request import ObjectInfoRequest
 from quorepo.storage.git.pktline import FLUSH, encode
-from quorepo.storage.packs import PackSet
+from quorepo.storage.packs.pack_set import PackSet
 
 __all__ = ["object_info_answer", "object_info_arguments", "visible_sizes"]
 

@@ -14,7 +14,7 @@ from itertools import islice
 from pathlib import Path
 
 from quorepo.storage.errors import StorageFull
-from quorepo.storage.git.commits import CommitReader
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.filters import ObjectFilter
 from quorepo.storage.git.pack_entries import encode_distance, encode_header

@@ -24,12 +24,12 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from weakref import WeakKeyDictionary
 
+from quorepo.storage.disk.layout import CHANGES_KIND
 from quorepo.storage.git.commit_graph import CommitGraph, commit_graph_of
 from quorepo.storage.git.derived import read_derived, remove_derived
-from quorepo.storage.layout import CHANGES_KIND
 from quorepo.storage.logs import fields
-from quorepo.storage.packs import PackFile, PackSet
-from quorepo.storage.patience import give_up
+from quorepo.storage.packs.pack_set import PackFile, PackSet
+from quorepo.storage.packs.patience import give_up
 
 __all__ = [
     "CHANGES_OBJECTS_MIN",

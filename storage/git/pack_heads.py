@@ -12,7 +12,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.git.pack_output import HEADER_BYTES
-from quorepo.storage.packs import REF_DELTA, TYPE_NAMES, PackFile
+from quorepo.storage.packs.pack_set import REF_DELTA, TYPE_NAMES, PackFile
 
 __all__ = ["PackHead", "begins_with", "head_of"]
 

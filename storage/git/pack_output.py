@@ -10,7 +10,7 @@ from typing import BinaryIO
 
 from quorepo.storage.git.pack_result import PackResult, Part
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import PackFile
+from quorepo.storage.packs.packfile import PackFile
 
 __all__ = ["HEADER_BYTES", "PackOutput"]
 

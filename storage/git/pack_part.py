@@ -15,12 +15,12 @@ from collections.abc import Callable, Collection, Container, Iterable
 from dataclasses import dataclass, field
 from heapq import nlargest
 
-from quorepo.storage.git.commits import CommitReader
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.pack_changes import NOTHING, PackChanges, pack_changes
 from quorepo.storage.git.pack_entries import encode_distance, encode_header, split_ofs_delta
 from quorepo.storage.git.walk import CommitRange
-from quorepo.storage.packs import (
+from quorepo.storage.packs.pack_set import (
     BLOB,
     OFS_DELTA,
     REF_DELTA,

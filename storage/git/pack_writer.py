@@ -15,7 +15,7 @@ from itertools import islice
 from typing import BinaryIO
 
 from quorepo.storage.errors import DamagedPack
-from quorepo.storage.git.commits import tree_entry_pattern
+from quorepo.storage.git.commit_reader import tree_entry_pattern
 from quorepo.storage.git.deltas import make_delta
 from quorepo.storage.git.pack_entries import encode_distance, encode_header, split_ofs_delta
 from quorepo.storage.git.pack_heads import PackHead, begins_with, head_of
@@ -23,7 +23,7 @@ from quorepo.storage.git.pack_output import HEADER_BYTES, PackOutput
 from quorepo.storage.git.pack_part import PackPart, copy_part
 from quorepo.storage.git.pack_result import PackResult, Part
 from quorepo.storage.git.tree_changes import Selection
-from quorepo.storage.packs import (
+from quorepo.storage.packs.pack_set import (
     OFS_DELTA,
     REF_DELTA,
     TREE,

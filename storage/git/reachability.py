@@ -9,10 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from quorepo.storage.errors import NotFound
-from quorepo.storage.git.commits import CommitReader, tree_entry_pattern
+from quorepo.storage.git.commit_reader import CommitReader, tree_entry_pattern
+from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.git.walk import ancestors
-from quorepo.storage.packs import BLOB, COMMIT, TREE
-from quorepo.storage.tree_modes import KIND_OF
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE
 
 __all__ = ["VisibleObjects", "check_wants"]
 

@@ -2,7 +2,7 @@
 
 Owns the grammar of the command list (git's Documentation/gitprotocol-pack.txt, "Reference Update
 Request") and of the report. Decides nothing about refs: compare-and-swap, conflicts and
-permissions are the caller's, and the pack after the commands is `quorepo.storage.ingest`'s.
+permissions are the caller's, and the pack after the commands is `quorepo.storage.verify.ingest`'s.
 """
 
 from __future__ import annotations

@@ -10,15 +10,15 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable, Container, Iterable, Sequence
 
-from quorepo.storage.git.commits import CommitReader, Roots, tree_entry_pattern
+from quorepo.storage.git.commit_reader import CommitReader, Roots, tree_entry_pattern
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.filters import ObjectFilter
 from quorepo.storage.git.pack_part import part_of_range
 from quorepo.storage.git.shallow import client_shallow
 from quorepo.storage.git.tree_changes import Selection, TreeChanges
+from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.git.walk import CommitRange, commits_between
-from quorepo.storage.packs import BLOB, COMMIT, TAG, TREE
-from quorepo.storage.tree_modes import KIND_OF
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TAG, TREE
 
 __all__ = ["Selection", "select_objects"]
 

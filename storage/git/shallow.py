@@ -14,10 +14,10 @@ from dataclasses import dataclass
 from itertools import takewhile
 
 from quorepo.storage.errors import InvalidArgument
-from quorepo.storage.git.commits import CommitReader, Roots
+from quorepo.storage.git.commit_reader import CommitReader, Roots
 from quorepo.storage.git.fetch_request import INFINITE_DEPTH, FetchRequest
 from quorepo.storage.git.walk import ancestors, commits_between
-from quorepo.storage.packs import COMMIT
+from quorepo.storage.packs.pack_set import COMMIT
 
 __all__ = ["ShallowPlan", "client_shallow", "plan_shallow"]
 

@@ -2,7 +2,8 @@
 
 Most fetches are of a commit or two. Their pack is a matter of a millisecond, and asking a worker
 for it costs two. Owns what has to be open for that, and when a fetch turns out to be none of these
-(`storage/patience.py`). What is sent, and in which form, is decided where it is for all others.
+(`storage/packs/patience.py`). What is sent, and in which form, is decided where it is for all
+others.
 """
 
 from __future__ import annotations
@@ -12,14 +13,14 @@ from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.git.commit_graph import commit_graphs, is_at_hand, is_nearly_read
-from quorepo.storage.git.commits import Commit, CommitCache, CommitReader
+from quorepo.storage.git.commit_reader import Commit, CommitCache, CommitReader
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.pack_builder import may_be_thin
 from quorepo.storage.git.pack_writer import write_pack
 from quorepo.storage.git.selection import select_objects
-from quorepo.storage.open_packs import may_open, open_newest, open_packs
-from quorepo.storage.packs import PackSet
-from quorepo.storage.patience import charge, give_up
+from quorepo.storage.packs.open_packs import may_open, open_newest, open_packs
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.patience import charge, give_up
 
 __all__ = ["open_graph", "small_pack"]
 

@@ -13,12 +13,12 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Container, Sequence
 from dataclasses import dataclass, field
 
-from quorepo.storage.git.commits import CommitReader
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.pack_part import PackPart
 from quorepo.storage.git.tree_entries import Entry, Replaced, TreeEntries, sort_of
+from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.git.walk import CommitRange
-from quorepo.storage.packs import BLOB, COMMIT, TREE, PackFile
-from quorepo.storage.tree_modes import KIND_OF
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE, PackFile
 
 __all__ = ["Selection", "TreeChanges"]
 

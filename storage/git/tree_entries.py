@@ -12,9 +12,9 @@ from array import array
 from bisect import bisect_right
 from collections.abc import Collection, Sequence
 
-from quorepo.storage.packs import COMMIT, PackSet
-from quorepo.storage.tree_deltas import Entry, TreeEnds, ends_of
-from quorepo.storage.tree_modes import KIND_OF
+from quorepo.storage.git.tree_deltas import Entry, TreeEnds, ends_of
+from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.packs.pack_set import COMMIT, PackSet
 
 __all__ = [
     "Entry",

@@ -1,8 +1,8 @@
 """upload-pack: listing refs, and what a fetch asks for in terms of this repository's refs.
 
-Pure. Requests are read by `fetch_parser.py`, reading objects is the worker's business (`jobs.py`),
-the bytes of an answer are in `fetch_answer.py`; this module gives all of it to the edge. Refusals
-use git's words.
+Pure. Requests are read by `fetch_parser.py`, reading objects is the worker's business
+(`fetch_jobs.py`), the bytes of an answer are in `fetch_answer.py`; this module gives all of it to
+the edge. Refusals use git's words.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from typing import Any
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.bundle import bundle_uri_answer
+from quorepo.storage.git.base_bundle import bundle_uri_answer
 from quorepo.storage.git.fetch_answer import (
     error_frames,
     fetch_epilogue,

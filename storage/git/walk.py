@@ -11,7 +11,7 @@ import heapq
 from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
-from quorepo.storage.git.commits import CommitReader
+from quorepo.storage.git.commit_reader import CommitReader
 
 __all__ = ["CommitRange", "ancestors", "commits_between", "wants_reach_common"]
 

@@ -14,22 +14,22 @@ import heapq
 from collections.abc import Iterable, Sequence
 from weakref import WeakKeyDictionary
 
+from quorepo.storage.disk.layout import ROOTS_KIND
 from quorepo.storage.git.commit_graph import commit_graph_of, parse_commit
-from quorepo.storage.git.commits import CommitReader, Roots, tree_entry_pattern
+from quorepo.storage.git.commit_reader import CommitReader, Roots, tree_entry_pattern
 from quorepo.storage.git.derived import has_derived, read_derived, write_derived
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.git.walk import commits_between
-from quorepo.storage.layout import ROOTS_KIND
-from quorepo.storage.pack_roots import (
+from quorepo.storage.packs.pack_roots import (
     ROOTS_OBJECTS_MIN,
     PackRoots,
     decode_roots,
     encode_roots,
     roots_of,
 )
-from quorepo.storage.packs import COMMIT, TAG, TREE, PackFile, PackSet
-from quorepo.storage.tree_modes import KIND_OF
+from quorepo.storage.packs.pack_set import COMMIT, TAG, TREE, PackFile, PackSet
 
 __all__ = [
     "PackRoots",

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import IO
 
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.history.source import History
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.trees import Listed, list_tree
 
 __all__ = ["FORMATS", "write_archive"]

@@ -12,10 +12,10 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from quorepo.storage.history.changes import changed_paths
+from quorepo.storage.history.changed_paths import changed_paths
+from quorepo.storage.history.history_source import History, Hunk, TooMuchWork, mode_number
 from quorepo.storage.history.hunks import hunks
 from quorepo.storage.history.renames import RenameOptions, find_source
-from quorepo.storage.history.source import History, Hunk, TooMuchWork, mode_number
 from quorepo.storage.history.versions import Versions
 from quorepo.storage.history.wanted_lines import WantedLines, add_lines
 

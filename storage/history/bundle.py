@@ -12,7 +12,7 @@ from typing import IO
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.pack_builder import build_pack
-from quorepo.storage.history.source import History
+from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
 
 __all__ = ["write_bundle"]

@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from typing import Any
 
 from quorepo.storage.errors import CorruptPack, DamagedPack
-from quorepo.storage.fsck import Fsck
-from quorepo.storage.fsck_policy import FsckPolicy
-from quorepo.storage.history.source import History
-from quorepo.storage.packs import COMMIT, TAG, TREE, TYPE_NAMES, PackFile
+from quorepo.storage.history.history_source import History
+from quorepo.storage.packs.pack_set import COMMIT, TAG, TREE, TYPE_NAMES, PackFile
+from quorepo.storage.verify.fsck import Fsck
+from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 __all__ = ["check_everything"]
 

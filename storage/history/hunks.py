@@ -13,7 +13,7 @@ from pygit2.enums import DiffOption, Option
 
 from quorepo.storage.common_bytes import common_end
 from quorepo.storage.history.common_lines import needless_head
-from quorepo.storage.history.source import Hunk
+from quorepo.storage.history.history_source import Hunk
 
 __all__ = ["hunks"]
 

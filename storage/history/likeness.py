@@ -9,8 +9,8 @@ from __future__ import annotations
 import re
 from collections import Counter
 
-from quorepo.storage.history.changes import Side
-from quorepo.storage.history.source import History
+from quorepo.storage.history.changed_paths import Side
+from quorepo.storage.history.history_source import History
 
 __all__ = ["SCORE_MAX", "Likeness"]
 

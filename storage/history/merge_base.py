@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Iterable, Sequence
 
-from quorepo.storage.history.source import History
+from quorepo.storage.history.history_source import History
 
 __all__ = ["containing", "is_ancestor", "merge_bases"]
 

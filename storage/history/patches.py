@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import pygit2
 from pygit2.enums import DiffOption
 
-from quorepo.storage.history.changes import Change, Side
-from quorepo.storage.history.source import History
+from quorepo.storage.history.changed_paths import Change, Side
+from quorepo.storage.history.history_source import History
 
 __all__ = ["FilePatch", "file_patch", "is_binary", "quoted"]
 

@@ -13,18 +13,19 @@ import itertools
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from quorepo.storage.cpu_time import CpuBudget, CpuTimeSpent
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.fsck_policy import FsckPolicy
-from quorepo.storage.history import merge_base, walk
-from quorepo.storage.history.changes import Change, PathFilter, Side, changed_paths
+from quorepo.storage.history import log_walk as walk
+from quorepo.storage.history import merge_base
+from quorepo.storage.history.changed_paths import Change, PathFilter, Side, changed_paths
 from quorepo.storage.history.checkup import check_everything
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import file_patch
 from quorepo.storage.history.patterns import compile_pattern
 from quorepo.storage.history.renames import RenameOptions, find_renames
 from quorepo.storage.history.search import search
-from quorepo.storage.history.source import History
 from quorepo.storage.history.trees import lfs_pointer, list_tree
+from quorepo.storage.verify.fsck_policy import FsckPolicy
+from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
 
 __all__ = ["ANSWERS", "WORKER_ONLY", "answer", "change_to_json", "diff_changes", "raw"]
 

@@ -10,9 +10,9 @@ from collections import Counter
 from dataclasses import dataclass
 from typing import TypeVar
 
-from quorepo.storage.history.changes import Change, Side
+from quorepo.storage.history.changed_paths import Change, Side
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.likeness import SCORE_MAX, Likeness
-from quorepo.storage.history.source import History
 
 __all__ = ["RenameOptions", "find_renames", "find_source"]
 

@@ -16,8 +16,8 @@ from binascii import unhexlify
 from collections.abc import Callable
 
 from quorepo.storage.errors import InvalidArgument, NotFound
-from quorepo.storage.history.source import History
-from quorepo.storage.packs import BLOB, COMMIT, TAG, TREE, TYPE_NAMES
+from quorepo.storage.history.history_source import History
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TAG, TREE, TYPE_NAMES
 
 __all__ = ["REVISION_BYTES_MAX", "AmbiguousObject", "peel", "resolve", "shown"]
 

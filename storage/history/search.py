@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from quorepo.storage.cpu_time import CpuBudget
-from quorepo.storage.history.changes import PathFilter
+from quorepo.storage.history.changed_paths import PathFilter
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import is_binary
 from quorepo.storage.history.patterns import Pattern
-from quorepo.storage.history.source import History
 from quorepo.storage.history.trees import list_tree
+from quorepo.storage.workers.cpu_time import CpuBudget
 
 __all__ = ["search"]
 

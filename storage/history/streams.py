@@ -18,9 +18,9 @@ from quorepo.storage.errors import LimitExceeded
 from quorepo.storage.history.archive import write_archive
 from quorepo.storage.history.blame import blame, count_lines
 from quorepo.storage.history.bundle import write_bundle
+from quorepo.storage.history.history_source import History, TooMuchWork
 from quorepo.storage.history.patches import file_patch
 from quorepo.storage.history.questions import change_to_json, diff_changes, raw
-from quorepo.storage.history.source import History, TooMuchWork
 
 __all__ = [
     "CHUNK_BYTES",

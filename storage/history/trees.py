@@ -9,7 +9,7 @@ import re
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from quorepo.storage.history.source import ENTRIES_PER_STEP, History, is_folder, mode_number
+from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History, is_folder, mode_number
 
 __all__ = ["LfsPointer", "Listed", "lfs_pointer", "list_tree"]
 

@@ -7,8 +7,8 @@ of what each commit of a pack changed, where there is one, else by the trees. Mu
 from __future__ import annotations
 
 from quorepo.storage.git.pack_changes import NOTHING, PackChanges, pack_changes
-from quorepo.storage.history.source import History, is_folder
-from quorepo.storage.packs import PackFile
+from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.packs.pack_set import PackFile
 
 __all__ = ["Versions"]
 

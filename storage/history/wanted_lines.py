@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from quorepo.storage.history.source import Hunk
+from quorepo.storage.history.history_source import Hunk
 
 __all__ = ["WantedLines", "add_lines"]
 

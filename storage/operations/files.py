@@ -10,8 +10,8 @@ import dataclasses
 from collections.abc import Iterable
 
 from quorepo.storage.errors import AlreadyExists, InvalidArgument, NotFound, Rejected
-from quorepo.storage.operations.objects import NewObjects, encode_tree
-from quorepo.storage.packs import BLOB, TREE
+from quorepo.storage.operations.new_objects import NewObjects, encode_tree
+from quorepo.storage.packs.pack_set import BLOB, TREE
 
 __all__ = ["Action", "edit"]
 

@@ -12,14 +12,14 @@ from typing import Any
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.failpoints import failpoint
+from quorepo.storage.history.history_source import Caches, History
+from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.history.merge_base import merge_bases
-from quorepo.storage.history.source import Caches, History
-from quorepo.storage.history.walk import LogQuery, commits_of
 from quorepo.storage.operations.commit_words import words_of
-from quorepo.storage.operations.contents import Contents
-from quorepo.storage.operations.objects import NewObjects
+from quorepo.storage.operations.content_merges import Contents
+from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.threeway import Conflict, ThreeWay
-from quorepo.storage.packs import TREE
+from quorepo.storage.packs.pack_set import TREE
 
 __all__ = ["KINDS"]
 

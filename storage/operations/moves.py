@@ -12,9 +12,9 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
-from quorepo.storage.history.changes import Change, Side
+from quorepo.storage.history.changed_paths import Change, Side
+from quorepo.storage.history.history_source import History, TooMuchWork, is_folder
 from quorepo.storage.history.likeness import SCORE_MAX, Likeness
-from quorepo.storage.history.source import History, TooMuchWork, is_folder
 
 __all__ = ["COMPARED_BYTES_MAX", "Effort", "Move", "find_moves"]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from quorepo.storage.operations.objects import NewObjects, encode_tree
-from quorepo.storage.packs import TREE
+from quorepo.storage.operations.new_objects import NewObjects, encode_tree
+from quorepo.storage.packs.pack_set import TREE
 
 __all__ = ["Entry", "rewritten"]
 

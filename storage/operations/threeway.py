@@ -1,7 +1,8 @@
 """Three-way merges of trees, path by path, as git's merge-ort does them.
 
 Owns what becomes of a path that both sides changed. Where moved files are is moves.py's matter, and
-lines are contents.py's. Only folders that differ are read, and objects are made in `NewObjects`.
+lines are content_merges.py's. Only folders that differ are read, and objects are made in
+`NewObjects`.
 """
 
 from __future__ import annotations
@@ -9,13 +10,13 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TypeVar
 
-from quorepo.storage.history.changes import Side, changed_paths
-from quorepo.storage.history.source import History
-from quorepo.storage.operations.contents import Contents
+from quorepo.storage.history.changed_paths import Side, changed_paths
+from quorepo.storage.history.history_source import History
+from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.moves import Effort, Move, find_moves
-from quorepo.storage.operations.objects import NewObjects
+from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import Entry, rewritten
-from quorepo.storage.packs import BLOB
+from quorepo.storage.packs.pack_set import BLOB
 
 __all__ = ["Conflict", "ThreeWay"]
 

@@ -32,8 +32,8 @@ from bench.raw_fetch import (
     pack_of,
 )
 from bench.streaming_peer import StreamingPeer
+from quorepo.storage.disk.layout import CHANGES_KIND, derived_path
 from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
-from quorepo.storage.layout import CHANGES_KIND, derived_path
 
 BYTES_GOAL = 1.5
 _DERIVED_WAIT_S = 300.0

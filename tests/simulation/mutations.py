@@ -37,7 +37,7 @@ from quorepo.cluster.raft import (
 )
 from quorepo.cluster.snapshot import staging
 from quorepo.cluster.state import machine, store
-from quorepo.storage import layout
+from quorepo.storage.disk import layout
 
 __all__ = ["MUTATIONS", "NARROW", "apply_mutation", "hunt"]
 

@@ -20,7 +20,7 @@ from quorepo.cluster.peer.held import HeldPacks
 from quorepo.cluster.peer.pack_files import sweep_temporary
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 from simulation.disk import VirtualDisk, VirtualPath
 from simulation.events import Violation
 

@@ -24,7 +24,7 @@ from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.cluster.state.machine import Position
 from quorepo.cluster.state.store import FileActions, StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 
 __all__ = ["FileState", "MemoryState", "ReplicaState", "WatchedStore", "scratch_folder"]
 

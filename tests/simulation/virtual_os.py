@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from quorepo.cluster.raft import durable, journal, recovery
-from quorepo.storage import inventory, layout, syncing, unsynced_packs
+from quorepo.storage.disk import inventory, layout, syncing, unsynced_packs
 from simulation.disk import Inode, VirtualDisk, VirtualPath
 
 __all__ = ["VirtualOs", "install"]

@@ -14,7 +14,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message_factory import GetMessageClass
 
 from quorepo.cluster.state.reader import StateReader
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.v1 import import_pb2
 from support.api_writes import all_methods
 from support.demo import Demo

@@ -16,9 +16,9 @@ from quorepo.cluster.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.core_client import NeededAgain, Position, check_result
+from quorepo.storage.disk.inventory import held_packs
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import CorruptPack, OutcomeUnknown, Rejected, Unavailable
-from quorepo.storage.inventory import held_packs
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.limits import StorageLimits
 
 __all__ = ["FakeCore"]

@@ -21,8 +21,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
 
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git import jobs, receive_pack, upload_pack
+from quorepo.storage.git import fetch_jobs as jobs
+from quorepo.storage.git import receive_pack, upload_pack
 from quorepo.storage.git.advertise import (
     RefsView,
     advertise_capabilities_v2,
@@ -31,9 +33,8 @@ from quorepo.storage.git.advertise import (
 )
 from quorepo.storage.git.negotiation import negotiate_at_once
 from quorepo.storage.git.pktline import FLUSH, encode, error_packet
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs import PackSet, describe
+from quorepo.storage.packs.pack_set import PackSet, describe
 from support.git import ENVIRONMENT, git
 
 _names = itertools.count()

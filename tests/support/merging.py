@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from quorepo.storage.consolidate import merge_packs
-from quorepo.storage.ingest import IngestResult
-from quorepo.storage.layout import promote_pack, retire_packs
+from quorepo.storage.disk.layout import promote_pack, retire_packs
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.packs import PackSet, describe
+from quorepo.storage.packs.pack_set import PackSet, describe
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
+from quorepo.storage.upkeep.consolidate import merge_packs
+from quorepo.storage.verify.ingest import IngestResult
 from support.histories import random_repository
 from support.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 

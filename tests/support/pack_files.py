@@ -27,8 +27,8 @@ from quorepo.cluster.peer.pack_files import sweep_temporary
 from quorepo.cluster.raft.entries import COMMAND
 from quorepo.cluster.state.pack_table import live_packs
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.inventory import repository_ids, repository_packs
-from quorepo.storage.layout import GroupLayout, pack_copies
+from quorepo.storage.disk.inventory import repository_ids, repository_packs
+from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from support.every_failpoint import at_every_failpoint
 from support.forgetful_folder import ForgetfulFolder
 from support.state_log import Body, transaction, update

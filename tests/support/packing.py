@@ -13,8 +13,7 @@ import zlib
 from collections.abc import Sequence
 from pathlib import Path
 
-from quorepo.storage.ingest import FsckPolicy, IngestResult, Tip, ingest_pack
-from quorepo.storage.layout import (
+from quorepo.storage.disk.layout import (
     GroupLayout,
     ensure_repository,
     new_repository_id,
@@ -22,8 +21,9 @@ from quorepo.storage.layout import (
 )
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import OFS_DELTA, REF_DELTA, TYPE_NAMES
-from quorepo.storage.packs import PackCache, PackSet
+from quorepo.storage.packs.pack_set import PackCache, PackSet
+from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, TYPE_NAMES
+from quorepo.storage.verify.ingest import FsckPolicy, IngestResult, Tip, ingest_pack
 from support.git import ENVIRONMENT
 
 IDENT = b"A U Thor <author@example.com> 1700000000 +0000"

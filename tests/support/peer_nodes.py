@@ -24,8 +24,8 @@ from quorepo.cluster.peer.server import PeerServer
 from quorepo.cluster.peer.transport import PeerTransport, TransportLimits
 from quorepo.cluster.raft.poller import Connection, Poller
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
-from quorepo.storage.layout import GroupLayout
 from support.peer_certificates import credentials_of
 from support.waiting import PATIENCE_S
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from pathlib import Path
 
-from quorepo.storage.history.source import History
+from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
 from support.packing import PackStore, git_bytes
 

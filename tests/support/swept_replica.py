@@ -21,7 +21,7 @@ from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.sweep import Retention, Sweeper
-from quorepo.storage.layout import GroupLayout, fsync_dir, fsync_file
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from support.state_log import Log
 
 __all__ = ["GROUP", "QUARANTINE_S", "RETIRED_S", "SweptReplica", "stage_pack"]

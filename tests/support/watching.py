@@ -12,7 +12,7 @@ import grpc
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import TransactionRow
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.v1 import event_pb2, event_pb2_grpc
 from support.demo import Demo
 from support.waiting import eventually

@@ -16,7 +16,7 @@ from support.demo import Demo
 from support.git import ENVIRONMENT, WorkTree, git, refs_of
 from support.packing import PackWriter, copy, delta, insert, object_id
 
-from quorepo.storage.packfile import BLOB
+from quorepo.storage.packs.packfile import BLOB
 
 pytestmark = pytest.mark.system
 

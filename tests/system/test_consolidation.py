@@ -28,12 +28,12 @@ from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.core_client import CoreClient, PacksChanged
-from quorepo.storage.consolidate import merge_packs
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Rejected, Unavailable
-from quorepo.storage.ingest import IngestResult
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs import PackCache
+from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.upkeep.consolidate import merge_packs
+from quorepo.storage.verify.ingest import IngestResult
 
 pytestmark = pytest.mark.system
 

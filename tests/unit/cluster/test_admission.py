@@ -23,6 +23,7 @@ from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.state.commands import rejection
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -31,7 +32,6 @@ from quorepo.storage.errors import (
     Rejected,
     Unavailable,
 )
-from quorepo.storage.layout import GroupLayout
 
 ADDRESS = "n1:7423"
 

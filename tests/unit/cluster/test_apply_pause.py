@@ -13,7 +13,7 @@ from support.state_log import Log
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.peer.held import HeldPacks
 from quorepo.cluster.raft.interface import Entry
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 
 GROUP = 1
 

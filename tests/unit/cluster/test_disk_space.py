@@ -15,8 +15,8 @@ from prometheus_client import CollectorRegistry
 from quorepo.cluster.disk_probe import DiskProbe
 from quorepo.cluster.disk_watch import DiskWatch
 from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.storage import disk_space
-from quorepo.storage.disk_space import DiskReserve, keep_spare, make_room
+from quorepo.storage.disk import disk_space
+from quorepo.storage.disk.disk_space import DiskReserve, keep_spare, make_room
 from quorepo.storage.errors import StorageFull
 
 RESERVE = 1000

@@ -32,11 +32,11 @@ from quorepo.cluster.state.levels import LEVEL, level_of
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
-from quorepo.storage import layout as layout_module
+from quorepo.storage.disk import layout as layout_module
+from quorepo.storage.disk.layout import GroupLayout, promote_pack
+from quorepo.storage.disk.unsynced_packs import sync_packs
 from quorepo.storage.errors import FatalError, Unavailable
-from quorepo.storage.layout import GroupLayout, promote_pack
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.unsynced_packs import sync_packs
 
 GROUP = 1
 REPOSITORY = transaction().repository_id

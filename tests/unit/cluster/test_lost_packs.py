@@ -19,10 +19,10 @@ from quorepo.cluster.pack_repair import PackRepair
 from quorepo.cluster.peer.held import HeldPacks
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedPack, Unavailable
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs import PackSet, describe
+from quorepo.storage.packs.pack_set import PackSet, describe
 
 GROUP = 1
 OTHER = "s" * 32

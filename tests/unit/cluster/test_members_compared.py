@@ -25,7 +25,7 @@ from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.sweep import Retention
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 
 GROUP = 1
 PAGE = 2

@@ -27,7 +27,7 @@ from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
 
 GROUP = 1

@@ -18,14 +18,14 @@ from quorepo.cluster.peer.held import HeldPacks
 from quorepo.cluster.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
-from quorepo.storage.consolidate import merge_packs
+from quorepo.storage.disk.layout import retire_repository
 from quorepo.storage.errors import CorruptPack, DamagedPack, InvalidArgument, Unavailable
-from quorepo.storage.ingest import IngestResult
-from quorepo.storage.jobs import run_job
-from quorepo.storage.layout import retire_repository
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.packs import PackCache
+from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
+from quorepo.storage.upkeep.consolidate import merge_packs
+from quorepo.storage.verify.ingest import IngestResult
+from quorepo.storage.workers.jobs import run_job
 
 GROUP = 1
 

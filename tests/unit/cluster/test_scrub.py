@@ -31,11 +31,11 @@ from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.rpc import config as node_config
 from quorepo.rpc.node import core_main
 from quorepo.storage import garbage, logs
+from quorepo.storage.disk.layout import GroupLayout, ensure_repository, retire_repository
+from quorepo.storage.disk.suspects import take_suspects
 from quorepo.storage.errors import DamagedPack, Unavailable
-from quorepo.storage.layout import GroupLayout, ensure_repository, retire_repository
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs import PackCache
-from quorepo.storage.suspects import take_suspects
+from quorepo.storage.packs.pack_set import PackCache
 
 GROUP = 1
 CONTENTS = [b"the first pack" * 1000, b"the second pack" * 2000]

@@ -21,8 +21,8 @@ from quorepo.cluster.snapshot.receiver import SnapshotReceiver
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
 
 GROUP = 1

@@ -19,16 +19,16 @@ from support.state_log import pack as pretended_pack
 
 import quorepo.cluster.snapshot.staging
 import quorepo.cluster.state.generations
-import quorepo.storage.layout
+import quorepo.storage.disk.layout
 from quorepo.cluster.raft.group_log import GroupLog
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION, StagedSnapshot, finish_interrupted
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack
 from quorepo.storage.errors import CorruptPack, InvalidArgument
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
-from quorepo.storage.layout import GroupLayout, ensure_repository, promote_pack
 from quorepo.storage.objectformat import ObjectFormat
 
 GROUP = 1
@@ -243,7 +243,7 @@ def test_a_pack_that_repositories_share_is_linked_without_a_search_for_it(
     places = staged.packs()
     forks = [place._replace(repository_id="b" * 32) for place in places]
     monkeypatch.setattr(staged, "packs", lambda: [*places, *forks])
-    monkeypatch.setattr(quorepo.storage.layout, "_all_folders", lambda _: iter(()))
+    monkeypatch.setattr(quorepo.storage.disk.layout, "_all_folders", lambda _: iter(()))
     staged.put_into_force()
     for place in (*places, *forks):
         assert all(path.exists() for path in layout.pack_paths(place.repository_id, place.digest))
@@ -258,7 +258,9 @@ def written_out(*modules: object) -> list[str]:
 STEPS = [
     name
     for name in written_out(
-        quorepo.cluster.snapshot.staging, quorepo.cluster.state.generations, quorepo.storage.layout
+        quorepo.cluster.snapshot.staging,
+        quorepo.cluster.state.generations,
+        quorepo.storage.disk.layout,
     )
     if not name.startswith(
         ("snapshot.recover.", "layout.retire", "layout.unretire", "layout.store.", "state.create.")

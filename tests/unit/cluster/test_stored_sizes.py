@@ -10,7 +10,7 @@ from quorepo.cluster.metrics import ClusterMetrics
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.stored_sizes import StoredSizes
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 
 MAIN = "refs/heads/main"
 PACK_BYTES = [pack(n).pack_bytes + pack(n).index_bytes for n in range(3)]

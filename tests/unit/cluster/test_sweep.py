@@ -19,14 +19,14 @@ from support.state_log import (
 from support.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica, stage_pack
 
 import quorepo.cluster.sweep
-import quorepo.storage.inventory
-import quorepo.storage.layout
+import quorepo.storage.disk.inventory
+import quorepo.storage.disk.layout
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.sweep import sweep_uploads
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.layout import retire_repository
+from quorepo.storage.disk.layout import retire_repository
 
 
 class Replica(SweptReplica):
@@ -280,13 +280,13 @@ def test_a_repository_that_is_deleted_during_a_sweep_does_not_end_the_node(
     push(replica, 1)
     abandoned = replica.stage(2)
     replica.wait(2 * QUARANTINE_S)
-    look = quorepo.storage.inventory._named_packs
+    look = quorepo.storage.disk.inventory._named_packs
 
     def just_retired(folder: Path) -> set[bytes]:
         retire_repository(replica.layout, REPOSITORY)  # apply asks for no lock
         return look(folder)
 
-    monkeypatch.setattr(quorepo.storage.inventory, "_named_packs", just_retired)
+    monkeypatch.setattr(quorepo.storage.disk.inventory, "_named_packs", just_retired)
     replica.sweep()
     assert not replica.staged(abandoned)
     assert not replica.layout.repository(REPOSITORY).exists()
@@ -319,13 +319,13 @@ def test_the_link_that_a_fork_is_making_of_an_old_pack_is_no_abandoned_upload(
     digest = push(replica, 1)
     for path in replica.layout.pack_paths(REPOSITORY, digest):
         os.utime(path, (1, 1))
-    sync, swept = quorepo.storage.layout.fsync_file, []
+    sync, swept = quorepo.storage.disk.layout.fsync_file, []
 
     def sweep_between_link_and_rename(file: Path) -> None:
         sync(file)
         swept.append(sweep_uploads(replica.layout, GROUP, 3600.0))
 
-    monkeypatch.setattr(quorepo.storage.layout, "fsync_file", sweep_between_link_and_rename)
+    monkeypatch.setattr(quorepo.storage.disk.layout, "fsync_file", sweep_between_link_and_rename)
     replica.commit(log_pb2.ForkRepository(repository_id="f" * 32, source_id=REPOSITORY))
     assert swept == [0, 0]
     assert replica.stored(digest, "f" * 32)

@@ -12,9 +12,9 @@ from support.git_http import StoredRepository
 
 from quorepo.storage.git import commit_graph
 from quorepo.storage.git.commit_graph import Commit, commit_graphs
-from quorepo.storage.git.commits import CommitReader
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.walk import ancestors, commits_between
-from quorepo.storage.packs import PackCache, PackSet
+from quorepo.storage.packs.pack_set import PackCache, PackSet
 
 
 @pytest.fixture

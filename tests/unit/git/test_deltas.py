@@ -8,7 +8,7 @@ from dulwich.pack import apply_delta
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorepo.storage.git.commits import tree_entry_pattern
+from quorepo.storage.git.commit_reader import tree_entry_pattern
 from quorepo.storage.git.deltas import make_delta
 
 ENTRIES = tree_entry_pattern(20)

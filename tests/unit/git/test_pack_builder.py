@@ -18,7 +18,7 @@ from support.git_http import StoredRepository
 
 from quorepo.storage.errors import StorageFull
 from quorepo.storage.git import upload_pack
-from quorepo.storage.git.commits import CommitReader
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.negotiation import negotiate
 from quorepo.storage.git.pack_builder import (
@@ -29,8 +29,8 @@ from quorepo.storage.git.pack_builder import (
 )
 from quorepo.storage.git.selection import Selection
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import OFS_DELTA, PackFile, parse_entry_header
-from quorepo.storage.packs import PackSet
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import OFS_DELTA, PackFile, parse_entry_header
 
 SHA1 = ObjectFormat.SHA1
 

@@ -7,7 +7,7 @@ from support.git import git
 from support.git_http import StoredRepository
 
 from quorepo.storage.errors import NotFound
-from quorepo.storage.git.commits import CommitReader
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.fetch_request import FetchRequest
 from quorepo.storage.git.negotiation import negotiate
 from quorepo.storage.git.reachability import VisibleObjects, check_wants

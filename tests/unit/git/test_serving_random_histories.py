@@ -24,7 +24,7 @@ from quorepo.storage.git import pack_changes, pack_part, pack_writer, whole_pack
 from quorepo.storage.git.pack_changes_build import write_pack_changes
 from quorepo.storage.git.pktline import FLUSH, Marker, PktLineReader, encode
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import OFS_DELTA, REF_DELTA, PackFile
+from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, PackFile
 
 pytestmark = pytest.mark.thorough
 

@@ -12,13 +12,14 @@ import pytest
 from support.git import git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git import jobs, pack_output, pack_writer, whole_pack
-from quorepo.storage.git.commits import CommitReader
+from quorepo.storage.git import fetch_jobs as jobs
+from quorepo.storage.git import pack_output, pack_writer, whole_pack
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.fetch_request import FetchRequest
 from quorepo.storage.git.filters import parse_filter
 from quorepo.storage.git.upload_pack import job_arguments
 from quorepo.storage.git.whole_pack import PackRoots, pack_roots, reaches_all
-from quorepo.storage.packs import PackCache, PackSet
+from quorepo.storage.packs.pack_set import PackCache, PackSet
 
 
 @pytest.fixture

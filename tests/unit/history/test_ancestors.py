@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from quorepo.storage.git.commits import Commit
+from quorepo.storage.git.commit_reader import Commit
 from quorepo.storage.history.ancestors import Ancestors
-from quorepo.storage.patience import TooMuchWork
+from quorepo.storage.packs.patience import TooMuchWork
 
 LINE = [bytes([number]) * 20 for number in range(50)]
 COMMITS = {

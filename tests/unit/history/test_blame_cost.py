@@ -7,7 +7,7 @@ from pathlib import Path
 from support.packing import PackStore, git_bytes
 
 from quorepo.storage.history.blame import blame
-from quorepo.storage.history.source import Caches, History
+from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.objectformat import ObjectFormat
 
 OTHERS = 300

@@ -13,10 +13,10 @@ from hypothesis import strategies as st
 from support.stored_histories import StoredHistory
 
 from quorepo.storage.history.blame import blame, count_lines
-from quorepo.storage.history.changes import Change, PathFilter, changed_paths
+from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import file_patch, quoted
 from quorepo.storage.history.renames import RenameOptions, find_renames
-from quorepo.storage.history.source import History
 
 FEW = settings(max_examples=6, deadline=None, suppress_health_check=list(HealthCheck))
 FILE_BYTES_MAX = 1 << 20

@@ -23,6 +23,7 @@ from quorepo.rpc.core_client import CoreClient, RepositoryDeleted, Reverify
 from quorepo.rpc.node.edge import open_edge
 from quorepo.rpc.proposals_config import ProposalsSection
 from quorepo.rpc.rejections import MembersTooOld, RequestExpired
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,
@@ -32,7 +33,6 @@ from quorepo.storage.errors import (
     QuorepoError,
     Unavailable,
 )
-from quorepo.storage.layout import GroupLayout
 
 COMMAND = log_pb2.Command(version=1, request_id=b"r" * 16)
 APPLIED = core_pb2.ProposeResponse(

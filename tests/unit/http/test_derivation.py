@@ -14,7 +14,7 @@ from support.waiting import eventually
 
 from quorepo.rpc import derivation
 from quorepo.rpc.derivation import Derivation
-from quorepo.storage.layout import CHANGES_KIND
+from quorepo.storage.disk.layout import CHANGES_KIND
 
 
 def test_a_pushed_pack_is_given_its_table_in_every_repository_and_a_fetch_hit_is_counted(

@@ -9,7 +9,7 @@ import pytest
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree, clone, refs_of
 
-from quorepo.storage.disk_space import RESERVE_KEY, DiskReserve
+from quorepo.storage.disk.disk_space import RESERVE_KEY, DiskReserve
 
 
 @pytest.fixture(scope="module")

@@ -17,7 +17,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.packfile import BLOB
+from quorepo.storage.packs.packfile import BLOB
 
 NARROW: dict[str, Any] = {
     "push_bytes_max": 20_000,

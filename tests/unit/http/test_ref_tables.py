@@ -10,7 +10,7 @@ from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree, git
 
 from quorepo.rpc import ref_tables
-from quorepo.storage.packs import PackSet
+from quorepo.storage.packs.pack_set import PackSet
 
 
 @pytest.fixture(autouse=True)

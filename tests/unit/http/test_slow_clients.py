@@ -33,7 +33,7 @@ from quorepo.rpc.fetch_cache import FetchCache
 from quorepo.rpc.fetch_files import FetchFiles
 from quorepo.rpc.small_replies import SmallReplies
 from quorepo.rpc.uploads import Incoming
-from quorepo.storage.disk_space import RESERVE_KEY, DiskReserve
+from quorepo.storage.disk.disk_space import RESERVE_KEY, DiskReserve
 from quorepo.storage.errors import LimitExceeded, StorageFull, Unavailable
 from quorepo.storage.limits import StorageLimits
 

@@ -17,7 +17,7 @@ from quorepo.rpc.small_replies import SmallReplies, SmallReply
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.fetch_request import FetchRequest
 from quorepo.storage.git.small_fetch import small_pack
-from quorepo.storage.patience import TooMuchWork
+from quorepo.storage.packs.patience import TooMuchWork
 
 
 def test_small_replies_are_kept_within_their_limit() -> None:

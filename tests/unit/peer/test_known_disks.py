@@ -17,8 +17,8 @@ from quorepo.cluster.peer import known
 from quorepo.cluster.peer.known import KnownDisks
 from quorepo.cluster.raft.heard import Heard
 from quorepo.internal.v1 import peer_pb2
+from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError
-from quorepo.storage.layout import write_durably
 
 REPLICA = "n3@d1"
 ADDRESS = "127.0.0.1:1"

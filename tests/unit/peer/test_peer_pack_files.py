@@ -18,8 +18,8 @@ from quorepo.cluster.peer import held as held_module
 from quorepo.cluster.peer.held import HeldPacks
 from quorepo.cluster.peer.pack_files import PackReader, PackWriter, sweep_temporary
 from quorepo.internal.v1 import peer_pb2
-from quorepo.storage.inventory import held_packs
-from quorepo.storage.layout import GroupLayout, ensure_repository, fsync_dir, promote_pack
+from quorepo.storage.disk.inventory import held_packs
+from quorepo.storage.disk.layout import GroupLayout, ensure_repository, fsync_dir, promote_pack
 from quorepo.storage.objectformat import ObjectFormat
 
 
@@ -91,7 +91,7 @@ CRASHING = """
 import sys
 from quorepo.cluster.peer.pack_files import PackWriter
 from quorepo.internal.v1 import peer_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 from pathlib import Path
 header = peer_pb2.PackHeader.FromString(bytes.fromhex(sys.argv[2]))
 writer = PackWriter(GroupLayout(Path(sys.argv[1]), 1), header)
@@ -151,7 +151,7 @@ def test_held_packs_know_quarantine_and_repositories(layout: GroupLayout) -> Non
 
 
 def test_removed_pack_is_still_given_to_whoever_catches_up(layout: GroupLayout) -> None:
-    from quorepo.storage.layout import retire_packs
+    from quorepo.storage.disk.layout import retire_packs
 
     header = header_of(b"PACK", b"index")
     for path, content in zip(

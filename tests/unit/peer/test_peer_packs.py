@@ -20,8 +20,8 @@ from quorepo.cluster.peer.held import PackLost
 from quorepo.cluster.peer.packs import PackLimits
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage import failpoints
+from quorepo.storage.disk.layout import ensure_repository, promote_pack
 from quorepo.storage.errors import FatalError, InvalidArgument, NotFound, StorageFull, Unavailable
-from quorepo.storage.layout import ensure_repository, promote_pack
 from quorepo.storage.objectformat import ObjectFormat
 
 SMALL = make_pack(b"PACK" + bytes(3000), b"index" * 100)

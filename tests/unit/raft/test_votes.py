@@ -20,8 +20,8 @@ from simulation.virtual_os import VirtualOs
 from quorepo.cluster.raft import durable
 from quorepo.cluster.raft.durable import REPLACE_EDGES
 from quorepo.cluster.raft.votes import REPLACE, VoteFile
-from quorepo.storage import disk_space
-from quorepo.storage.disk_space import keep_spare
+from quorepo.storage.disk import disk_space
+from quorepo.storage.disk.disk_space import keep_spare
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import enabled
 

@@ -18,7 +18,7 @@ from quorepo.rpc.demo.layout import prepare
 from quorepo.rpc.node import fitness
 from quorepo.rpc.node.init import InitPlan, initialize
 from quorepo.rpc.node.serve import serve
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 
 PLAN = InitPlan(
     bootstrap=True, expect=None, join=(), name="n1", advertise="localhost", base_port=7420

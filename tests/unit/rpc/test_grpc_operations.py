@@ -22,7 +22,7 @@ from quorepo.rpc.grpc.commit_stream import CommitStream
 from quorepo.rpc.grpc.interceptor import WRITING_METHODS
 from quorepo.rpc.operations import Operations
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.operations.jobs import make_small
+from quorepo.storage.operations.operation_jobs import make_small
 from quorepo.v1 import commit_pb2, errors_pb2, operation_pb2, repository_pb2
 
 PB = operation_pb2

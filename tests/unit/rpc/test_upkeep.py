@@ -13,8 +13,8 @@ from support.grpc_api import Api, Refused, serving_api
 from support.upkeep import looked_after, optimize_elsewhere, packs_of, push_many, run_upkeep
 from support.waiting import eventually
 
+from quorepo.storage.disk.inventory import retired_packs
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.inventory import retired_packs
 from quorepo.v1 import ref_pb2, repository_pb2
 
 pytestmark = pytest.mark.thorough

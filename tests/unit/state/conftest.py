@@ -9,7 +9,7 @@ import pytest
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 
 
 @pytest.fixture

@@ -28,7 +28,7 @@ from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.machine import REQUEST_WINDOW_MS
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 
 NAMES = ("refs/heads/main", "refs/heads/a", "refs/heads/a/b", "refs/tags/v1")
 

@@ -15,8 +15,8 @@ from quorepo.cluster.state.generations import current_generation, install, state
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.storage import failpoints
+from quorepo.storage.disk.layout import GroupLayout, fsync_dir
 from quorepo.storage.errors import FatalError
-from quorepo.storage.layout import GroupLayout, fsync_dir
 
 
 def names(layout: GroupLayout) -> list[str]:

@@ -16,7 +16,7 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.wrong_disk import record_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.glances import Found, Glances
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 
 MAIN = "refs/heads/main"
 

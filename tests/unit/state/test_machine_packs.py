@@ -28,9 +28,9 @@ from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
+from quorepo.storage.disk.inventory import held_packs, repository_packs, retired_packs
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
-from quorepo.storage.inventory import held_packs, repository_packs, retired_packs
-from quorepo.storage.layout import GroupLayout
 
 MAIN = "refs/heads/main"
 CHANGED = log_pb2.REJECTION_REASON_PACKS_CHANGED
@@ -221,7 +221,7 @@ def test_many_removed_packs_wait_for_the_disk_as_often_as_one(
     log.command(transaction(update(MAIN, 1), packs=[pack(n) for n in range(1, 31)]))
     store.apply_batch(log.entries, files)
     synced: list[Path] = []
-    monkeypatch.setattr("quorepo.storage.layout.fsync_dir", synced.append)
+    monkeypatch.setattr("quorepo.storage.disk.layout.fsync_dir", synced.append)
     counts = []
     for removed, added in (([1], 91), (list(range(2, 31)), 92)):
         log.command(replacement(removed, [added]))
@@ -249,10 +249,10 @@ def test_crash_between_commit_and_retirement_is_repaired_by_the_next_start(
         if seen == failures:
             raise KeyboardInterrupt
 
-    monkeypatch.setattr("quorepo.storage.layout.failpoint", fail)
+    monkeypatch.setattr("quorepo.storage.disk.layout.failpoint", fail)
     with pytest.raises(KeyboardInterrupt):
         store.apply_batch(log.entries, files)
-    monkeypatch.setattr("quorepo.storage.layout.failpoint", failpoints.failpoint)
+    monkeypatch.setattr("quorepo.storage.disk.layout.failpoint", failpoints.failpoint)
     store.close()
     reopened = StateStore.open(layout)
     try:
@@ -332,7 +332,7 @@ def test_folder_is_what_the_table_says_after_any_deaths(
             if countdown == 0:
                 raise Dies(name)
 
-        patches.setattr("quorepo.storage.layout.failpoint", maybe_die)
+        patches.setattr("quorepo.storage.disk.layout.failpoint", maybe_die)
         patches.setattr("quorepo.cluster.state.store.failpoint", maybe_die)
         while True:
             countdown = 0
@@ -416,6 +416,6 @@ def test_a_start_spends_nothing_on_what_was_deleted_before(
     log.command(log_pb2.DeleteRepository(repository_id=REPOSITORY))
     store.apply_batch(log.entries, files)
     synced: list[Path] = []
-    monkeypatch.setattr("quorepo.storage.layout.fsync_dir", synced.append)
+    monkeypatch.setattr("quorepo.storage.disk.layout.fsync_dir", synced.append)
     files.tidy(store)
     assert synced == []

@@ -10,9 +10,9 @@ from support.swept_replica import stage_pack
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import enabled
-from quorepo.storage.layout import GroupLayout
 
 
 @pytest.mark.parametrize(

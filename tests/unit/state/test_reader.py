@@ -24,8 +24,8 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import RefRow
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, NotFound, Unavailable
-from quorepo.storage.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
 
 MAIN = "refs/heads/main"

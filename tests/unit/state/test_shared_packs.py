@@ -19,7 +19,7 @@ from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.state.pack_table import pack_holders
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.objectformat import ObjectFormat
 
 MAIN = "refs/heads/main"

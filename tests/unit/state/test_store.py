@@ -19,8 +19,8 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, Unavailable
-from quorepo.storage.layout import GroupLayout
 
 MAIN = "refs/heads/main"
 DELETE = log_pb2.DeleteRepository(repository_id=REPOSITORY)
@@ -299,7 +299,7 @@ from pathlib import Path
 from support.state_log import Log, RecordingFiles, pack, transaction, update
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.layout import GroupLayout
+from quorepo.storage.disk.layout import GroupLayout
 layout = GroupLayout(Path(sys.argv[1]), 1)
 layout.create()
 store = StateStore.open(layout)

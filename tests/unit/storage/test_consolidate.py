@@ -34,26 +34,26 @@ from support.packing import (
 )
 
 import quorepo.storage
-from quorepo.storage import consolidate
-from quorepo.storage.consolidate import CHAIN_DEPTH_MAX
-from quorepo.storage.errors import CorruptPack, NotFound, QuorepoError
-from quorepo.storage.git.whole_pack import pack_roots
-from quorepo.storage.ingest import IngestResult
-from quorepo.storage.inventory import held_packs
-from quorepo.storage.jobs import abandoned_files
-from quorepo.storage.layout import (
+from quorepo.storage.disk.inventory import held_packs
+from quorepo.storage.disk.layout import (
     ROOTS_KIND,
     derived_path,
     ensure_repository,
     new_repository_id,
     promote_pack,
 )
+from quorepo.storage.errors import CorruptPack, NotFound, QuorepoError
+from quorepo.storage.git.whole_pack import pack_roots
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.pack_roots import decode_roots
-from quorepo.storage.packfile import BLOB, OFS_DELTA
-from quorepo.storage.packs import PackCache
-from quorepo.storage.replacement import NewPack, check_replacement
+from quorepo.storage.packs.pack_roots import decode_roots
+from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.packs.packfile import BLOB, OFS_DELTA
+from quorepo.storage.upkeep import consolidate
+from quorepo.storage.upkeep.consolidate import CHAIN_DEPTH_MAX
+from quorepo.storage.upkeep.replacement import NewPack, check_replacement
+from quorepo.storage.verify.ingest import IngestResult
+from quorepo.storage.workers.jobs import abandoned_files
 
 pytestmark = pytest.mark.thorough
 
@@ -283,7 +283,7 @@ def test_flipped_bits_are_found(tmp_path: Path, part: int) -> None:
 
 def test_index_with_other_objects_than_its_pack_is_refused(tmp_path: Path) -> None:
     """Digests are right, and the pack is; only its index names what the old packs had."""
-    from quorepo.storage.packindex import write_index
+    from quorepo.storage.packs.packindex import write_index
 
     store = PackStore(tmp_path / "data")
     writer = PackWriter()
@@ -334,8 +334,8 @@ POINTS = sorted(
 CHILD = """
 import json, sys
 from pathlib import Path
-from quorepo.storage.jobs import run_job
-from quorepo.storage.layout import GroupLayout, promote_pack, retire_packs
+from quorepo.storage.workers.jobs import run_job
+from quorepo.storage.disk.layout import GroupLayout, promote_pack, retire_packs
 from quorepo.storage.limits import StorageLimits
 arguments = json.loads(sys.stdin.read())
 answer = run_job("consolidate", arguments, StorageLimits(), print)

@@ -5,13 +5,14 @@ from support.histories import random_repository
 from support.merging import ids, merge, nothing, pushed_in_steps, switch
 from support.packing import PackStore, git_bytes
 
-from quorepo.storage import consolidate, ingest
+from quorepo.storage.disk.layout import CHANGES_KIND, derived_path
 from quorepo.storage.git import commit_graph, pack_changes
 from quorepo.storage.git.pack_changes_build import write_pack_changes
 from quorepo.storage.git.whole_pack import pack_roots
-from quorepo.storage.layout import CHANGES_KIND, derived_path
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs import PackCache
+from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.upkeep import consolidate
+from quorepo.storage.verify import ingest
 
 
 @pytest.fixture(autouse=True)

@@ -19,10 +19,10 @@ from support.packing import (
 )
 
 from quorepo.storage.errors import CorruptPack, InvalidArgument
-from quorepo.storage.fsck import Fsck
-from quorepo.storage.fsck_policy import FsckPolicy
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.verify.fsck import Fsck
+from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 OID = bytes(range(1, 21))
 OTHER = bytes(range(2, 22))

@@ -9,7 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.packing import git_bytes
 
-from quorepo.storage.fsck_blobs import (
+from quorepo.storage.verify.fsck_blobs import (
     ConfigSyntaxError,
     gitattributes_problems,
     gitmodules_problems,

@@ -30,7 +30,7 @@ from support.packing import (
 from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 
 MIB = 1024 * 1024
 BLOB_A = object_id(BLOB, b"a")

@@ -24,15 +24,16 @@ from support.packing import (
     tree,
 )
 
-from quorepo.storage import failpoints, ingest, resolve
+from quorepo.storage import failpoints
+from quorepo.storage.disk.layout import ROOTS_KIND, derived_path
 from quorepo.storage.errors import CorruptPack, StorageFull
 from quorepo.storage.git.whole_pack import pack_roots
-from quorepo.storage.ingest import FsckPolicy, IngestResult, check_tips, ingest_pack
-from quorepo.storage.layout import ROOTS_KIND, derived_path
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.pack_roots import decode_roots
-from quorepo.storage.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.packs.pack_roots import decode_roots
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.verify import ingest, resolve
+from quorepo.storage.verify.ingest import FsckPolicy, IngestResult, check_tips, ingest_pack
 
 SMALL_CACHE = StorageLimits(worker_cache_bytes_max=1024 * 1024)
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from quorepo.storage.errors import InvalidArgument, Unavailable
-from quorepo.storage.kept_worker import KeptWorker
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.workers.kept_worker import KeptWorker
 
 
 async def ask(worker: KeptWorker) -> None:

@@ -9,8 +9,8 @@ import pytest
 from support.packing import git_bytes
 
 from quorepo.storage import failpoints
-from quorepo.storage.inventory import held_packs
-from quorepo.storage.layout import (
+from quorepo.storage.disk.inventory import held_packs
+from quorepo.storage.disk.layout import (
     ROOTS_KIND,
     GroupLayout,
     derived_path,

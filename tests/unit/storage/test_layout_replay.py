@@ -6,14 +6,14 @@ from pathlib import Path
 
 import pytest
 
-from quorepo.storage.failpoints import enabled
-from quorepo.storage.layout import (
+from quorepo.storage.disk.layout import (
     GroupLayout,
     ensure_repository,
     new_repository_id,
     promote_pack,
     retire_repository,
 )
+from quorepo.storage.failpoints import enabled
 from quorepo.storage.objectformat import ObjectFormat
 
 

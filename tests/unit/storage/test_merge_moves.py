@@ -18,8 +18,8 @@ from support.packing import PackStore, git_bytes
 from quorepo.storage.errors import Rejected
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations import merging, moves
-from quorepo.storage.operations.objects import NewObjects
-from quorepo.storage.packs import describe
+from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.packs.pack_set import describe
 
 PERSON = b"A <a@example.com> 1700000000 +0000"
 CONFLICT = "conflict"

@@ -20,8 +20,8 @@ from support.packing import git_bytes
 from support.stored_histories import StoredHistory
 
 from quorepo.storage.operations import merging
-from quorepo.storage.operations.objects import NewObjects
-from quorepo.storage.packs import describe
+from quorepo.storage.operations.new_objects import NewObjects
+from quorepo.storage.packs.pack_set import describe
 
 PERSON = b"A <a@example.com> 1700000000 +0000".hex()
 # Ours does not move new files along with a renamed folder.

@@ -26,13 +26,13 @@ from support.packing import (
     object_id,
 )
 
+from quorepo.storage.disk.layout import retire_packs
 from quorepo.storage.errors import DamagedPack, InvalidArgument, NotFound
-from quorepo.storage.layout import retire_packs
-from quorepo.storage.object_cache import ObjectCache
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import BLOB, TYPE_NAMES, inflate
-from quorepo.storage.packindex import write_index
-from quorepo.storage.packs import PackCache, PackSet, describe
+from quorepo.storage.packs.object_cache import ObjectCache
+from quorepo.storage.packs.pack_set import PackCache, PackSet, describe
+from quorepo.storage.packs.packfile import BLOB, TYPE_NAMES, inflate
+from quorepo.storage.packs.packindex import write_index
 
 TYPE_NUMBERS = {name: number for number, name in TYPE_NAMES.items()}
 

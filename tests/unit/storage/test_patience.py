@@ -11,9 +11,16 @@ from support.packing import PackStore, PackWriter, copy, delta
 
 from quorepo.storage.git.commit_graph import commit_graphs
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packfile import BLOB
-from quorepo.storage.packs import PackSet
-from quorepo.storage.patience import Patience, TooMuchWork, at_once, charge, give_up, is_limited
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB
+from quorepo.storage.packs.patience import (
+    Patience,
+    TooMuchWork,
+    at_once,
+    charge,
+    give_up,
+    is_limited,
+)
 
 SMALL = b"small" * 200
 LARGE = bytes(100_000)

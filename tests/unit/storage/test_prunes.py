@@ -22,10 +22,10 @@ from support.merging import (
 from support.packing import PackStore, PackWriter, commit, git_bytes, object_id, tag, tree
 
 from quorepo.storage.errors import CorruptPack
-from quorepo.storage.jobs import run_job
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.packfile import BLOB, COMMIT, TAG, TREE
-from quorepo.storage.packs import PackCache, PackSet, describe
+from quorepo.storage.packs.pack_set import PackCache, PackSet, describe
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
+from quorepo.storage.workers.jobs import run_job
 
 pytestmark = pytest.mark.thorough
 

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.shares import Places
+from quorepo.storage.workers.shares import Places
 
 
 class Asker:

@@ -9,13 +9,13 @@ import pytest
 from support.stored_histories import StoredHistory
 
 from quorepo.storage.errors import CorruptPack
-from quorepo.storage.fsck_policy import FsckPolicy
-from quorepo.storage.ingest import IngestResult
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.open_packs import open_packs
-from quorepo.storage.operations import jobs
-from quorepo.storage.packs import describe
-from quorepo.storage.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.operations import operation_jobs as jobs
+from quorepo.storage.packs.open_packs import open_packs
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.verify.fsck_policy import FsckPolicy
+from quorepo.storage.verify.ingest import IngestResult
 
 PERSON = b"A <a@example.com> 1700000000 +0000".hex()
 MAIN = b"refs/heads/main"

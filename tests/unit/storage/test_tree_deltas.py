@@ -8,12 +8,12 @@ from hypothesis import strategies as st
 from support.packing import tree
 
 from quorepo.storage.errors import CorruptPack
-from quorepo.storage.fsck import Fsck
-from quorepo.storage.fsck_policy import FsckPolicy
-from quorepo.storage.git.commits import tree_entry_pattern
+from quorepo.storage.git.commit_reader import tree_entry_pattern
 from quorepo.storage.git.deltas import make_delta
+from quorepo.storage.git.tree_deltas import Origin, TreeEnds, replaced_entries, replaced_ranges
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.tree_deltas import Origin, TreeEnds, replaced_entries, replaced_ranges
+from quorepo.storage.verify.fsck import Fsck
+from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 NAMES = [b".gitmodules", b"Makefile", b"a", b"a-b", b"a.b", b"a0", b"lib", b"z"]
 # One that differs in one byte from another, and those that look like the rest of an entry.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorepo.storage.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.tree_modes import KIND_OF
+from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
 
 @pytest.mark.parametrize(

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from quorepo.storage.layout import GroupLayout, ensure_repository
+from quorepo.storage.disk.layout import GroupLayout, ensure_repository
+from quorepo.storage.disk.unsynced_packs import spare_file, store_pack
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.unsynced_packs import spare_file, store_pack
 
 REPOSITORY = "a" * 32
 PACK, INDEX = b"a pack", b"its index"

@@ -8,7 +8,7 @@ import random
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorepo.storage.upkeep_plan import (
+from quorepo.storage.upkeep.upkeep_plan import (
     PackSize,
     deadest,
     geometric,

@@ -18,18 +18,19 @@ from typing import Any
 import pytest
 from support.packing import PackStore, PackWriter, object_id, tree
 
-from quorepo.storage import jobs, worker
+from quorepo.storage import worker
 from quorepo.storage.errors import (
     CorruptPack,
     InvalidArgument,
     LimitExceeded,
     Unavailable,
 )
-from quorepo.storage.frames import encode_frame, read_frame
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.packfile import BLOB, TREE
-from quorepo.storage.packs import describe
-from quorepo.storage.worker_pool import WorkerPool
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.packs.packfile import BLOB, TREE
+from quorepo.storage.workers import jobs
+from quorepo.storage.workers.job_frames import encode_frame, read_frame
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 MIB = 1024 * 1024
 LIMITS = StorageLimits(worker_memory_bytes_max=192 * MIB, worker_cache_bytes_max=MIB)
@@ -359,7 +360,7 @@ async def test_the_environment_of_a_worker_is_trimmed(monkeypatch: pytest.Monkey
 PARENT = """
 import asyncio, sys
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.worker_pool import WorkerPool
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 async def main():
     pool = WorkerPool(2, StorageLimits(), 1)

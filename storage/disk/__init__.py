@@ -1,0 +1,1 @@
+"""The data directory: where files lie, how they become durable, and how much room is left."""

@@ -1,0 +1,477 @@
+"""Names and durable moves of files in the data directory of one node.
+
+    <data_dir>/groups/<group>/
+      CURRENT, state.<generation>.sqlite3      the state machine's (cluster/state)
+      repositories/<id>.git/                   bare repositories that git itself can open
+          objects/pack/pack-<sha256>.pack, .idx
+      quarantine/<sha256>.pack, .idx           verified and durable, invisible to readers
+      quarantine/<sha256>.<kind>               what was derived from such a pack (git/derived.py)
+      quarantine/upload-<uuid>.tmp             a pack that is still coming in
+      quarantine/spare-<uuid>.tmp              empty, for the next small pack (unsynced_packs.py)
+      retired/<id>.git/                        deleted repositories
+      retired/packs/pack-<sha256>.pack, .idx   packs that consolidation or a prune removed
+      damaged/                                 what the disk made of packs (cluster/scrub.py)
+      damaged/suspects/<sha256>                packs that could not be read (suspects.py)
+
+Owns where a file lies and that a move is durable when the call returns. Must not know what a pack
+holds, nor who decided on a move. Every function is idempotent: apply repeats them after a crash.
+OSError passes through; apply turns it into the end of the process.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import shutil
+import uuid
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from pathlib import Path
+
+from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
+from quorepo.storage.failpoints import failpoint
+from quorepo.storage.objectformat import ObjectFormat
+
+__all__ = [
+    "CHANGES_KIND",
+    "COMMITS_KIND",
+    "DERIVED_KINDS",
+    "DERIVED_PREFIX",
+    "DIGEST_BYTES",
+    "ROOTS_KIND",
+    "GroupLayout",
+    "PackNowhere",
+    "derived_path",
+    "ensure_repositories",
+    "ensure_repository",
+    "fsync_dir",
+    "fsync_file",
+    "new_repository_id",
+    "pack_copies",
+    "promote_pack",
+    "promote_packs",
+    "retire_packs",
+    "retire_repository",
+    "write_durably",
+]
+
+DERIVED_PREFIX = "quorepo-"  # of files in objects/info
+# Derived files. A number in the name is that of the format: other formats are never read.
+ROOTS_KIND, COMMITS_KIND, CHANGES_KIND = DERIVED_KINDS = ("roots", "commits", "changes3")
+DIGEST_BYTES = 32  # packs are named by SHA-256, whatever the object format
+# Of a new repository.
+_FOLDERS = ("", "refs", "refs/heads", "refs/tags", "objects", "objects/pack", "objects/info")
+_SYNCED_IN_NEW = ("HEAD", "config", "refs/heads", "refs", "objects/pack", "objects", ".")
+
+
+class PackNowhere(FileNotFoundError):
+    """No folder of the group has a file of the pack. Any other missing file is something else."""
+
+
+def new_repository_id() -> str:
+    """A fresh repository id: 32 lowercase hex digits, never reused."""
+    return uuid.uuid4().hex
+
+
+class GroupLayout:
+    """Where the files of one group lie on this node."""
+
+    __slots__ = (
+        "damaged",
+        "data_dir",
+        "group",
+        "quarantine",
+        "repositories",
+        "retired",
+        "retired_pack_folder",
+        "state_dir",
+        "state_name",
+        "suspects",
+    )
+
+    def __init__(self, data_dir: Path, group: int) -> None:
+        self.data_dir = Path(data_dir)
+        self.group = group
+        self.state_dir = self.data_dir / "groups" / str(group)
+        self.state_name = self.state_dir / "CURRENT"  # looked at before every read of the state
+        self.quarantine = self.state_dir / "quarantine"
+        self.retired = self.state_dir / "retired"
+        self.damaged = self.state_dir / "damaged"  # made when there is something
+        self.suspects = self.damaged / "suspects"
+        self.retired_pack_folder = self.retired / "packs"
+        self.repositories = self.state_dir / "repositories"
+
+    def __repr__(self) -> str:
+        return f"GroupLayout({str(self.data_dir)!r}, {self.group})"
+
+    def repository(self, repository_id: str) -> Path:
+        """The bare repository of that id."""
+        if not repository_id.isalnum() or not repository_id.isascii():
+            # An id becomes a folder name: it must never be able to point elsewhere.
+            raise ValueError(f"repository id {repository_id!r} is not alphanumeric")
+        return self.repositories / f"{repository_id}.git"
+
+    def pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
+        """The .pack and .idx of a promoted pack."""
+        repository = self.repository(repository_id)
+        stem = f"objects/pack/pack-{_checked_hex(digest)}"  # each `/` between paths costs time
+        return repository / f"{stem}.pack", repository / f"{stem}.idx"
+
+    def deleted_pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
+        """The same while the repository is deleted."""
+        stem = f"{self.repository(repository_id).name}/objects/pack/pack-{_checked_hex(digest)}"
+        return self.retired / f"{stem}.pack", self.retired / f"{stem}.idx"
+
+    def quarantine_paths(self, digest: bytes) -> tuple[Path, Path]:
+        """The .pack and .idx of a staged pack."""
+        name = _checked_hex(digest)
+        return self.quarantine / f"{name}.pack", self.quarantine / f"{name}.idx"
+
+    def quarantine_derived(self, digest: bytes, kind: str) -> Path:
+        """A derived file of a staged pack."""
+        return self.quarantine / f"{_checked_hex(digest)}.{kind}"
+
+    def retired_pack_paths(self, digest: bytes) -> tuple[Path, Path]:
+        """The .pack and .idx of a pack that a transaction removed from its repository."""
+        name = f"pack-{_checked_hex(digest)}"
+        folder = self.retired_pack_folder
+        return folder / f"{name}.pack", folder / f"{name}.idx"
+
+    def pack_paths_elsewhere(self, repository_id: str, digest: bytes) -> list[tuple[Path, Path]]:
+        """Where a pack of a repository may be before it came there, after it was removed, and while
+        the repository is deleted."""
+        return [
+            self.retired_pack_paths(digest),
+            self.quarantine_paths(digest),
+            self.deleted_pack_paths(repository_id, digest),
+        ]
+
+    def new_upload(self) -> Path:
+        """A fresh name for a pack that is about to come in; nothing is created."""
+        return self.quarantine / f"upload-{uuid.uuid4().hex}.tmp"
+
+    def create(self) -> None:
+        """Creates the folders of the group, durably."""
+        groups = self.state_dir.parent
+        for folder in (self.quarantine, self.retired_pack_folder, self.repositories):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for folder in (self.retired, self.state_dir, groups, self.data_dir):
+            fsync_dir(folder)
+
+
+def fsync_dir(path: Path) -> None:
+    """Makes the entries of a folder durable."""
+    descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def fsync_file(file: int | Path) -> None:
+    """Makes the bytes of a file durable; `file` is a descriptor or a path."""
+    if isinstance(file, int):
+        os.fsync(file)
+        return
+    descriptor = os.open(file, os.O_RDONLY | os.O_CLOEXEC)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def write_durably(path: Path, data: bytes, mode: int = 0o600) -> None:
+    """Replaces the file at `path` with `data`: write, fsync, rename, fsync of the folder."""
+    temporary = path.with_name(f"{path.name}.{uuid.uuid4().hex}.tmp")
+    try:
+        _write(temporary, data, mode, sync=True)
+        failpoint("layout.write.before_rename")
+        temporary.replace(path)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+    failpoint("layout.write.before_dir_fsync")
+    fsync_dir(path.parent)
+
+
+def ensure_repository(
+    layout: GroupLayout, repository_id: str, object_format: ObjectFormat, *, deleted: bool = False
+) -> None:
+    """Creates a bare repository that git, pygit2 and dulwich open, durably. It holds no refs.
+
+    A retired one of this id comes back: a deletion that is replayed retires it again. With
+    `deleted` it stays retired, and a new one is made there. The refs live in the state machine;
+    HEAD here only makes the folder a repository.
+    """
+    repository = layout.repository(repository_id)
+    if repository.is_dir():
+        # It may have been renamed into place by a process that died before the fsync.
+        fsync_dir(layout.repositories)
+        return
+    retired = layout.retired / repository.name
+    if retired.is_dir():
+        if deleted:
+            return
+        # The state went back behind its deletion: what is replayed needs the packs that are there.
+        failpoint("layout.unretire.before_rename")
+        retired.rename(repository)
+        fsync_dir(layout.repositories)
+        fsync_dir(layout.retired)
+        return
+    _create_repositories({retired if deleted else repository: object_format})
+
+
+def ensure_repositories(layout: GroupLayout, formats: Mapping[str, ObjectFormat]) -> None:
+    """`ensure_repository` for many, by id. The new ones share their waits for the disk."""
+    new: dict[Path, ObjectFormat] = {}
+    for repository_id, object_format in formats.items():
+        repository = layout.repository(repository_id)
+        if repository.is_dir():
+            continue
+        if (layout.retired / repository.name).is_dir():
+            ensure_repository(layout, repository_id, object_format)
+        else:
+            new[repository] = object_format
+    _create_repositories(new)
+    fsync_dir(layout.repositories)  # a process may have died between its rename and its fsync
+
+
+def _create_repositories(homes: Mapping[Path, ObjectFormat]) -> None:
+    """Builds each under another name: a folder that has its final name is whole."""
+    for home, object_format in homes.items():
+        building = home.with_suffix(".tmp")
+        if building.exists():
+            shutil.rmtree(building)
+        for folder in _FOLDERS:
+            os.mkdir(f"{building}/{folder}", 0o700)
+        _write(building / "HEAD", b"ref: refs/heads/main\n", 0o600, sync=False)
+        _write(building / "config", _git_config(object_format), 0o600, sync=False)
+    fsync_paths(home.with_suffix(".tmp") / name for home in homes for name in _SYNCED_IN_NEW)
+    for home in homes:
+        failpoint("layout.repository.before_rename")
+        home.with_suffix(".tmp").rename(home)
+    failpoint("layout.repository.before_dir_fsync")
+    fsync_paths({home.parent for home in homes})
+
+
+def promote_pack(
+    layout: GroupLayout,
+    repository_id: str,
+    digest: bytes,
+    holders: Iterable[str] = (),
+    *,
+    deleted: bool = False,
+) -> None:
+    """Moves a staged pack into its repository: pack, then idx, then fsync of both folders.
+
+    Already there is fine. When another repository of the group took the staged file (the same
+    pack was pushed to both), its file is linked. `holders`: ids of repositories that should have
+    it, taken one by one and only then; without the right one all of the group are searched.
+    `deleted`: the repository is, and its folder in retired/. Raises PackNowhere.
+    """
+    targets = (layout.deleted_pack_paths if deleted else layout.pack_paths)(repository_id, digest)
+    _move_pack(layout, digest, targets, holders)
+    failpoint("layout.promote.before_dir_fsync")
+    # Also when nothing moved: an earlier attempt may have died before its fsync.
+    fsync_dirs(targets[0].parent, layout.quarantine)
+
+
+def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> None:
+    """`promote_pack` for many (repository id, digest), with one sync of each folder at the end.
+
+    All packs that `store_pack` wrote must be synced before. Raises PackNowhere.
+    """
+    folders: dict[Path, None] = {}
+    holders: dict[bytes, str] = {}
+    for repository_id, digest in packs:
+        targets = layout.pack_paths(repository_id, digest)
+        folders[targets[0].parent] = None
+        holder = holders.setdefault(digest, repository_id)
+        if all(target.exists() for target in targets):
+            continue
+        if holder == repository_id:
+            _move_pack(layout, digest, targets, ())
+            continue
+        sources = layout.pack_paths(holder, digest)
+        for source, target in zip(sources, targets, strict=True):
+            if not target.exists():
+                os.link(source, target)
+        _link_derived(sources[0].parent, targets[0], digest)
+    failpoint("layout.promote.before_dir_fsync")
+    fsync_paths([*folders, layout.quarantine])
+
+
+def _move_pack(
+    layout: GroupLayout, digest: bytes, targets: tuple[Path, Path], holders: Iterable[str]
+) -> None:
+    """The caller syncs the folders."""
+    likely = _likely_folders(layout, holders)
+    for source, target in zip(layout.quarantine_paths(digest), targets, strict=True):
+        failpoint("layout.promote.before_rename")
+        if target.exists():
+            source.unlink(missing_ok=True)
+            continue
+        try:
+            source.rename(target)
+        except FileNotFoundError:
+            found = _link_from_elsewhere(layout, target, likely)
+            likely = itertools.chain([found], likely)  # the index lies beside its pack
+            _link_derived(found, target, digest)
+    for kind in DERIVED_KINDS:
+        if (staged := layout.quarantine_derived(digest, kind)).exists():
+            with contextlib.suppress(OSError):  # a missing one is derived again
+                staged.replace(derived_path(targets[0], digest, kind))
+
+
+def retire_repository(layout: GroupLayout, repository_id: str) -> None:
+    """Moves the folder of a deleted repository into retired/. Gone already is fine."""
+    source = layout.repository(repository_id)
+    target = layout.retired / source.name
+    failpoint("layout.retire.before_rename")
+    if source.exists():
+        if target.exists():
+            # Ids are never reused: both are of the same repository, and either may have packs that
+            # the other lacks.
+            _move_packs(target, source)
+            shutil.rmtree(target)
+        source.rename(target)
+    failpoint("layout.retire.before_dir_fsync")
+    fsync_dir(layout.retired)
+    fsync_dir(layout.repositories)
+
+
+def _move_packs(from_repository: Path, to_repository: Path) -> None:
+    target = to_repository / "objects" / "pack"
+    for path in sorted((from_repository / "objects" / "pack").glob("pack-*")):
+        if not (target / path.name).exists():
+            path.rename(target / path.name)
+    fsync_dir(target)
+
+
+def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> None:
+    """Moves packs (repository id, digest) out of their repositories into retired/packs. Moved
+    already is fine.
+
+    Whoever has one open goes on reading; whoever opens it later finds it there. The same pack may
+    have come from another repository of the group before.
+    """
+    if not layout.retired_pack_folder.is_dir():
+        layout.create()  # made by a version that had no such folder
+    derived: dict[Path, set[str]] = {}  # from the packs, by folder `objects`
+    for repository_id, digest in packs:
+        sources = layout.pack_paths(repository_id, digest)
+        derived.setdefault(sources[0].parent.parent, set()).add(digest.hex())
+        for source, target in zip(sources, layout.retired_pack_paths(digest), strict=True):
+            failpoint("layout.retire_pack.before_rename")
+            if not source.exists():
+                continue
+            source.rename(target)  # over an equal file
+            source.unlink(missing_ok=True)  # a rename between two links of one file does nothing
+    failpoint("layout.retire_pack.before_dir_fsync")
+    # One folder once, however many packs: apply waits for it, and every write behind that.
+    fsync_dir(layout.retired_pack_folder)
+    for folder, names in derived.items():
+        if folder.is_dir():  # not when the repository was retired as well
+            fsync_dir(folder / "pack")
+            _remove_derived(folder / "info", names)
+
+
+def _remove_derived(folder: Path, packs: set[str]) -> None:
+    """What was derived from packs (storage/git/commit_graph.py) and is not needed any more."""
+    for path in folder.glob(f"{DERIVED_PREFIX}*"):
+        if path.name.removeprefix(DERIVED_PREFIX).partition(".")[0] in packs:
+            path.unlink(missing_ok=True)
+
+
+def derived_path(pack_path: Path, digest: bytes, kind: str) -> Path:
+    """Where the derived file of a pack lies that is in its repository (git/derived.py)."""
+    return pack_path.parent.parent / "info" / f"{DERIVED_PREFIX}{digest.hex()}.{kind}"
+
+
+def pack_copies(layout: GroupLayout, digest: bytes) -> Iterator[tuple[Path, Path]]:
+    """The same pack in any repository of the group, deleted ones last. Slow, for rare cases."""
+    for root in (layout.repositories, layout.retired):
+        for pack in sorted(root.glob(f"*/objects/pack/pack-{_checked_hex(digest)}.pack")):
+            yield pack, pack.with_suffix(".idx")
+
+
+def _likely_folders(layout: GroupLayout, holders: Iterable[str]) -> Iterator[Path]:
+    """Where a pack is kept that was removed from a repository, or that these have or had."""
+    yield layout.retired_pack_folder
+    for holder in holders:
+        repository = layout.repository(holder)
+        yield repository / "objects/pack"
+        yield layout.retired / f"{repository.name}/objects/pack"
+
+
+def _all_folders(layout: GroupLayout) -> Iterator[Path]:
+    """The same for any pack: it takes some 20 us for each repository."""
+    yield layout.retired_pack_folder
+    for parent in (layout.repositories, layout.retired):
+        for repository in parent.glob("*.git"):
+            yield repository / "objects/pack"
+
+
+def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Path]) -> Path:
+    """Links the file of that name from the first folder that has it, and returns that one.
+
+    All are searched only where state and disk disagree: the state names no holder whose files are
+    there (they were lost, or came with a snapshot that a crash kept from coming into force), or
+    the caller did not ask it.
+    """
+    for folder in itertools.chain(likely, _all_folders(layout)):
+        if (candidate := folder / target.name).exists():
+            _link_durably(layout, candidate, target)
+            return folder
+    raise PackNowhere(
+        f"pack file {target.name!r} is neither staged nor in any repository of group {layout.group}"
+    )
+
+
+def _link_derived(folder: Path, target: Path, digest: bytes) -> None:
+    """Derived files are never changed in place, so repositories that share a pack share them."""
+    for kind in DERIVED_KINDS:
+        if (known := derived_path(folder / target.name, digest, kind)).exists():
+            with contextlib.suppress(OSError):  # a missing one is derived again
+                os.link(known, derived_path(target, digest, kind))
+
+
+def _link_durably(layout: GroupLayout, source: Path, target: Path) -> None:
+    """A second name for a file, which gets it once its bytes are durable: `store_pack` may have
+    written it a moment ago, and what stands under its final name is not looked at again."""
+    temporary = layout.quarantine / f"stage-{uuid.uuid4().hex}.tmp"
+    os.link(source, temporary)
+    try:
+        fsync_file(temporary)
+        temporary.rename(target)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+
+
+def _git_config(object_format: ObjectFormat) -> bytes:
+    if object_format is ObjectFormat.SHA1:
+        return b"[core]\n\trepositoryformatversion = 0\n\tfilemode = true\n\tbare = true\n"
+    return (
+        b"[core]\n\trepositoryformatversion = 1\n\tfilemode = true\n\tbare = true\n"
+        b"[extensions]\n\tobjectformat = sha256\n"
+    )
+
+
+def _write(path: Path, data: bytes, mode: int, *, sync: bool) -> None:
+    """Creates a file with `data`. `sync` makes its bytes durable, not its name."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
+    descriptor = os.open(path, flags, mode)
+    with open(descriptor, "wb", buffering=0) as file:
+        view = memoryview(data)
+        while view:
+            view = view[file.write(view) :]
+        if sync:
+            failpoint("layout.write.before_fsync")
+            os.fsync(descriptor)
+
+
+def _checked_hex(digest: bytes) -> str:
+    if len(digest) != DIGEST_BYTES:
+        raise ValueError(f"a pack digest has {DIGEST_BYTES} bytes, not {len(digest)}")
+    return digest.hex()

@@ -1,0 +1,84 @@
+"""Pack files that are written first and made durable later, while a log has their bytes.
+
+Owns how they come into a repository, and their sync. Whoever writes one must be able to write it
+again after a power cut. Must not know the log. OSError passes through.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import uuid
+from collections.abc import Sequence
+from pathlib import Path
+
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.syncing import fsync_dirs, fsync_many
+from quorepo.storage.failpoints import failpoint
+
+__all__ = ["spare_file", "store_pack", "sync_packs"]
+
+_SYNCED_TOGETHER = 32  # packs; as many descriptors are open twice
+
+
+def spare_file(layout: GroupLayout) -> Path:
+    """An empty file for `store_pack`. To make one takes longer than to write it, and up to a
+    millisecond while something else is synced."""
+    path = layout.quarantine / f"spare-{uuid.uuid4().hex}.tmp"
+    os.close(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600))
+    return path
+
+
+def store_pack(
+    layout: GroupLayout,
+    repository_id: str,
+    digest: bytes,
+    pack: bytes,
+    index: bytes,
+    spares: list[Path] | None = None,
+) -> None:
+    """Writes a pack into its repository, whole, and not durably yet: `sync_packs` does that.
+
+    Over files of the same names: they may be what a power cut left of them. Takes what it uses out
+    of `spares`; one that was swept meanwhile is replaced.
+    """
+    for target, data in zip(layout.pack_paths(repository_id, digest), (pack, index), strict=True):
+        if spares:
+            try:
+                _write(spares.pop(), data, target)
+                continue
+            except FileNotFoundError:
+                pass  # it was swept, or the folder is missing, which the next attempt tells
+        _write(spare_file(layout), data, target)
+
+
+def _write(temporary: Path, data: bytes, target: Path) -> None:
+    try:
+        with open(os.open(temporary, os.O_WRONLY | os.O_CLOEXEC), "wb") as file:
+            file.write(data)
+        failpoint("layout.store.before_rename")
+        temporary.rename(target)
+    except BaseException:
+        temporary.unlink(missing_ok=True)
+        raise
+
+
+def sync_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> None:
+    """Makes packs (repository id, digest) that `store_pack` wrote durable, names included."""
+    folders = {layout.quarantine: None}
+    for start in range(0, len(packs), _SYNCED_TOGETHER):
+        descriptors: list[int] = []
+        try:
+            for repository_id, digest in packs[start : start + _SYNCED_TOGETHER]:
+                paths = layout.pack_paths(repository_id, digest)
+                folders[paths[0].parent] = None
+                for path in paths:
+                    # Moved away since: durably, by whoever did it.
+                    with contextlib.suppress(FileNotFoundError):
+                        descriptors.append(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+            fsync_many(descriptors)
+        finally:
+            for descriptor in descriptors:
+                os.close(descriptor)
+    failpoint("layout.store.before_dir_fsync")
+    fsync_dirs(*folders)

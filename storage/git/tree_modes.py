@@ -1,0 +1,32 @@
+"""What an entry of a tree is, by its mode.
+
+git looks at the type bits alone (tree-walk.h, S_ISDIR and its like): `40755` and `040000` are
+folders as `40000` is. Whoever compares the text of a mode takes such a folder for a file, and what
+is in it for nothing.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
+
+__all__ = ["KIND_OF"]
+
+_TYPE_BITS = 0o170000
+_BY_TYPE = {0o040000: TREE, 0o100000: BLOB, 0o120000: BLOB}  # git takes all else for a submodule
+_REMEMBERED_MAX = 10_000
+
+
+class _Kinds(dict[bytes, int]):
+    def __missing__(self, mode: bytes) -> int:
+        kind = _BY_TYPE.get(int(mode, 8) & _TYPE_BITS, COMMIT)
+        if len(self) < _REMEMBERED_MAX:
+            self[mode] = kind
+        return kind
+
+
+# By the octal digits of the mode: TREE, BLOB, or COMMIT for a submodule, whose commit is in another
+# repository. Trees have millions of entries: this is as fast as a comparison.
+KIND_OF: Final[Mapping[bytes, int]] = _Kinds()

@@ -1,0 +1,50 @@
+"""Merges of what is in files, by libgit2, which offers them only as merges of trees.
+
+So the three versions of a file are written into a private repository, each alone in a tree: it
+needs to know neither the stored repository nor its object format.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pygit2
+from pygit2.enums import MergeFlag, ObjectType
+
+from quorepo.storage import libgit2
+from quorepo.storage.operations.new_objects import encode_tree
+
+__all__ = ["Contents"]
+
+_FILE = 0o100644
+
+
+class Contents:
+    """Merges line by line, without attributes and drivers."""
+
+    def __init__(self, folder: Path) -> None:
+        """`folder` is empty, and its owner removes it."""
+        libgit2.cut_off()
+        self._git: Any = pygit2.init_repository(str(folder), bare=True)
+
+    def merge(
+        self, ancestor: bytes | None, ours: bytes, theirs: bytes, *, with_markers: bool
+    ) -> bytes | None:
+        """The merged content; None when there is a conflict. `with_markers` writes conflicts into
+        the file, as git does for the merge of merge bases; only binary files have others then.
+        """
+        flags = MergeFlag.VIRTUAL_BASE if with_markers else MergeFlag(0)
+        trees = [self._tree(content) for content in (ancestor, ours, theirs)]
+        index = self._git.merge_trees(*trees, flags=flags)
+        if index.conflicts is not None:
+            return None
+        merged: bytes = self._git.get(index["file"].id).data
+        return merged
+
+    def _tree(self, content: bytes | None) -> Any:
+        write = self._git.odb.write
+        entries = {}
+        if content is not None:
+            entries[b"file"] = (_FILE, write(ObjectType.BLOB, content).raw)
+        return write(ObjectType.TREE, encode_tree(entries))

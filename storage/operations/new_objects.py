@@ -1,0 +1,153 @@
+"""Objects in the making: over the packs of a repository, until they are written as one pack."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import IO
+
+from quorepo.storage.errors import NotFound
+from quorepo.storage.git.pack_entries import deflate, encode_header
+from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_set import COMMIT, TAG, TREE, TYPE_NAMES, PackSet
+from quorepo.storage.packs.patience import charge
+
+__all__ = ["NewObjects", "encode_tree"]
+
+_FOLDER = 0o040000
+
+
+def encode_tree(entries: Mapping[bytes, tuple[int, bytes]]) -> bytes:
+    """The content of a tree; name to (mode, raw id)."""
+    ordered = sorted(
+        entries.items(), key=lambda entry: entry[0] + b"/" if entry[1][0] == _FOLDER else entry[0]
+    )
+    return b"".join(b"%o %b\0%b" % (mode, name, oid) for name, (mode, oid) in ordered)
+
+
+class NewObjects:
+    """Reads stored and new objects; keeps the new ones in the order in which they were made."""
+
+    def __init__(self, packs: PackSet) -> None:
+        self._packs = packs
+        self._new: dict[bytes, tuple[int, bytes]] = {}
+
+    @property
+    def object_format(self) -> ObjectFormat:
+        return self._packs.object_format
+
+    @property
+    def packs(self) -> PackSet:
+        """What is stored."""
+        return self._packs
+
+    def drop(self) -> None:
+        """Forgets what was made."""
+        self._new.clear()
+
+    def keep_only(self, tip: bytes) -> None:
+        """Forgets what was made on the way: all that a commit does not lead to."""
+        found: set[bytes] = set()
+        pending = [tip]
+        while pending:
+            oid = pending.pop()
+            if oid in found or oid not in self._new:
+                continue
+            found.add(oid)
+            kind = self._new[oid][0]
+            if kind == COMMIT:
+                pending += [self.tree_of(oid), *self.parents_of(oid)]
+            elif kind == TREE:
+                pending += [entry for _, entry in self.entries(oid).values()]
+        self._new = {oid: made for oid, made in self._new.items() if oid in found}
+
+    def add(self, type_num: int, content: bytes) -> bytes:
+        """The id of an object, which is kept if the repository does not have it."""
+        # Hashed here, then compressed, inflated, checked and hashed again: more than a read.
+        charge(4 * len(content))
+        hasher = self._packs.object_format.new_hash()
+        hasher.update(b"%b %d\0" % (TYPE_NAMES[type_num], len(content)))
+        hasher.update(content)
+        oid = hasher.digest()
+        if oid not in self._packs:
+            self._new.setdefault(oid, (type_num, content))
+        return oid
+
+    def get(self, oid: bytes) -> tuple[int, bytes]:
+        """Type and content. Raises NotFound."""
+        if oid in self._new:
+            return self._new[oid]
+        if oid not in self._packs:
+            raise NotFound(f"object {oid.hex()} is not in the repository")
+        return self._packs.get(oid)
+
+    def size(self, oid: bytes) -> int:
+        """The bytes of an object's content. Raises NotFound."""
+        return len(self._new[oid][1]) if oid in self._new else self._packs.object_size(oid)
+
+    def tree_of(self, commit: bytes) -> bytes:
+        """The raw id of a commit's tree."""
+        type_num, content = self.get(commit)
+        if type_num != COMMIT:
+            raise NotFound(f"object {commit.hex()} is no commit")
+        return bytes.fromhex(content[5 : content.index(b"\n")].decode("ascii"))
+
+    def parents_of(self, commit: bytes) -> list[bytes]:
+        """The raw ids of a commit's parents."""
+        type_num, content = self.get(commit)
+        if type_num != COMMIT:
+            raise NotFound(f"object {commit.hex()} is no commit")
+        lines = content.partition(b"\n\n")[0].split(b"\n")
+        return [bytes.fromhex(line[7:].decode()) for line in lines if line.startswith(b"parent ")]
+
+    def entries(self, tree: bytes) -> dict[bytes, tuple[int, bytes]]:
+        """Name to (mode, raw id)."""
+        type_num, content = self.get(tree)
+        if type_num != TREE:
+            raise NotFound(f"object {tree.hex()} is no tree")
+        found, position, size = {}, 0, self._packs.object_format.hash_bytes
+        while position < len(content):
+            space = content.index(b" ", position)
+            end = content.index(b"\0", space)
+            digits = content[position:space]
+            mode = _FOLDER if KIND_OF[digits] == TREE else int(digits, 8)
+            found[content[space + 1 : end]] = (mode, content[end + 1 : end + 1 + size])
+            position = end + 1 + size
+        return found
+
+    def add_commit(
+        self,
+        tree: bytes,
+        parents: list[bytes],
+        author: bytes,
+        committer: bytes,
+        message: bytes,
+        encoding: bytes = b"",
+    ) -> bytes:
+        """A commit; people as `Name <mail> seconds +hhmm`, all in UTF-8 or in `encoding`."""
+        lines = [b"tree " + tree.hex().encode()]
+        lines += [b"parent " + parent.hex().encode() for parent in parents]
+        lines += [b"author " + author, b"committer " + committer]
+        lines += [b"encoding " + encoding] if encoding else []
+        return self.add(COMMIT, b"\n".join(lines) + b"\n\n" + message)
+
+    def add_tag(self, target: bytes, name: bytes, tagger: bytes, message: bytes) -> bytes:
+        """An annotated tag of any object."""
+        kind = TYPE_NAMES[self.get(target)[0]]
+        head = b"object %b\ntype %b\ntag %b\ntagger %b\n\n" % (
+            target.hex().encode(), kind, name, tagger,
+        )  # fmt: skip
+        return self.add(TAG, head + message)
+
+    def write_pack(self, file: IO[bytes]) -> int:
+        """Writes the new objects, whole. Returns how many."""
+        hasher = self._packs.object_format.new_hash()
+        header = b"PACK" + (2).to_bytes(4, "big") + len(self._new).to_bytes(4, "big")
+        file.write(header)
+        hasher.update(header)
+        for type_num, content in self._new.values():
+            entry = encode_header(type_num, len(content)) + deflate(content)
+            file.write(entry)
+            hasher.update(entry)
+        file.write(hasher.digest())
+        return len(self._new)

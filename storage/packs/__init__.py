@@ -1,0 +1,1 @@
+"""Reading objects from stored packs, and writing pack indexes."""

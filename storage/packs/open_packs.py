@@ -1,0 +1,52 @@
+"""Packs that can be read without waiting, for a thread that others wait for.
+
+A pack is opened when it is first read: that may take the disk, and tables of its offsets. Owns
+which of them may be opened at once: the few small ones that came last. `patience.give_up` is what
+the event loop meets in all others.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import PackFile
+
+__all__ = ["may_open", "open_newest", "open_packs"]
+
+# Tables of offsets take 16 bytes for each object, as long as its pack is open.
+_OBJECTS_OPEN_MAX = 200_000
+_OPENED_AT_ONCE_MAX = 3
+_OPENED_AT_ONCE_BYTES_MAX = 256 * 1024
+
+
+def open_newest(objects: PackSet, sizes: Sequence[int]) -> bool:
+    """Opens the packs that are not yet, if they are few and small; `sizes` in bytes, of all packs.
+    They were written a moment ago. False: more than that is not open."""
+    both = zip(objects.packs, sizes, strict=True)
+    missing = [(pack, size) for pack, size in both if not pack.is_open]
+    total = sum(size for _, size in missing)
+    if len(missing) > _OPENED_AT_ONCE_MAX or total > _OPENED_AT_ONCE_BYTES_MAX:
+        return False
+    for pack, _ in missing:
+        _open(pack)
+    return True
+
+
+def may_open(objects: PackSet) -> bool:
+    """Whether `open_packs` takes little memory. Opens indexes: call it in a thread."""
+    return sum(pack.object_count for pack in objects.packs) <= _OBJECTS_OPEN_MAX
+
+
+def open_packs(objects: PackSet) -> None:
+    """Opens all that are not yet; in a thread."""
+    for pack in objects.packs:
+        if not pack.is_open:
+            _open(pack)
+
+
+def _open(pack: PackFile) -> None:
+    if pack.object_count:
+        first = next(iter(pack.iter_offsets()))
+        pack.slice(first, pack.end_of(first))
+    pack.is_open = True

@@ -1,0 +1,71 @@
+"""What nothing else in a pack refers to, and the derived file that keeps it.
+
+A pack is *closed* when all that its objects refer to is in it; its *roots* are the objects that
+nothing in it refers to. Everything in a closed pack is reached from its roots. Whoever reads all of
+a pack can tell them: the push that brings it (`ingest.py`), or a look at all its trees
+(`git/whole_pack.py`). Must not know who may see what.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from quorepo.storage.packs.packfile import COMMIT, TAG
+
+__all__ = [
+    "ROOTS_OBJECTS_MIN",
+    "PackRoots",
+    "decode_roots",
+    "encode_roots",
+    "roots_of",
+]
+
+# Below that, looking at every object takes less time than the file is worth.
+ROOTS_OBJECTS_MIN = 500
+
+_MAGIC = b"QUOROO\0\2"
+# A pack with more roots was not made by one push or one consolidation.
+_ROOTS_MAX = 100_000
+
+
+@dataclass(frozen=True)
+class PackRoots:
+    """Of one pack. `is_usable`: it is closed, and all its roots are commits and tags."""
+
+    is_usable: bool
+    commits: tuple[bytes, ...] = ()
+    tags: tuple[bytes, ...] = ()
+
+
+def roots_of(roots: Mapping[bytes, int]) -> PackRoots:
+    """Those of a closed pack, by id with their types."""
+    if len(roots) > _ROOTS_MAX or not {COMMIT, TAG}.issuperset(roots.values()):
+        return PackRoots(False)
+    return PackRoots(
+        True,
+        tuple(sorted(oid for oid, kind in roots.items() if kind == COMMIT)),
+        tuple(sorted(oid for oid, kind in roots.items() if kind == TAG)),
+    )
+
+
+def encode_roots(digest: bytes, roots: PackRoots) -> bytes:
+    """Magic, pack digest, usable (one byte), number of commits (4), ids, SHA-256 of all that."""
+    counts = bytes([roots.is_usable]) + len(roots.commits).to_bytes(4, "big")
+    body = b"".join([_MAGIC, digest, counts, *roots.commits, *roots.tags])
+    return body + hashlib.sha256(body).digest()
+
+
+def decode_roots(content: bytes, digest: bytes, hash_bytes: int) -> PackRoots | None:
+    """None when it is damaged or not about this pack."""
+    body, checksum = content[:-32], content[-32:]
+    start = len(_MAGIC) + len(digest)
+    if hashlib.sha256(body).digest() != checksum or body[:start] != _MAGIC + digest:
+        return None
+    first = start + 5
+    oids: Sequence[bytes] = [
+        body[at : at + hash_bytes] for at in range(first, len(body), hash_bytes)
+    ]
+    count = int.from_bytes(body[start + 1 : first], "big")
+    return PackRoots(bool(body[start]), tuple(oids[:count]), tuple(oids[count:]))

@@ -1,0 +1,435 @@
+"""The objects of one repository at one revision: a fixed set of packs.
+
+Owns: looking an object up across packs, resolving deltas, keeping packs open within bounds. Must
+not know how a revision came about; which packs exist is decided by the digests it is given, never
+by what lies in a folder (storage/DESIGN.md, invariant 4).
+"""
+
+from __future__ import annotations
+
+import functools
+import os
+import threading
+import zlib
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any, TypeAlias
+from weakref import WeakValueDictionary
+
+from dulwich.errors import ApplyDeltaError
+from dulwich.pack import apply_delta
+
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.suspects import suspect
+from quorepo.storage.errors import DamagedPack, InvalidArgument, NotFound
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.object_cache import CACHE_BYTES_MAX, ObjectCache
+from quorepo.storage.packs.packfile import (
+    BLOB,
+    COMMIT,
+    OFS_DELTA,
+    REF_DELTA,
+    TAG,
+    TREE,
+    TYPE_NAMES,
+    EntryHeader,
+    PackFile,
+    RawEntry,
+)
+from quorepo.storage.packs.patience import charge, is_limited
+
+__all__ = [
+    "BLOB",
+    "COMMIT",
+    "OFS_DELTA",
+    "REF_DELTA",
+    "REMOVED_PACKS_S",
+    "TAG",
+    "TREE",
+    "TYPE_NAMES",
+    "EntryHeader",
+    "PackCache",
+    "PackFile",
+    "PackSet",
+    "RawEntry",
+    "apply_delta_bytes",
+    "configure_process_cache",
+    "delta_sizes",
+    "describe",
+    "find_all",
+    "healed_ns",
+    "process_cache",
+]
+
+OPEN_PACKS_MAX = 512
+
+# Longer chains are refused at ingest (65,535 is the ceiling of limits.delta_depth_max).
+_CHAIN_MAX = 65_536
+# Enough of a zlib stream to get the first bytes out of it: the code tables before them take up to
+# about 320 bytes.
+_DELTA_HEAD_BYTES = 1024
+# Pushes and commits of the API bring a handful; a set of many packs has mostly such.
+_SMALL_PACK_OBJECTS_MAX = 64
+_TAKEN_IN_MAX = 64  # small packs at a time: others wait for the set that is being made
+
+# Object id to (place of the pack in its set, (pack, offset)).
+_Places: TypeAlias = dict[bytes, tuple[int, tuple[PackFile, int]]]
+
+
+def delta_sizes(delta: bytes) -> tuple[int, int]:
+    """The sizes of base and result that a delta declares. Raises IndexError if it is too short."""
+    sizes = []
+    position = 0
+    for _ in range(2):
+        size = shift = 0
+        while True:
+            byte = delta[position]
+            position += 1
+            size |= (byte & 0x7F) << shift
+            shift += 7
+            if not byte & 0x80:
+                break
+            if shift > 63:
+                raise IndexError("delta size too large")
+        sizes.append(size)
+    return sizes[0], sizes[1]
+
+
+def apply_delta_bytes(base: bytes, delta: bytes) -> bytes:
+    """The object that `delta` makes of `base`. Raises ApplyDeltaError.
+
+    Check `delta_sizes` first: the result is allocated as declared.
+    """
+    pieces = apply_delta(base, delta)
+    return pieces[0] if len(pieces) == 1 else b"".join(pieces)
+
+
+def find_all(pack: PackFile, oids: set[bytes]) -> list[tuple[int, bytes]]:
+    """(offset, id) of those of `oids` that a pack holds, in ascending order."""
+    known = oids if pack.object_count > len(oids) else oids.intersection(pack.iter_oids())
+    found = [(offset, oid) for oid in known if (offset := pack.find(oid)) is not None]
+    found.sort()
+    return found
+
+
+class PackSet:
+    """All objects of one repository at one revision. Immutable for its users; thread-safe."""
+
+    __slots__ = (
+        "__weakref__", "_cache", "_last", "_probes", "_rest", "_small", "object_format", "packs",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        packs: Sequence[PackFile],
+        object_format: ObjectFormat,
+        cache: ObjectCache | None = None,
+        before: PackSet | None = None,
+    ) -> None:
+        """`before`: a set whose packs are the first ones of this set."""
+        self.packs = tuple(packs)
+        self.object_format = object_format
+        self._cache = ObjectCache() if cache is None else cache
+        # Where the objects of small packs lie, one look for all of them. Sets of which each begins
+        # with the packs of the one before share it: a place of another set's pack does not count.
+        self._small: _Places = {} if before is None else before._small
+        # The others, by their place among `packs`.
+        self._rest = [] if before is None else before._not_taken_in()
+        first_new = 0 if before is None else len(before.packs)
+        self._rest += enumerate(self.packs[first_new:], first_new)
+        # In the order of the last hits: neighbours in history lie in the same pack. At first that
+        # with most of the history, then the newest.
+        probes = [pack for _, pack in self._rest]
+        self._probes = (*probes[:1], *reversed(probes[1:]))
+        # What was found last: mostly its type, its size and its content are asked in turn.
+        self._last: tuple[bytes, tuple[PackFile, int]] | None = None
+
+    def __repr__(self) -> str:
+        return f"PackSet({len(self.packs)} packs, {self.object_format.value})"
+
+    @classmethod
+    def from_description(
+        cls, description: Mapping[str, Any], cache: PackCache | None = None
+    ) -> PackSet:
+        """The set that `describe` described, opened in `cache` or in this process's own.
+
+        Raises InvalidArgument for a malformed description.
+        """
+        try:
+            layout = GroupLayout(Path(description["data_dir"]), int(description["group"]))
+            repository_id = str(description["repository_id"])
+            digests = [bytes.fromhex(digest) for digest in description["packs"]]
+            object_format = ObjectFormat.from_name(description["object_format"])
+        except (KeyError, TypeError, ValueError) as error:
+            raise InvalidArgument(f"malformed repository description: {error!r}") from error
+        return (cache or process_cache()).open(layout, repository_id, digests, object_format)
+
+    def __contains__(self, oid: bytes) -> bool:
+        return self.locate(oid) is not None
+
+    def locate(self, oid: bytes) -> tuple[PackFile, int] | None:
+        """The pack that holds an object and the offset of its entry; None when absent."""
+        last = self._last
+        if last is not None and last[0] == oid:
+            return last[1]
+        small = self._small.get(oid)
+        if small is not None and small[0] < len(self.packs):
+            self._last = oid, small[1]
+            return small[1]
+        probes, first = self._probes, oid[0]
+        for pack in probes:
+            fanout = pack.fanout
+            if fanout is not None and fanout[first] == (fanout[first - 1] if first else 0):
+                continue  # as most of many small ones
+            offset = pack.find(oid)
+            if offset is not None:
+                if pack is not probes[0]:
+                    # One assignment of a new tuple: other threads see the old order or the new.
+                    self._probes = (pack, *(other for other in probes if other is not pack))
+                self._last = oid, (pack, offset)
+                return pack, offset
+        return None
+
+    def _not_taken_in(self) -> list[tuple[int, PackFile]]:
+        """Takes some of what is small and has its index read into `_small`; returns the others.
+
+        This set itself goes on looking into all that it had not taken in when it was made.
+        """
+        rest = []
+        taken_in = 0
+        for place, pack in self._rest:
+            is_small = pack.fanout is not None and pack.object_count <= _SMALL_PACK_OBJECTS_MAX
+            if not is_small or taken_in == _TAKEN_IN_MAX:
+                rest.append((place, pack))
+                continue
+            taken_in += 1
+            for oid, offset in pack.iter_places():
+                known = self._small.get(oid)
+                if known is None or known[0] > place:
+                    self._small[oid] = place, (pack, offset)
+        return rest
+
+    def get(self, oid: bytes) -> tuple[int, bytes]:
+        """(type number 1-4, content). Raises NotFound; DamagedPack when the pack is damaged."""
+        pack, offset = self._located(oid)
+        return self.get_at(pack, offset)
+
+    def get_at(self, pack: PackFile, offset: int) -> tuple[int, bytes]:
+        """Like `get`, for an entry that `locate` found."""
+        cache = self._cache
+        chain: list[tuple[int, EntryHeader]] = []
+        found = cache.get((pack.number, offset))
+        while found is None:
+            header = pack.header(offset)
+            charge(header.size)
+            if header.type_num in TYPE_NAMES:
+                content, _ = pack.inflate(offset, header)
+                found = (header.type_num, content)
+                cache.put((pack.number, offset), header.type_num, content)
+                break
+            # Only headers are kept on the way down: a chain of large deltas must not pile up.
+            chain.append((offset, header))
+            offset = self._base_of(pack, offset, header, len(chain))
+            found = cache.get((pack.number, offset))
+        type_num, content = found
+        charge(len(content))
+        for offset, header in reversed(chain):
+            delta, _ = pack.inflate(offset, header)
+            try:
+                if is_limited():
+                    charge(delta_sizes(delta)[1])
+                content = apply_delta_bytes(content, delta)
+            except (ApplyDeltaError, IndexError) as error:
+                raise pack.damaged(offset, str(error)) from error
+            cache.put((pack.number, offset), type_num, content)
+        return type_num, content
+
+    def object_type(self, oid: bytes) -> int:
+        """The type number 1-4; nothing is inflated. Raises NotFound."""
+        pack, offset = self._located(oid)
+        return self.type_at(pack, offset)
+
+    def type_at(self, pack: PackFile, offset: int) -> int:
+        """Like `object_type`, for an entry that `locate` found."""
+        depth = 0
+        header = pack.header(offset)
+        while header.type_num not in TYPE_NAMES:
+            depth += 1
+            offset = self._base_of(pack, offset, header, depth)
+            header = pack.header(offset)
+        return header.type_num
+
+    def object_size(self, oid: bytes) -> int:
+        """The size of the content in bytes; at most the head of a delta is inflated. Raises
+        NotFound.
+        """
+        pack, offset = self._located(oid)
+        known = self._cache.get((pack.number, offset))
+        if known is not None:
+            return len(known[1])
+        header = pack.header(offset)
+        if header.type_num in TYPE_NAMES:
+            return header.size
+        try:
+            stream = pack.slice(header.body, header.body + _DELTA_HEAD_BYTES)
+            head = zlib.decompressobj().decompress(stream, 32)
+            return delta_sizes(head)[1]
+        except (zlib.error, IndexError) as error:
+            raise pack.damaged(offset, str(error)) from error
+
+    def _located(self, oid: bytes) -> tuple[PackFile, int]:
+        located = self.locate(oid)
+        if located is None:
+            raise NotFound(f"object {oid.hex()} does not exist")
+        return located
+
+    def _base_of(self, pack: PackFile, offset: int, header: EntryHeader, depth: int) -> int:
+        """Where a delta's base is: in the same pack, because every stored pack stands alone."""
+        if depth > _CHAIN_MAX:
+            raise pack.damaged(offset, "delta cycle")
+        if header.base_offset is not None:
+            return header.base_offset
+        base = pack.find(header.base_oid) if header.base_oid is not None else None
+        if base is None:
+            raise pack.damaged(offset, f"entry of type {header.type_num} without a base")
+        return base
+
+
+# How often a process looks whether packs that it keeps open were removed.
+REMOVED_PACKS_S = 10.0
+
+
+class PackCache:
+    """The packs that one process has open, shared by all its PackSets. Thread-safe.
+
+    At most `max_open_packs` are kept open for later; a pack that a living PackSet uses stays open
+    beyond that, and closes when the last such set is gone.
+    """
+
+    def __init__(
+        self, max_open_packs: int = OPEN_PACKS_MAX, cache_bytes_max: int = CACHE_BYTES_MAX
+    ) -> None:
+        self.open_packs_max = max_open_packs
+        self._objects = ObjectCache(cache_bytes_max)
+        # By repository, as text, and digest: paths are made only for packs that are new here.
+        self._recent: OrderedDict[tuple[str, bytes], PackFile] = OrderedDict()
+        self._living: WeakValueDictionary[tuple[str, bytes], PackFile] = WeakValueDictionary()
+        # The newest set of each repository: most next ones are that and a pack more.
+        self._newest: WeakValueDictionary[str, PackSet] = WeakValueDictionary()
+        self._last: PackSet | None = None  # held, if its packs may be kept open
+        self._lock = threading.Lock()
+        self._healed_ns: dict[Path, int] = {}
+
+    def open(
+        self,
+        layout: GroupLayout,
+        repository_id: str,
+        digests: Sequence[bytes],
+        object_format: ObjectFormat,
+    ) -> PackSet:
+        """The set of exactly these packs. Files are opened when first read, and a missing one is
+        DamagedPack then. One that was removed meanwhile, by itself or with its repository, is
+        found where it was moved to.
+        """
+        repository = str(layout.repository(repository_id))
+        with self._lock:
+            self._forget_damaged(layout)
+            newest = self._newest.get(repository)
+            packs = [] if newest is None else list(newest.packs)
+            if [pack.digest for pack in packs] != list(digests[: len(packs)]):
+                newest, packs = None, []
+            for digest in digests[len(packs) :]:
+                key = repository, digest
+                pack = self._living.get(key)
+                if pack is None:
+                    path, index_path = layout.pack_paths(repository_id, digest)
+                    elsewhere = functools.partial(
+                        layout.pack_paths_elsewhere, repository_id, digest
+                    )
+                    on_damage = functools.partial(suspect, layout, digest)
+                    pack = PackFile(path, index_path, digest, object_format, elsewhere, on_damage)
+                    self._living[key] = pack
+                self._recent[key] = pack
+                self._recent.move_to_end(key)
+                packs.append(pack)
+            while len(self._recent) > self.open_packs_max:
+                self._recent.popitem(last=False)
+            if packs and packs[0].object_format is not object_format:
+                name = packs[0].path.name
+                raise DamagedPack(f"pack {name!r} was opened as another object format")
+            found = PackSet(packs, object_format, self._objects, newest)
+            self._newest[repository] = found
+            self._last = found if len(packs) <= self.open_packs_max else None
+        return found
+
+    def let_removed_go(self) -> frozenset[PackFile]:
+        """Keeps no pack open whose file was removed: only then the disk has its space back. Returns
+        those packs; whoever keeps a PackSet for later has to let go of them, too."""
+        with self._lock:
+            packs = list(self._living.values())
+        removed = frozenset(pack for pack in packs if pack.is_removed())
+        if removed:
+            with self._lock:
+                for key, pack in list(self._recent.items()):
+                    if pack in removed:
+                        del self._recent[key]
+                self._last = None
+        return removed
+
+    def _forget_damaged(self, layout: GroupLayout) -> None:
+        """Under the paths that are open there may be other files since a scrub healed a pack."""
+        changed_ns = healed_ns(layout)
+        if self._healed_ns.get(layout.damaged, 0) != changed_ns:
+            self._healed_ns[layout.damaged] = changed_ns
+            self._recent.clear()
+            self._living.clear()
+            self._newest.clear()
+            self._last = None
+
+    @property
+    def open_packs(self) -> int:
+        """Packs that are open or would be reused: kept ones and those of living sets."""
+        return len(self._living)
+
+
+def healed_ns(layout: GroupLayout) -> int:
+    """Changes when a scrub put a good pack in the place of a damaged one: what was opened before
+    may still read the damaged file."""
+    try:
+        return os.stat(layout.damaged).st_mtime_ns
+    except FileNotFoundError:
+        return 0
+
+
+def describe(
+    layout: GroupLayout,
+    repository_id: str,
+    digests: Sequence[bytes],
+    object_format: ObjectFormat,
+) -> dict[str, Any]:
+    """A PackSet as JSON, for a worker process; `PackSet.from_description` opens it."""
+    return {
+        "data_dir": str(layout.data_dir),
+        "group": layout.group,
+        "repository_id": repository_id,
+        "packs": [digest.hex() for digest in digests],
+        "object_format": object_format.value,
+    }
+
+
+_process_cache: PackCache | None = None
+
+
+def process_cache() -> PackCache:
+    """The one cache of this process, for work that was given none."""
+    global _process_cache
+    if _process_cache is None:
+        _process_cache = PackCache()
+    return _process_cache
+
+
+def configure_process_cache(max_open_packs: int, cache_bytes_max: int) -> None:
+    """Replaces this process's cache by one with these bounds; called once when a process starts."""
+    global _process_cache
+    _process_cache = PackCache(max_open_packs, cache_bytes_max)

@@ -1,0 +1,1 @@
+"""Merging and pruning packs, and the check of a pack that replaces others."""

@@ -1,0 +1,122 @@
+"""Which objects of a repository are needed: the closure of its refs, recent ones included.
+
+Owns the walk, and the question whether something came since that needs what was found to be dead.
+Iterative; about 100 bytes per object that is retained. Must not know what becomes of the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable
+
+from quorepo.storage.errors import DamagedPack
+from quorepo.storage.git.commit_reader import tree_entry_pattern
+from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TAG, TREE, PackFile, PackSet
+
+__all__ = ["dead_bytes", "needed_again", "retained_objects"]
+
+# Where commits and tags name other objects.
+_HEADERS = {COMMIT: (b"tree ", b"parent "), TAG: (b"object ",)}
+
+
+def retained_objects(
+    packs: PackSet, tips: Iterable[bytes], recent: Iterable[bytes], kept: PackSet
+) -> set[bytes]:
+    """What must stay stored: everything that `tips`, those of `recent` that exist, and the objects
+    of the packs `kept` reach, themselves included.
+
+    `recent` are earlier values of refs, which a shorter grace time may have pruned before. Raises
+    DamagedPack when anything else that is reached is not stored.
+    """
+    retained: set[bytes] = set()
+    pending: list[bytes] = list(tips)
+    pending += [oid for oid in recent if oid in packs]
+    for pack in kept.packs:
+        pending += pack.iter_oids()
+    walk = _Walk(packs, retained)
+    while pending:
+        oid = pending.pop()
+        if oid not in retained:
+            retained.add(oid)
+            pending += walk.references(oid)
+    return retained
+
+
+def dead_bytes(pack: PackFile, retained: Container[bytes]) -> int:
+    """How much of a pack its objects take up that are not retained."""
+    return sum(end - offset for offset, end, oid in pack.iter_entries() if oid not in retained)
+
+
+def needed_again(
+    packs: PackSet, gone: Container[bytes], roots: Iterable[bytes], new: Iterable[PackFile]
+) -> bytes | None:
+    """One of the objects `gone` that is among `roots`, or that a pack of `new` holds or refers to;
+    None when there is none.
+
+    Nothing else is read. Whoever knows that the other packs and roots lead to nothing in `gone`
+    knows it of all of them then: every way to such an object has a first step to one.
+    """
+    for oid in roots:
+        if oid in gone:
+            return oid
+    entries = tree_entry_pattern(packs.object_format.hash_bytes)
+    found: list[bytes]
+    for pack in new:
+        for offset, _, oid in pack.iter_entries():
+            if oid in gone:
+                return oid
+            if packs.type_at(pack, offset) == BLOB:
+                continue
+            type_num, content = packs.get_at(pack, offset)
+            if type_num == TREE:
+                found = [oid for mode, oid in entries.findall(content) if KIND_OF[mode] != COMMIT]
+            else:
+                found = _header_ids(content, _HEADERS[type_num])
+            for needed in found:
+                if needed in gone:
+                    return needed
+    return None
+
+
+class _Walk:
+    def __init__(self, packs: PackSet, retained: set[bytes]) -> None:
+        self._packs = packs
+        self._retained = retained
+        self._entries = tree_entry_pattern(packs.object_format.hash_bytes)
+
+    def references(self, oid: bytes) -> list[bytes]:
+        """What an object refers to and is yet to be walked; blobs are retained on the way."""
+        located = self._packs.locate(oid)
+        if located is None:
+            raise DamagedPack(f"object {oid.hex()} is referred to and not stored")
+        if self._packs.type_at(*located) == BLOB:
+            return []
+        type_num, content = self._packs.get_at(*located)
+        if type_num == TREE:
+            return self._tree(content)
+        return _header_ids(content, _HEADERS[type_num])
+
+    def _tree(self, content: bytes) -> list[bytes]:
+        retained = self._retained
+        trees = []
+        for mode, oid in self._entries.findall(content):
+            kind = KIND_OF[mode]
+            if kind == COMMIT or oid in retained:
+                continue
+            if kind == TREE:
+                trees.append(oid)
+            elif oid in self._packs:
+                retained.add(oid)
+            else:
+                raise DamagedPack(f"object {oid.hex()} is referred to and not stored")
+        return trees
+
+
+def _header_ids(content: bytes, names: tuple[bytes, ...]) -> list[bytes]:
+    """The ids in the headers of a commit or tag, which end at the first empty line."""
+    found = []
+    for line in content.split(b"\n\n", 1)[0].split(b"\n"):
+        for name in names:
+            if line.startswith(name):
+                found.append(bytes.fromhex(line[len(name) :].decode("ascii")))
+    return found

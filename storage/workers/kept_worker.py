@@ -1,0 +1,85 @@
+"""A worker process that is there for rows of short jobs, and gone soon after the last of them.
+
+Starting one takes a quarter of a second, a look at what a push brought a few milliseconds. Owns
+when the process starts and ends; what jobs are is worker_pool.py's and jobs.py's matter. One event
+loop owns it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, Final
+
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+__all__ = ["KeptWorker"]
+
+_IDLE_S: Final = 30.0
+
+
+class KeptWorker:
+    """Runs one job at a time; the others wait."""
+
+    def __init__(self, limits: StorageLimits, idle_s: float = _IDLE_S) -> None:
+        self._limits = limits
+        self._idle_s = idle_s
+        self._pool: WorkerPool | None = None
+        self._turn = asyncio.Lock()
+        self._timer: asyncio.TimerHandle | None = None
+        self._endings: set[asyncio.Task[None]] = set()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether there is a process now."""
+        return self._pool is not None
+
+    async def start(self) -> None:
+        """Sees to it that the next job need not wait for a process. Raises Unavailable."""
+        async with self._turn:
+            await self._started()
+            self._stay_for_a_while()
+
+    async def run(self, job: str, arguments: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
+        """What `WorkerPool.run` does. Raises Unavailable, too, when no process can be started."""
+        async with self._turn:
+            pool = await self._started()
+            try:
+                return await pool.run(job, arguments, timeout_s)
+            finally:
+                self._stay_for_a_while()
+
+    async def _started(self) -> WorkerPool:
+        self._stay()
+        if self._pool is None:
+            pool = WorkerPool(1, self._limits, 1)
+            try:
+                await pool.start()
+            except OSError as error:
+                raise Unavailable(f"no worker process: {error}") from error
+            self._pool = pool
+        return self._pool
+
+    def _stay_for_a_while(self) -> None:
+        self._timer = asyncio.get_running_loop().call_later(self._idle_s, self._end)
+
+    def _stay(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _end(self) -> None:
+        """Who comes from now on is given another process."""
+        pool, self._pool = self._pool, None
+        if pool is not None:
+            task = asyncio.create_task(pool.close())
+            self._endings.add(task)
+            task.add_done_callback(self._endings.discard)
+
+    async def close(self) -> None:
+        """Ends the process; a job that runs fails with Unavailable."""
+        self._stay()
+        self._end()
+        await asyncio.gather(*self._endings)
