@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from quorepo.cluster.asked import request_in
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2

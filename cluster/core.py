@@ -19,45 +19,45 @@ from collections.abc import Sequence
 import uvloop
 from prometheus_client import CollectorRegistry
 
-from quorepo.cluster.addresses import (
+from quorepo.cluster.apply import ApplyThread
+from quorepo.cluster.background import Background
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.core_service import CoreService, serve_edge
+from quorepo.cluster.core_settings import CoreSettings
+from quorepo.cluster.disk.contact import Contact
+from quorepo.cluster.disk.disk_probe import DiskProbe
+from quorepo.cluster.disk.divergence import watch_divergence
+from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
+from quorepo.cluster.disk.wrong_disk import read_wrong_disk
+from quorepo.cluster.members.addresses import (
     announce_address,
     find_moved,
     living_twin,
     move_replica,
 )
-from quorepo.cluster.admission import Admission
-from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.background import Background
-from quorepo.cluster.contact import Contact
-from quorepo.cluster.core_service import CoreService, serve_edge
-from quorepo.cluster.core_settings import CoreSettings
-from quorepo.cluster.disk_probe import DiskProbe
-from quorepo.cluster.divergence import watch_divergence
-from quorepo.cluster.formation import Formation, voter
-from quorepo.cluster.gate import StagedPackGate
-from quorepo.cluster.identity import NodeIdentity
-from quorepo.cluster.intentions import CommittedMembers
-from quorepo.cluster.levels import Levels, refuse_older_program
-from quorepo.cluster.lost_majority import refuse_unfinished
-from quorepo.cluster.member_calls import MemberCalls
-from quorepo.cluster.membership import Membership
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.opening import NodeDisk, founding_configuration, open_disk
+from quorepo.cluster.members.admission import Admission
+from quorepo.cluster.members.formation import Formation, voter
+from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.members.intentions import CommittedMembers
+from quorepo.cluster.members.lost_majority import refuse_unfinished
+from quorepo.cluster.members.member_calls import MemberCalls
+from quorepo.cluster.members.member_levels import Levels, refuse_older_program
+from quorepo.cluster.members.membership import Membership
+from quorepo.cluster.members.registration import form_before, registration
+from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.gate import StagedPackGate
+from quorepo.cluster.packs.replacements import ReplacementChecks
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.cluster.peer.expiry import watch_certificate
-from quorepo.cluster.peer.packs import PackExchange
+from quorepo.cluster.peer.peer_server import PeerServer
+from quorepo.cluster.peer.raft_transport import PeerTransport
 from quorepo.cluster.peer.roster import Roster
-from quorepo.cluster.peer.server import PeerServer
-from quorepo.cluster.peer.transport import PeerTransport
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.cluster.registration import form_before, registration
-from quorepo.cluster.replacements import ReplacementChecks
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.self_view import SelfView
-from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.errors import FatalError, Unavailable

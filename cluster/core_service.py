@@ -13,21 +13,21 @@ from typing import Any, NoReturn
 
 import grpc
 
-from quorepo.cluster.admission import Admission
 from quorepo.cluster.core_calls import (
     MESSAGE_BYTES_MAX,
     NEXT_STEP_KEY,
     NO_MAJORITY_STEP,
     serve_calls,
 )
-from quorepo.cluster.gate import pack_header
 from quorepo.cluster.group_views import group_status_message, merge_peers, node_view
-from quorepo.cluster.member_calls import MemberCalls
-from quorepo.cluster.peer.packs import PackExchange
+from quorepo.cluster.members.admission import Admission
+from quorepo.cluster.members.member_calls import MemberCalls
+from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.gate import pack_header
+from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.proposals import Answer, ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome, PackNeed
-from quorepo.cluster.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc

@@ -6,11 +6,11 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from quorepo.cluster.admission import AuthorityFiles
-from quorepo.cluster.formation import FormationPlan
+from quorepo.cluster.members.admission import AuthorityFiles
+from quorepo.cluster.members.formation import FormationPlan
+from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.cluster.sweep import Retention
 from quorepo.storage.limits import StorageLimits
 
 __all__ = ["CoreSettings"]

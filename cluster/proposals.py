@@ -18,9 +18,9 @@ from typing import Protocol
 
 from quorepo.cluster.apply import result_or_none
 from quorepo.cluster.asked import asked_as
-from quorepo.cluster.gate import pack_header, pack_needs, packs_inside
-from quorepo.cluster.inline_packs import without_bytes
-from quorepo.cluster.levels import Levels
+from quorepo.cluster.members.member_levels import Levels
+from quorepo.cluster.packs.gate import pack_header, pack_needs, packs_inside
+from quorepo.cluster.packs.inline_packs import without_bytes
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed
@@ -58,7 +58,7 @@ class Answer:
 
 
 class PackStager(Protocol):
-    """Copies a held pack to another node; cluster/peer/packs.py does."""
+    """Copies a held pack to another node; cluster/packs/exchange.py does."""
 
     async def keep(self, header: peer_pb2.PackHeader, data: bytes) -> None: ...
 

@@ -10,22 +10,22 @@ from collections.abc import Callable, Coroutine, Sequence
 from typing import Any
 
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.compaction import Compactor
-from quorepo.cluster.disk_probe import DiskProbe
-from quorepo.cluster.disk_watch import DiskWatch
-from quorepo.cluster.divergence import Doubts, fingerprints
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.opening import NodeDisk
-from quorepo.cluster.pack_repair import PackRepair
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.compaction import Compactor
+from quorepo.cluster.disk.disk_probe import DiskProbe
+from quorepo.cluster.disk.disk_watch import DiskWatch
+from quorepo.cluster.disk.divergence import Doubts, fingerprints
+from quorepo.cluster.disk.opening import NodeDisk
+from quorepo.cluster.disk.stored_sizes import StoredSizes
+from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.pack_repair import PackRepair
+from quorepo.cluster.packs.scrub import Scrubber
+from quorepo.cluster.packs.sweep import Retention, Sweeper
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
-from quorepo.cluster.peer.packs import PackExchange
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.cluster.scrub import Scrubber
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
-from quorepo.cluster.snapshot.source import SnapshotSource
-from quorepo.cluster.stored_sizes import StoredSizes
-from quorepo.cluster.sweep import Retention, Sweeper
+from quorepo.cluster.snapshot.sender import SnapshotSource
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields

@@ -42,7 +42,7 @@ _ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
 _NOT_SERVED = frozenset({"no_group", "no_majority", "no_leader", "out_of_service"})
 
 LAG_ENTRIES_MAX = 1000
-WAITS_FOR_REPLACE = "waiting to be replaced"  # the phase that cluster/formation.py tells
+WAITS_FOR_REPLACE = "waiting to be replaced"  # the phase that cluster/members/formation.py tells
 _DRAINED = ("draining", "drained")
 _MAY_BE_OLD = "no majority is there: they may be old"
 

@@ -1,7 +1,8 @@
 """Changes of the members, for whoever talks to a client: plan, refuse or record, and say how far.
 
 Owns what has to be known before a change is recorded in the directory. Carrying it out is the
-leaders' matter (cluster/membership.py); a change that was recorded goes on without this node.
+leaders' matter (cluster/members/membership.py); a change that was recorded goes on without this
+node.
 """
 
 from __future__ import annotations
@@ -244,7 +245,7 @@ class Members:
 
         With a promotion nobody comes or goes, so it ends where it is: as done, which the oldest
         program applies too. The learner is then one like any other, and votes once it has caught up
-        (cluster/membership_steps.py); no other change waits for that any more.
+        (cluster/members/membership_steps.py); no other change waits for that any more.
         """
         if (kept := await self._kept(asked)) is not None:
             return await self.change(kept.membership.change_id)

@@ -1,7 +1,8 @@
 """What a membership step would do to every group's quorum: the arithmetic, and why it is refused.
 
 Pure, over a picture of the cluster (CoreStatus, every reachable node's own view in it). Whoever
-carries the step out looks again (cluster/membership_steps.py): a plan is a promise about now only.
+carries the step out looks again (cluster/members/membership_steps.py): a plan is a promise about
+now only.
 """
 
 from __future__ import annotations

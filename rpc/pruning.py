@@ -11,8 +11,8 @@ The log refuses a prune when any transaction came since the revision it was comp
 one may need what was dead. In a repository that is pushed to all the time the first three steps are
 always overtaken. But they need not be repeated: what they found stays true of everything that was
 there, and only what came since has to be looked at. Each replica does that in milliseconds
-(cluster/replacements.py), so the last step is short and is tried many times. Must not know HTTP or
-gRPC, nor what is in a pack.
+(cluster/packs/replacements.py), so the last step is short and is tried many times. Must not know
+HTTP or gRPC, nor what is in a pack.
 """
 
 from __future__ import annotations

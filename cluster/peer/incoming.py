@@ -14,7 +14,7 @@ from typing import Any, Protocol, TypeAlias
 
 from grpc import aio
 
-from quorepo.cluster.metrics import PeerCounters
+from quorepo.cluster.core_metrics import PeerCounters
 from quorepo.cluster.peer.frames import FrameReader
 from quorepo.cluster.raft.poller import Connection
 from quorepo.internal.v1 import peer_pb2

@@ -2,7 +2,7 @@
 
 A replica is a disk. Its peers count on what it acknowledged and on the votes it gave; a disk that
 was put back from a copy has forgotten both, and two copies of one would vote twice. So every stream
-begins with a boot record (`cluster/boots.py`), and this node remembers, durably and before the
+begins with a boot record (`cluster/disk/boots.py`), and this node remembers, durably and before the
 stream is accepted, the last one of every replica, with what the replica promised in Raft
 (`raft/heard.py`). A caller is the wrong disk when
 

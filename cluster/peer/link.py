@@ -25,7 +25,7 @@ from typing import Any, Protocol
 import grpc
 from grpc import aio
 
-from quorepo.cluster.metrics import PeerCounters
+from quorepo.cluster.core_metrics import PeerCounters
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, open_channel, tls_problem
 from quorepo.cluster.peer.direct import DirectConnections

@@ -3,7 +3,7 @@
 Owns the order: database, packs, then the switch, then the word to the leader (which the engine
 gives). Everything is resumed: the database by its digest and offset, packs by digest, after a
 restart of either side too. Pulled slower than the network would allow, so that neither clients nor
-Raft notice. Must not know how files are staged (staging.py) or sent (source.py).
+Raft notice. Must not know how files are staged (staging.py) or sent (sender.py).
 
 The switch of a group, in order, so that nobody runs into it:
 
@@ -27,17 +27,17 @@ from typing import Any
 from grpc import aio
 
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.gate import pack_header
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.gate import pack_header
+from quorepo.cluster.packs.held import HeldPacks, PackLost
+from quorepo.cluster.packs.pack_files import is_on_disk
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
-from quorepo.cluster.peer.held import HeldPacks, PackLost
-from quorepo.cluster.peer.pack_files import is_on_disk
-from quorepo.cluster.peer.packs import PackExchange
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.snapshot.pace import Pace
-from quorepo.cluster.snapshot.source import KEPT_S
+from quorepo.cluster.snapshot.sender import KEPT_S
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION, StagedSnapshot
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.cluster.state.store import StateStore

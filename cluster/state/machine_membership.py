@@ -1,7 +1,7 @@
 """The machine's record of the members: changes that were asked for, drained nodes, configurations.
 
 What stands here is the intention; the configuration entries of each group are the deed
-(cluster/membership.py carries the one to the other). Pure, see machine.py.
+(cluster/members/membership.py carries the one to the other). Pure, see machine.py.
 """
 
 from __future__ import annotations

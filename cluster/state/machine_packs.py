@@ -7,7 +7,7 @@ PACKS_CHANGED: the prune epoch is another one, a removed pack is not in the set,
 transaction was applied since the revision that it was computed from.
 
 Apply never looks into a pack: that the added ones hold what they have to was checked by every
-replica before the entry got into its journal (cluster/replacements.py;
+replica before the entry got into its journal (cluster/packs/replacements.py;
 cluster/DESIGN.md, invariant 7).
 
 A pack that is both removed and added stays as it is: the merge of packs may be, byte for byte, one

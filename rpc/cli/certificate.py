@@ -94,7 +94,7 @@ def renew(config: str, output: str) -> None:
     Example:
       quorepo certificate renew
     """
-    from quorepo.cluster.enrolment import renew as sign_again
+    from quorepo.cluster.members.enrolment import renew as sign_again
     from quorepo.rpc.cli.output import emit_done
     from quorepo.rpc.node.certificate_files import described_certificates
     from quorepo.rpc.node.enrol import tls_files

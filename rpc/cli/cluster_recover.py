@@ -16,7 +16,7 @@ from quorepo.rpc.cli.failures import EXIT_REFUSED, Failure
 from quorepo.rpc.cli.options import config_option, output_option
 
 if TYPE_CHECKING:
-    from quorepo.cluster.lost_majority import GroupLook, Survivor
+    from quorepo.cluster.members.lost_majority import GroupLook, Survivor
     from quorepo.rpc.config import NodeConfig
 
 __all__ = ["recover"]
@@ -105,8 +105,8 @@ def _show(
     data_dirs: Sequence[Path], output: str, *, dry_run: bool
 ) -> tuple[dict[str, Any], Survivor]:
     """Says what would be lost. Raises Failure unless the first directory's log is the longest."""
-    from quorepo.cluster import lost_majority
     from quorepo.cluster.core import GROUPS
+    from quorepo.cluster.members import lost_majority
     from quorepo.rpc.cli.output import emit, note
 
     survivors = [asyncio.run(lost_majority.look(path, GROUPS)) for path in data_dirs]
@@ -129,8 +129,8 @@ def _show(
 
 
 def _recover(node: NodeConfig) -> str:
-    from quorepo.cluster import lost_majority
     from quorepo.cluster.core import GROUPS
+    from quorepo.cluster.members import lost_majority
 
     address = node.advertise.peer_address
     return asyncio.run(lost_majority.recover(node.node.data_dir, GROUPS, address, _marker(node)))

@@ -14,8 +14,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from quorepo.cluster.identity import FORMAT_VERSION
-from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
+from quorepo.cluster.disk.wrong_disk import next_step, read_wrong_disk
+from quorepo.cluster.members.identity import FORMAT_VERSION
 from quorepo.rpc.doctor.findings import Finding, Machine
 from quorepo.rpc.node.fitness import file_system, unfitness
 

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from quorepo.rpc.node.process import run_child
 
 if TYPE_CHECKING:
-    from quorepo.cluster.formation import FormationPlan
+    from quorepo.cluster.members.formation import FormationPlan
     from quorepo.rpc.config import NodeConfig
 
 __all__ = ["main"]
@@ -31,10 +31,10 @@ def _run() -> int:
 
     from quorepo import __version__
     from quorepo.cluster import core
-    from quorepo.cluster.admission import AuthorityFiles
     from quorepo.cluster.core_settings import CoreSettings
+    from quorepo.cluster.members.admission import AuthorityFiles
+    from quorepo.cluster.packs.sweep import Retention
     from quorepo.cluster.state.changes import Changes
-    from quorepo.cluster.sweep import Retention
     from quorepo.rpc.config import load_config, load_peer_credentials
     from quorepo.rpc.log_config import start_logging
     from quorepo.storage.garbage import spare_what_stays
@@ -82,7 +82,7 @@ def _run() -> int:
 
 
 def _formation_plan(config: NodeConfig) -> FormationPlan:
-    from quorepo.cluster.formation import FormationPlan
+    from quorepo.cluster.members.formation import FormationPlan
 
     cluster = config.cluster
     return FormationPlan(

@@ -12,7 +12,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from quorepo.cluster.enrolment import (
+from quorepo.cluster.members.enrolment import (
     TlsFiles,
     enrol_founder,
     enrol_with_secret,

@@ -22,7 +22,7 @@ def _run() -> int:
     parser.add_argument("--config", type=Path, required=True)
     arguments = parser.parse_args()
 
-    from quorepo.cluster.joining import JoinPlan, enrol_with_token
+    from quorepo.cluster.members.joining import JoinPlan, enrol_with_token
     from quorepo.rpc.config import load_config
     from quorepo.rpc.log_config import start_logging
     from quorepo.rpc.node.enrol import tls_files

@@ -10,7 +10,7 @@
       quarantine/spare-<uuid>.tmp              empty, for the next small pack (unsynced_packs.py)
       retired/<id>.git/                        deleted repositories
       retired/packs/pack-<sha256>.pack, .idx   packs that consolidation or a prune removed
-      damaged/                                 what the disk made of packs (cluster/scrub.py)
+      damaged/                                 what the disk made of packs (cluster/packs/scrub.py)
       damaged/suspects/<sha256>                packs that could not be read (suspects.py)
 
 Owns where a file lies and that a move is durable when the call returns. Must not know what a pack

@@ -1,5 +1,5 @@
-"""Packs that somebody could not read, for the scrub (`cluster/scrub.py`) to look at now, not in a
-week.
+"""Packs that somebody could not read, for the scrub (`cluster/packs/scrub.py`) to look at now, not
+in a week.
 
 Owns the folder in which any process of a node leaves their names. Must not judge: a pack may be
 gone because a transaction took it out.

@@ -30,7 +30,7 @@ from typing import Any
 
 from quorepo.cluster import core
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.gate import StagedPackGate
+from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Entry, Outcome, PackNeed, Proposal
 from quorepo.internal.v1 import log_pb2

@@ -11,7 +11,7 @@ from support.cli import all_commands
 
 from prometheus.series import RULES, metrics_in
 from prometheus.tools import promtool
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.rpc.judgement import KINDS
 from quorepo.rpc.metrics import EdgeMetrics
 

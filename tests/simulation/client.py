@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from support.state_log import REPOSITORY, command, oid, transaction, update
 
-from quorepo.cluster.gate import pack_needs
+from quorepo.cluster.packs.gate import pack_needs
 from quorepo.cluster.raft.interface import Outcome, Proposal
 from quorepo.internal.v1 import log_pb2
 from simulation.events import Violation

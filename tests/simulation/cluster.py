@@ -15,9 +15,9 @@ from pathlib import Path
 
 from support.raft_cluster import voter
 
-from quorepo.cluster.gate import pack_needs
+from quorepo.cluster.packs.gate import pack_needs
 from quorepo.cluster.raft.interface import PackNeed
-from quorepo.cluster.snapshot import source as snapshot_source
+from quorepo.cluster.snapshot import sender as snapshot_source
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import QuorepoError
 from simulation.client import Clients

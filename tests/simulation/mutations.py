@@ -18,7 +18,8 @@ from collections.abc import Callable
 from types import ModuleType
 from typing import Any
 
-from quorepo.cluster import apply, inline_packs
+from quorepo.cluster import apply
+from quorepo.cluster.packs import inline_packs
 from quorepo.cluster.raft import (
     appending,
     commands,

@@ -1,4 +1,4 @@
-"""Directed streams between nodes, as cluster/peer/transport.py gives them to the engine.
+"""Directed streams between nodes, as cluster/peer/raft_transport.py gives them to the engine.
 
 Owns: each node's outgoing streams, delays, partitions of one direction, broken and superseded
 streams. What is promised is kept: first in, first out on a stream, nothing twice, the loss of a

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from quorepo.cluster.apply import ApplyThread, DiskActions
-from quorepo.cluster.inline_packs import restore_packs, sync_packs_now
-from quorepo.cluster.peer.held import HeldPacks
-from quorepo.cluster.peer.pack_files import sweep_temporary
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.inline_packs import restore_packs, sync_packs_now
+from quorepo.cluster.packs.pack_files import sweep_temporary
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout

@@ -21,8 +21,8 @@ from typing import TYPE_CHECKING, Any, cast
 from support.every_failpoint import at_every_failpoint
 
 from quorepo.cluster.raft.group import RaftGroup
-from quorepo.cluster.snapshot import source as source_module
-from quorepo.cluster.snapshot.source import SnapshotSource
+from quorepo.cluster.snapshot import sender as source_module
+from quorepo.cluster.snapshot.sender import SnapshotSource
 from quorepo.cluster.snapshot.staging import StagedSnapshot
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.internal.v1 import log_pb2, peer_pb2

@@ -10,9 +10,9 @@ from pathlib import Path
 from typing import Literal
 
 from quorepo.cluster.apply import DiskActions
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.raft.interface import Entry
-from quorepo.cluster.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.core_client import NeededAgain, Position, check_result

@@ -19,11 +19,11 @@ from typing import Any, cast
 from simulation.packs import ahead, make_pack
 from simulation.state import scratch_folder
 
-from quorepo.cluster import inline_packs
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.gate import pack_needs, packs_inside
-from quorepo.cluster.peer.held import HeldPacks
-from quorepo.cluster.peer.pack_files import sweep_temporary
+from quorepo.cluster.packs import inline_packs
+from quorepo.cluster.packs.gate import pack_needs, packs_inside
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.pack_files import sweep_temporary
 from quorepo.cluster.raft.entries import COMMAND
 from quorepo.cluster.state.pack_table import live_packs
 from quorepo.internal.v1 import log_pb2

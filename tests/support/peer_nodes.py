@@ -14,14 +14,14 @@ from grpc import aio
 from grpc._cython import cygrpc  # type: ignore[attr-defined]
 from prometheus_client import CollectorRegistry
 
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.exchange import PackExchange, PackLimits
+from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, PeerClients
-from quorepo.cluster.peer.held import HeldPacks
-from quorepo.cluster.peer.packs import PackExchange, PackLimits
+from quorepo.cluster.peer.peer_server import PeerServer
+from quorepo.cluster.peer.raft_transport import PeerTransport, TransportLimits
 from quorepo.cluster.peer.roster import Roster
-from quorepo.cluster.peer.server import PeerServer
-from quorepo.cluster.peer.transport import PeerTransport, TransportLimits
 from quorepo.cluster.raft.poller import Connection, Poller
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout

@@ -13,14 +13,14 @@ from typing import Any, cast
 from prometheus_client import CollectorRegistry
 from simulation.state import WatchedStore
 
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.sweep import Retention, Sweeper
 from quorepo.cluster.raft.entries import encode_entry
 from quorepo.cluster.raft.group_log import GroupLog
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
-from quorepo.cluster.sweep import Retention, Sweeper
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from support.state_log import Log
 

@@ -34,7 +34,7 @@ import functools
 import sys
 
 if "quorepo.rpc.node.core_main" in sys.orig_argv:
-    from quorepo.cluster import formation
+    from quorepo.cluster.members import formation
 
     formation.FormationPlan = functools.partial(formation.FormationPlan, level=1)
 """

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from prometheus_client import CollectorRegistry
 from support.peer_certificates import authority, now
 
-from quorepo.cluster.addresses import living_twin, move_replica
-from quorepo.cluster.admission import Admission, AuthorityFiles
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.members.addresses import living_twin, move_replica
+from quorepo.cluster.members.admission import Admission, AuthorityFiles
 from quorepo.cluster.peer.certificates import load_credentials
 from quorepo.cluster.peer.join_token import read_join_token
 from quorepo.cluster.proposals import Answer

@@ -11,7 +11,7 @@ import pytest
 from support.state_log import Log
 
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.raft.interface import Entry
 from quorepo.storage.disk.layout import GroupLayout
 

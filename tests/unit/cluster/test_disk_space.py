@@ -12,9 +12,9 @@ from unittest import mock
 import pytest
 from prometheus_client import CollectorRegistry
 
-from quorepo.cluster.disk_probe import DiskProbe
-from quorepo.cluster.disk_watch import DiskWatch
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.disk_probe import DiskProbe
+from quorepo.cluster.disk.disk_watch import DiskWatch
 from quorepo.storage.disk import disk_space
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare, make_room
 from quorepo.storage.errors import StorageFull

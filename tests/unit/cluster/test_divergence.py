@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorepo.cluster.divergence import diverged
+from quorepo.cluster.disk.divergence import diverged
 from quorepo.internal.v1 import core_pb2
 
 

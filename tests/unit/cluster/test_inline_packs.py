@@ -16,18 +16,18 @@ import pytest
 from support.state_log import Log, transaction, update
 from support.waiting import PATIENCE_S
 
-from quorepo.cluster import inline_packs
 from quorepo.cluster.apply import ApplyThread, DiskActions
-from quorepo.cluster.gate import StagedPackGate, pack_needs
-from quorepo.cluster.inline_packs import restore_packs, sync_packs_now, without_bytes
-from quorepo.cluster.levels import Levels
-from quorepo.cluster.peer import held as held_module
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.members.member_levels import Levels
+from quorepo.cluster.packs import held as held_module
+from quorepo.cluster.packs import inline_packs
+from quorepo.cluster.packs.gate import StagedPackGate, pack_needs
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.inline_packs import restore_packs, sync_packs_now, without_bytes
+from quorepo.cluster.packs.replacements import ReplacementChecks
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, Proposal
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.replacements import ReplacementChecks
 from quorepo.cluster.state.levels import LEVEL, level_of
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorepo.cluster.levels import Levels
+from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.state.levels import LEVEL, SINCE, level_of, registered_version, told
 from quorepo.cluster.state.members import Intentions
 from quorepo.internal.v1 import log_pb2

@@ -14,9 +14,9 @@ from prometheus_client import CollectorRegistry
 from support.state_log import REPOSITORY, Body, Log, pack, transaction, update
 
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.pack_repair import PackRepair
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout

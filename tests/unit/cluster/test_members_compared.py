@@ -14,16 +14,16 @@ import pytest
 from prometheus_client import CollectorRegistry
 from support.state_log import Log, RecordingFiles, transaction, update
 
-from quorepo.cluster import member_calls
-from quorepo.cluster.divergence import Doubts, Place, fingerprints, watch_divergence
-from quorepo.cluster.member_calls import MemberCalls
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.divergence import Doubts, Place, fingerprints, watch_divergence
+from quorepo.cluster.members import member_calls
+from quorepo.cluster.members.member_calls import MemberCalls
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.clients import PeerAddress
-from quorepo.cluster.peer.held import HeldPacks
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.sweep import Retention
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 

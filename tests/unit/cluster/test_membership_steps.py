@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import dataclasses
 
-from quorepo.cluster.formation import voter
-from quorepo.cluster.membership_steps import Step, expects, is_done, next_step, without
+from quorepo.cluster.members.formation import voter
+from quorepo.cluster.members.learner_rounds import Rounds
+from quorepo.cluster.members.membership_steps import Step, expects, is_done, next_step, without
 from quorepo.cluster.raft.configuration import describe_change
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
-from quorepo.cluster.rounds import Rounds
 from quorepo.cluster.state.machine_membership import CANCELLING, RUNNING
 from quorepo.cluster.state.members import ChangeRow, Intentions
 from quorepo.internal.v1 import log_pb2

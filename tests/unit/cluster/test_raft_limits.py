@@ -18,9 +18,9 @@ from support.edge import edge_config
 from support.raft_cluster import Cluster, voter
 
 import quorepo.cluster.raft.journal
-from quorepo.cluster.compaction import Compactor
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.compaction import Compactor
+from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Entry, GroupStart, LogExtent, Outcome, RaftConfig
 from quorepo.cluster.raft.journal import Journal

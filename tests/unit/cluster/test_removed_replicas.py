@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from quorepo.cluster.formation import remove_node, voter
-from quorepo.cluster.levels import Levels
-from quorepo.cluster.membership import Membership
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.members.formation import remove_node, voter
+from quorepo.cluster.members.member_levels import Levels
+from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.peer.roster import Roster, node_of_replica
 from quorepo.cluster.raft.configuration import describe_change
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, Proposal

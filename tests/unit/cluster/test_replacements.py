@@ -13,9 +13,9 @@ from support.peer_nodes import Node
 from support.state_log import Log, transaction
 
 from quorepo.cluster.apply import DiskActions
-from quorepo.cluster.gate import StagedPackGate, pack_needs
-from quorepo.cluster.peer.held import HeldPacks
-from quorepo.cluster.replacements import ReplacementChecks, replacement_of
+from quorepo.cluster.packs.gate import StagedPackGate, pack_needs
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import retire_repository

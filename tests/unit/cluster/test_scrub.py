@@ -17,14 +17,15 @@ from prometheus_client import CollectorRegistry
 from support.edge import edge_config
 from support.state_log import REPOSITORY, Log, RecordingFiles, transaction, update
 
-from quorepo.cluster import core, scrub
+from quorepo.cluster import core
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.core_settings import CoreSettings
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.pack_repair import PackRepair
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.packs import scrub
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.pack_repair import PackRepair
+from quorepo.cluster.packs.scrub import Scrubber
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
-from quorepo.cluster.scrub import Scrubber
 from quorepo.cluster.snapshot import pace
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2

@@ -13,8 +13,8 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.snapshot import receiver as module
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver

@@ -6,9 +6,9 @@ import pytest
 from prometheus_client import CollectorRegistry
 from support.state_log import Log, RecordingFiles, pack, transaction, update
 
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.stored_sizes import StoredSizes
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.stored_sizes import StoredSizes
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 

@@ -18,13 +18,13 @@ from support.state_log import (
 )
 from support.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica, stage_pack
 
-import quorepo.cluster.sweep
+import quorepo.cluster.packs.sweep
 import quorepo.storage.disk.inventory
 import quorepo.storage.disk.layout
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.packs.sweep import sweep_uploads
 from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.raft.interface import Entry
-from quorepo.cluster.sweep import sweep_uploads
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import retire_repository
 
@@ -182,13 +182,13 @@ def test_a_pack_that_is_staged_again_meanwhile_is_another_file_and_stays(
 ) -> None:
     digest = replica.stage(1)
     replica.wait(2 * QUARANTINE_S)
-    remove = quorepo.cluster.sweep._remove_files
+    remove = quorepo.cluster.packs.sweep._remove_files
 
     def staged_again(files: Sequence[tuple[Path, int]]) -> int:
         replica.stage(1)
         return remove(files)
 
-    monkeypatch.setattr(quorepo.cluster.sweep, "_remove_files", staged_again)
+    monkeypatch.setattr(quorepo.cluster.packs.sweep, "_remove_files", staged_again)
     assert replica.sweep() == 0
     assert replica.staged(digest)
     assert replica.held.has(GROUP, digest)

@@ -6,7 +6,7 @@ import dataclasses
 
 from prometheus_client import CollectorRegistry, generate_latest
 
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
 from quorepo.internal.v1 import log_pb2
 

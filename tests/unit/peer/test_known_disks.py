@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from support.peer_nodes import wait_until
 
-from quorepo.cluster.boots import FORMER_MAX, Boot, begin_boot
+from quorepo.cluster.disk.boots import FORMER_MAX, Boot, begin_boot
 from quorepo.cluster.peer import known
 from quorepo.cluster.peer.known import KnownDisks
 from quorepo.cluster.raft.heard import Heard

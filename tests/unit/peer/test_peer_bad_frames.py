@@ -29,7 +29,7 @@ from support.peer_nodes import (
     wait_until,
 )
 
-from quorepo.cluster.gate import StagedPackGate
+from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.peer.clients import PeerAddress, open_channel
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Entry, GroupStart, RaftConfig

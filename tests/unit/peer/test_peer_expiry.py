@@ -11,7 +11,7 @@ from prometheus_client import CollectorRegistry, generate_latest
 from support.peer_certificates import credentials_of, now
 from support.peer_nodes import wait_until
 
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.peer.expiry import watch_certificate
 
 DAY_S = 86_400.0

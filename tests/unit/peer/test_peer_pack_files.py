@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorepo.cluster.peer import held as held_module
-from quorepo.cluster.peer.held import HeldPacks
-from quorepo.cluster.peer.pack_files import PackReader, PackWriter, sweep_temporary
+from quorepo.cluster.packs import held as held_module
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.pack_files import PackReader, PackWriter, sweep_temporary
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.inventory import held_packs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, fsync_dir, promote_pack
@@ -89,7 +89,7 @@ def test_restarted_arrival_forgets_what_came_before(layout: GroupLayout) -> None
 
 CRASHING = """
 import sys
-from quorepo.cluster.peer.pack_files import PackWriter
+from quorepo.cluster.packs.pack_files import PackWriter
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from pathlib import Path

@@ -14,10 +14,10 @@ import pytest
 import pytest_asyncio
 from support.peer_nodes import Lab, Node, Pack, make_pack, wait_until
 
-from quorepo.cluster.peer import derived_files
+from quorepo.cluster.packs import derived_files
+from quorepo.cluster.packs.exchange import PackLimits
+from quorepo.cluster.packs.held import PackLost
 from quorepo.cluster.peer.clients import PeerAddress
-from quorepo.cluster.peer.held import PackLost
-from quorepo.cluster.peer.packs import PackLimits
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage import failpoints
 from quorepo.storage.disk.layout import ensure_repository, promote_pack

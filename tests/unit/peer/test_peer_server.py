@@ -26,7 +26,7 @@ from support.waiting import PATIENCE_S
 
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients, open_channel
-from quorepo.cluster.peer.server import PeerServer
+from quorepo.cluster.peer.peer_server import PeerServer
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError
 

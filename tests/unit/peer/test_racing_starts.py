@@ -13,11 +13,11 @@ from prometheus_client import CollectorRegistry
 from support.peer_certificates import credentials_of
 from support.peer_nodes import CLUSTER, Inbox, message
 
-from quorepo.cluster.boots import begin_boot
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.boots import begin_boot
 from quorepo.cluster.peer.known import KnownDisks
+from quorepo.cluster.peer.raft_transport import PeerTransport
 from quorepo.cluster.peer.roster import Roster
-from quorepo.cluster.peer.transport import PeerTransport
 from quorepo.cluster.raft.heard import Heard
 from quorepo.internal.v1 import peer_pb2
 

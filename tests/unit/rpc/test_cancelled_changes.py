@@ -10,7 +10,7 @@ import pytest
 from support.cli import Run, runner
 from support.grpc_api import Api, serving_api
 
-from quorepo.cluster.formation import voter
+from quorepo.cluster.members.formation import voter
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.members import Members

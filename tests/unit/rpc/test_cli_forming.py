@@ -12,7 +12,12 @@ from click.testing import CliRunner, Result
 from cryptography import x509
 from support.cli import Run, Stub
 
-from quorepo.cluster.enrolment import enrol_founder, enrol_with_secret, renew, renewal_is_due
+from quorepo.cluster.members.enrolment import (
+    enrol_founder,
+    enrol_with_secret,
+    renew,
+    renewal_is_due,
+)
 from quorepo.cluster.peer.certificates import EXPIRY_WARNING, NODE_LIFETIME
 from quorepo.rpc.cli.main import root
 from quorepo.rpc.config import load_config, load_peer_credentials

@@ -67,7 +67,7 @@ def test_a_pack_that_was_healed_is_read_again(tmp_path: Path, work: WorkTree, pa
             file.write(bytes(1000))
         with pytest.raises(DamagedPack):
             view.packs.get(blob)
-        # As cluster/scrub.py does it.
+        # As cluster/packs/scrub.py does it.
         view.layout.damaged.mkdir(exist_ok=True)
         (healed := pack.with_name("healed")).write_bytes(good)
         healed.rename(pack)

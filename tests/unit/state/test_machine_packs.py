@@ -22,8 +22,8 @@ from support.state_log import (
 )
 
 from quorepo.cluster.apply import DiskActions
-from quorepo.cluster.gate import pack_needs
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.packs.gate import pack_needs
+from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping, 
 
 import grpc
 
-from quorepo.cluster.divergence import Place, diverged
+from quorepo.cluster.disk.divergence import Place, diverged
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus

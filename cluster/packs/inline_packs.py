@@ -18,7 +18,7 @@ import errno
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
-from quorepo.cluster.gate import packs_inside
+from quorepo.cluster.packs.gate import packs_inside
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.database import fatal_from_os

@@ -17,13 +17,13 @@ import grpc
 from google.protobuf.message import DecodeError
 from grpc import aio
 
+from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.peer.certificates import Credentials, node_of_names
 from quorepo.cluster.peer.clients import Keepalive, server_options
 from quorepo.cluster.peer.incoming import Context
 from quorepo.cluster.peer.join_token import is_joiner, token_digest
-from quorepo.cluster.peer.packs import PackExchange
+from quorepo.cluster.peer.raft_transport import PeerTransport
 from quorepo.cluster.peer.roster import Roster, node_of_replica
-from quorepo.cluster.peer.transport import PeerTransport
 from quorepo.internal.v1 import core_pb2, peer_pb2, peer_pb2_grpc
 from quorepo.storage.errors import FatalError, QuorepoError
 from quorepo.storage.logs import fields
@@ -55,7 +55,7 @@ VerifyHandler = Callable[[core_pb2.CoreVerifyRequest], Awaitable[core_pb2.CoreNo
 
 
 class SnapshotHandler(Protocol):
-    """Serves copies of this node's states; cluster/snapshot/source.py does."""
+    """Serves copies of this node's states; cluster/snapshot/sender.py does."""
 
     async def open(self, request: peer_pb2.OpenSnapshotRequest) -> peer_pb2.SnapshotManifest: ...
 

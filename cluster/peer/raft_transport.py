@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 import grpc
 from grpc import aio
 
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.peer.direct import DirectConnections

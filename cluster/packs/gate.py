@@ -9,10 +9,10 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from quorepo.cluster.asked import asked_as
+from quorepo.cluster.packs.held import HeldPacks, PackLost
+from quorepo.cluster.packs.replacements import Replacement, ReplacementChecks, replacement_of
 from quorepo.cluster.peer.clients import PeerAddress
-from quorepo.cluster.peer.held import HeldPacks, PackLost
 from quorepo.cluster.raft.interface import PackNeed
-from quorepo.cluster.replacements import Replacement, ReplacementChecks, replacement_of
 from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.levels import LEVEL, level_of
 from quorepo.cluster.state.pack_table import PackPlace
@@ -85,7 +85,8 @@ def pack_header(group: int, need: PackNeed | PackPlace) -> peer_pb2.PackHeader:
 
 
 class PackFetcher(Protocol):
-    """Brings a pack from the first of the given nodes that has it; cluster/peer/packs.py does."""
+    """Brings a pack from the first of the given nodes that has it; cluster/packs/exchange.py
+    does."""
 
     async def fetch(self, peers: Sequence[PeerAddress], header: peer_pb2.PackHeader) -> None: ...
 

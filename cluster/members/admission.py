@@ -23,7 +23,7 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.peer.authority import fingerprint, load_authority
 from quorepo.cluster.peer.certificates import Issued, sign_node
 from quorepo.cluster.peer.join_token import make_join_token

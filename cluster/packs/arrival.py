@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
 
-from quorepo.cluster.peer.pack_files import PackWriter
+from quorepo.cluster.packs.pack_files import PackWriter
 from quorepo.storage.errors import QuorepoError
 
 __all__ = ["Arrival"]

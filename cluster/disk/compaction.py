@@ -12,8 +12,8 @@ import asyncio
 import logging
 from collections.abc import Callable, Mapping
 
-from quorepo.cluster.inline_packs import sync_packs_now
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.inline_packs import sync_packs_now
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import LogExtent, RaftConfig
 from quorepo.cluster.state.store import StateStore

@@ -26,9 +26,9 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
-from quorepo.cluster.gate import pack_needs, packs_inside
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.gate import pack_needs, packs_inside
+from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from quorepo.cluster.boots import Boot, begin_boot
+from quorepo.cluster.disk.boots import Boot, begin_boot
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError

@@ -24,7 +24,7 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
-from quorepo.cluster.peer.held import HeldPacks
+from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.effects import object_format_of
 from quorepo.cluster.state.reader import StateReader

@@ -17,11 +17,11 @@ import sqlite3
 from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
-from quorepo.cluster.gate import pack_header
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.gate import pack_header
+from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.peer.clients import PeerAddress
-from quorepo.cluster.peer.held import HeldPacks
-from quorepo.cluster.peer.packs import PackExchange
 from quorepo.cluster.snapshot.pace import Pace
 from quorepo.cluster.state.pack_table import PackPlace, count_live_packs, live_packs
 from quorepo.cluster.state.reader import StateReader

@@ -25,10 +25,11 @@ from pathlib import Path
 from google.protobuf.message import DecodeError
 from prometheus_client import CollectorRegistry
 
-from quorepo.cluster.formation import voter
-from quorepo.cluster.identity import NodeIdentity
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.opening import NodeDisk, founding_configuration, open_disk
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
+from quorepo.cluster.disk.wrong_disk import read_wrong_disk
+from quorepo.cluster.members.formation import voter
+from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.raft.entries import (
     CONFIGURATION,
     decode_configuration,
@@ -38,7 +39,6 @@ from quorepo.cluster.raft.entries import (
 )
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import fsync_dir, write_durably

@@ -22,12 +22,12 @@ from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from quorepo.cluster.gate import pack_header
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.pack_repair import PackRepair
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.exchange import PackExchange
+from quorepo.cluster.packs.gate import pack_header
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.peer.clients import PeerAddress
-from quorepo.cluster.peer.held import HeldPacks
-from quorepo.cluster.peer.packs import PackExchange
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.snapshot.pace import Pace
 from quorepo.cluster.state.pack_table import PackPlace, live_packs

@@ -20,19 +20,19 @@ from typing import Any, TypeVar
 import grpc
 from grpc import aio
 
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.peer.arrival import Arrival
-from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
-from quorepo.cluster.peer.derived_files import IncomingDerived, derived_chunks
-from quorepo.cluster.peer.file_work import FileWork
-from quorepo.cluster.peer.held import HeldPacks, PackLost
-from quorepo.cluster.peer.pack_files import (
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.arrival import Arrival
+from quorepo.cluster.packs.derived_files import IncomingDerived, derived_chunks
+from quorepo.cluster.packs.file_work import FileWork
+from quorepo.cluster.packs.held import HeldPacks, PackLost
+from quorepo.cluster.packs.pack_files import (
     PackReader,
     PackWriter,
     check_header,
     is_on_disk,
     sweep_temporary,
 )
+from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (

@@ -12,7 +12,7 @@ import sqlite3
 import time
 from collections.abc import Mapping
 
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.state.reader import StateReader
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Unavailable

@@ -16,14 +16,14 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
-from quorepo.cluster.formation import remove_node
-from quorepo.cluster.levels import Levels
-from quorepo.cluster.membership_steps import Step, expects, is_done, next_step, replica_of
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.members.formation import remove_node
+from quorepo.cluster.members.learner_rounds import Rounds
+from quorepo.cluster.members.member_levels import Levels
+from quorepo.cluster.members.membership_steps import Step, expects, is_done, next_step, replica_of
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.cluster.rounds import Rounds
 from quorepo.cluster.state.commands import COMMAND_VERSION, DIRECTORY_GROUP
 from quorepo.cluster.state.levels import LEVEL_MIN
 from quorepo.cluster.state.members import ChangeRow, Intentions
@@ -46,7 +46,7 @@ _NOTHING = Intentions(None, frozenset(), frozenset())
 
 
 class Members(Protocol):
-    """What cluster/intentions.py reads."""
+    """What cluster/members/intentions.py reads."""
 
     async def intentions(self) -> Intentions: ...
 

@@ -12,17 +12,17 @@ import dataclasses
 from collections.abc import Sequence
 from pathlib import Path
 
-from quorepo.cluster.identity import NodeIdentity
-from quorepo.cluster.inline_packs import restore_packs
-from quorepo.cluster.metrics import ClusterMetrics
-from quorepo.cluster.peer.held import HeldPacks
-from quorepo.cluster.peer.pack_files import sweep_temporary
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.inline_packs import restore_packs
+from quorepo.cluster.packs.pack_files import sweep_temporary
+from quorepo.cluster.packs.sweep import sweep_uploads
 from quorepo.cluster.raft.interface import GroupStart
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.snapshot.source import remove_copies
+from quorepo.cluster.snapshot.sender import remove_copies
 from quorepo.cluster.snapshot.staging import finish_interrupted
 from quorepo.cluster.state.store import StateStore
-from quorepo.cluster.sweep import sweep_uploads
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir

@@ -13,8 +13,8 @@ import math
 import time
 from collections.abc import Callable, Sequence
 
-from quorepo.cluster.disk_probe import DiskProbe
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.storage.disk.disk_space import INODES_KEY, RESERVE_KEY, DiskReserve
 from quorepo.storage.logs import fields

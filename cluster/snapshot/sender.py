@@ -18,7 +18,7 @@ import uuid
 from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
-from quorepo.cluster.metrics import ClusterMetrics
+from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.machine import Position

@@ -1,0 +1,1 @@
+"""Which nodes belong to the cluster: founding, joining, changes, versions and recovery."""
