@@ -14,14 +14,14 @@ from pydantic import BaseModel
 from pydantic.fields import FieldInfo
 from pydantic_core import PydanticUndefined
 
-from quorepo.rpc.config import NodeConfig, section_model
+from quorepo.rpc.config.node_config import NodeConfig, section_model
 
 __all__ = ["reference"]
 
 _INTRODUCTION = """\
 # The configuration file of a node
 
-Generated from the model in `rpc/config.py` by
+Generated from the model in `rpc/config/node_config.py` by
 `python -m quorepo.rpc.config_reference`; do not edit.
 
 One TOML file, `/var/lib/quorepo/quorepo.toml` unless `--config FILE` or `QUOREPO_CONFIG` says

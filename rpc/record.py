@@ -21,8 +21,8 @@ from types import TracebackType
 from typing import Any, Self
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.auth import Identity
-from quorepo.rpc.push_checks import Change as RefChange
+from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.storage.errors import (
     AppliedBefore,
     DeadlineExceeded,

@@ -171,7 +171,7 @@ def _now() -> datetime.datetime:
 
 
 def _loaded(config: str) -> Any:
-    from quorepo.rpc.config import load_config
+    from quorepo.rpc.config.node_config import load_config
 
     return load_config(config)
 

@@ -17,6 +17,7 @@ import grpc
 from google.rpc import error_details_pb2, status_pb2
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
+from quorepo.rpc.access.loopback import stays_here
 from quorepo.rpc.cli.failures import (
     EXIT_FAILED,
     EXIT_UNAVAILABLE,
@@ -27,7 +28,6 @@ from quorepo.rpc.cli.failures import (
 )
 from quorepo.rpc.cli.options import Settings
 from quorepo.rpc.endpoints import wrong_port
-from quorepo.rpc.loopback import stays_here
 from quorepo.v1 import cluster_pb2_grpc, repository_pb2_grpc
 
 __all__ = ["Client", "connected"]

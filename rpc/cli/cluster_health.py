@@ -35,7 +35,7 @@ def health(context: click.Context, /, settings: Settings) -> None:
     """
     from quorepo.rpc.cli.output import emit, say
     from quorepo.rpc.cli.status import ask_status
-    from quorepo.rpc.judgement import judge
+    from quorepo.rpc.health.judgement import judge
 
     status = ask_status(settings)
     judgement = judge(status)

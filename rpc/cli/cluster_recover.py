@@ -17,7 +17,7 @@ from quorepo.rpc.cli.options import config_option, output_option
 
 if TYPE_CHECKING:
     from quorepo.cluster.members.lost_majority import GroupLook, Survivor
-    from quorepo.rpc.config import NodeConfig
+    from quorepo.rpc.config.node_config import NodeConfig
 
 __all__ = ["recover"]
 
@@ -64,7 +64,7 @@ def recover(
       quorepo cluster recover --compare /mnt/n2-data --dry-run -o json
     """
     from quorepo.rpc.cli.output import emit
-    from quorepo.rpc.config import load_config
+    from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 
     try:

@@ -42,7 +42,7 @@ def show(config: str, changed: bool, output: str) -> None:
       quorepo config show --changed -o yaml
     """
     from quorepo.rpc.cli.output import emit, print_table
-    from quorepo.rpc.config import load_with_origins
+    from quorepo.rpc.config.node_config import load_with_origins
     from quorepo.storage.errors import ConfigError
 
     try:
@@ -105,7 +105,7 @@ def schema(output: str) -> None:
       quorepo config schema > quorepo.schema.json
     """
     from quorepo.rpc.cli.output import print_json, print_yaml
-    from quorepo.rpc.config import NodeConfig
+    from quorepo.rpc.config.node_config import NodeConfig
 
     document = {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
@@ -120,9 +120,9 @@ def _how(config: str) -> str:
 
 
 def _problems(config: str, files: bool) -> list[str]:
-    from quorepo.rpc.config import load_config, load_peer_credentials
+    from quorepo.rpc.access.users_file import load_tokens
+    from quorepo.rpc.config.node_config import load_config, load_peer_credentials
     from quorepo.rpc.ssh.credentials import load_ssh_credentials
-    from quorepo.rpc.users_file import load_tokens
     from quorepo.storage.errors import ConfigError
 
     try:

@@ -25,9 +25,9 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.access.loopback import is_loopback, stays_here
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.options import Settings, common_options, config_option
-from quorepo.rpc.loopback import is_loopback, stays_here
 
 __all__ = ["Scrubber", "debug_bundle"]
 
@@ -169,7 +169,7 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
 
     from quorepo.rpc.cli.client import connected
     from quorepo.rpc.cli.status import ask_status, status_document
-    from quorepo.rpc.judgement import judge
+    from quorepo.rpc.health.judgement import judge
     from quorepo.v1 import cluster_pb2
 
     def ask(method: str, request: Any) -> dict[str, Any]:
@@ -239,13 +239,13 @@ def _metrics(settings: Settings, url: str, *, same_machine: bool) -> str:
 
 
 def _configuration(config: str) -> Any:
-    from quorepo.rpc.config import load_with_origins
+    from quorepo.rpc.config.node_config import load_with_origins
 
     return load_with_origins(config)[1]
 
 
 def _doctor(config: str) -> Any:
-    from quorepo.rpc.doctor.run import examine
+    from quorepo.rpc.doctor.run_checks import examine
 
     return [finding.document() for finding in examine(Path(config).absolute())]
 
@@ -276,7 +276,7 @@ def _versions() -> dict[str, str]:
 
 def _secrets(settings: Settings, config: str | None) -> Iterable[str]:
     """Whatever must not be in it, as far as this user can read it; other secrets have patterns."""
-    from quorepo.rpc.config import load_config
+    from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.errors import ConfigError
 
     yield settings.token()

@@ -71,8 +71,8 @@ def command(
       quorepo demo
       quorepo demo --nodes 5 --data-dir /tmp/five --base-port 9000 --ephemeral
     """
-    from quorepo.rpc.demo.layout import prepare
-    from quorepo.rpc.demo.run import run_demo
+    from quorepo.rpc.demo.demo_folder import prepare
+    from quorepo.rpc.demo.run_demo import run_demo
     from quorepo.rpc.node.fitness import refuse_unfit
     from quorepo.storage.errors import ConfigError, Unavailable
 

@@ -64,7 +64,7 @@ def command(
       quorepo doctor --strict -o json
     """
     from quorepo.rpc.cli.output import emit
-    from quorepo.rpc.doctor.run import examine
+    from quorepo.rpc.doctor.run_checks import examine
 
     token = _token(context, token_file)
     found = list(examine(Path(config).absolute(), token=token, timeout_s=timeout_s))

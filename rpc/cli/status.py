@@ -166,7 +166,7 @@ def _serving_lines(document: dict[str, Any]) -> str:
 
 
 def _age(state_age_ms: int | None) -> str:
-    from quorepo.rpc.old_reads import age_text
+    from quorepo.rpc.fetch.old_reads import age_text
 
     if state_age_ms is None:
         return ""
@@ -251,7 +251,7 @@ def _member(node: dict[str, Any]) -> str:
 
 
 def _warnings(status: Any) -> list[str]:
-    from quorepo.rpc.judgement import judge
+    from quorepo.rpc.health.judgement import judge
 
     lines = []
     for problem in judge(status).problems:

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import grpc
 
+from quorepo.rpc.access.loopback import stays_here
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
-from quorepo.rpc.loopback import stays_here
 
 __all__ = ["CHANNEL_OPTIONS", "WORK_CHANNEL_OPTIONS", "ClientOptions", "make_options"]
 

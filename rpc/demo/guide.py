@@ -12,7 +12,7 @@ import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from quorepo.rpc.demo.layout import DemoLayout, DemoNode
+from quorepo.rpc.demo.demo_folder import DemoLayout, DemoNode
 
 __all__ = ["guide", "majority_hint", "quorepo_command"]
 

@@ -9,7 +9,7 @@ import dataclasses
 from pathlib import Path
 from typing import Literal
 
-from quorepo.rpc.config import NodeConfig
+from quorepo.rpc.config.node_config import NodeConfig
 
 __all__ = ["CHECKS", "Finding", "Machine", "Severity"]
 

@@ -9,9 +9,9 @@ import itertools
 import uuid
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.origin import Origin
-from quorepo.rpc.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.writes.origin import Origin
 from quorepo.storage.errors import AppliedBefore, QuorepoError, RepositoryNotFound, Unavailable
 
 __all__ = ["judged"]

@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any
 
-from quorepo.rpc.grpc.groups import Group
+from quorepo.rpc.grpc.message_groups import Group
 from quorepo.v1 import commit_pb2, common_pb2
 
 __all__ = ["blame_messages"]

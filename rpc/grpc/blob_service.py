@@ -7,22 +7,22 @@ import hashlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from quorepo.rpc import objects
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.commit_trees import tree_start
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
-from quorepo.rpc.grpc.errors import Context
-from quorepo.rpc.grpc.groups import INLINE_BYTES_MAX, Group
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
+from quorepo.rpc.grpc.message_groups import INLINE_BYTES_MAX, Group
 from quorepo.rpc.grpc.read_messages import (
     decoded_page,
     encoded_page,
     fitting,
     read_timeout_s,
 )
-from quorepo.rpc.history import HistoryReads, tree_of
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.reads import objects
+from quorepo.rpc.reads.history import HistoryReads, tree_of
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.pack_set import BLOB

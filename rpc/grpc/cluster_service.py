@@ -8,10 +8,10 @@ import time
 from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
 from quorepo.cluster.state.members import ChangeRow
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.grpc.asked import TOKEN_ID_CHARACTERS
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.grpc.call_record import TOKEN_ID_CHARACTERS
 from quorepo.rpc.grpc.conversions import time_left_s
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.member_views import (
     change_message,
@@ -19,8 +19,8 @@ from quorepo.rpc.grpc.member_views import (
     join_token_message,
     verification_message,
 )
-from quorepo.rpc.members import Asked, Members
-from quorepo.rpc.picture import CORE_TIMEOUT_S
+from quorepo.rpc.health.picture import CORE_TIMEOUT_S
+from quorepo.rpc.members.member_changes import Asked, Members
 from quorepo.rpc.record import current_change
 from quorepo.storage.errors import InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc

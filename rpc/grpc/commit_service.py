@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.grpc.commit_trees import TreeMethods
 from quorepo.rpc.grpc.commit_walks import WalkMethods, commit_named
 from quorepo.rpc.grpc.conversions import open_view, revision_message
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.read_messages import commit_message, tag_message
-from quorepo.rpc.history import HistoryReads, resolve
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.reads.history import HistoryReads, resolve
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.pack_set import TAG, TYPE_NAMES

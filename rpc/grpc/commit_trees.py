@@ -5,10 +5,9 @@ from __future__ import annotations
 import contextlib
 from typing import Any
 
-from quorepo.rpc import objects
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
 from quorepo.rpc.grpc.read_messages import (
@@ -24,8 +23,9 @@ from quorepo.rpc.grpc.read_messages import (
     tree_entry_message,
     unhexed,
 )
-from quorepo.rpc.history import HistoryReads, resolve, tree_of
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.reads import objects
+from quorepo.rpc.reads.history import HistoryReads, resolve, tree_of
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patterns import compile_pattern

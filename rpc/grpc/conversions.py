@@ -14,13 +14,13 @@ from collections.abc import Iterator
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.access.visible_refs import shown_to
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
-from quorepo.rpc.reads import READ_INDEX_TIMEOUT_S
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.rpc.visible_refs import shown_to
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected
 from quorepo.storage.names import normalize_path
 from quorepo.storage.objectformat import ObjectFormat

@@ -7,11 +7,11 @@ import dataclasses
 from collections.abc import AsyncIterator
 from typing import Any
 
-from quorepo.rpc.api_config import ApiSection
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
 from quorepo.rpc.grpc.diff_stream import diff_messages
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
 from quorepo.rpc.grpc.read_messages import (
@@ -23,8 +23,8 @@ from quorepo.rpc.grpc.read_messages import (
     read_timeout_s,
     unhexed,
 )
-from quorepo.rpc.history import HistoryReads, resolve
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.reads.history import HistoryReads, resolve
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import peel

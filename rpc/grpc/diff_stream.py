@@ -9,7 +9,7 @@ import hashlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from quorepo.rpc.grpc.groups import INLINE_BYTES_MAX, Group
+from quorepo.rpc.grpc.message_groups import INLINE_BYTES_MAX, Group
 from quorepo.rpc.grpc.read_messages import change_message
 from quorepo.v1 import diff_pb2
 

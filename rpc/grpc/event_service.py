@@ -16,14 +16,14 @@ from collections.abc import AsyncIterator
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import TransactionRow
-from quorepo.rpc.applied_feed import AppliedFeed
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.git_settings import is_hidden
+from quorepo.rpc.access.visible_refs import hidden_from
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import time_left_s, timestamp
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
-from quorepo.rpc.reads import GROUP_DIRECTORY, GROUP_STORAGE, READ_INDEX_TIMEOUT_S
-from quorepo.rpc.visible_refs import hidden_from
+from quorepo.rpc.reads.applied_feed import AppliedFeed
+from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, READ_INDEX_TIMEOUT_S
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path

@@ -5,9 +5,9 @@ Owns the comparison and its refusal; apply compares once more. Must not know ope
 
 from __future__ import annotations
 
-from quorepo.rpc.grpc.errors import ReferencesMismatch
-from quorepo.rpc.objects import parse_oid
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.grpc.error_status import ReferencesMismatch
+from quorepo.rpc.reads.objects import parse_oid
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.v1 import errors_pb2, operation_pb2
 
 __all__ = ["expected_value", "mismatch"]

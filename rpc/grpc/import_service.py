@@ -11,7 +11,7 @@ from typing import Any, cast
 from google.protobuf.message import Message
 
 from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.byte_streams import ByteRequest
 from quorepo.rpc.grpc.conversions import (
     PageKey,
@@ -21,16 +21,16 @@ from quorepo.rpc.grpc.conversions import (
     time_left_s,
     timestamp,
 )
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.grpc.ref_writes import revision_of
 from quorepo.rpc.imports.fetching import Source
 from quorepo.rpc.imports.running import Imports, Operation
-from quorepo.rpc.new_repositories import Content, Made, NewRepositories, telling_the_end
-from quorepo.rpc.origin import Origin
-from quorepo.rpc.reads import GROUP_DIRECTORY, GROUP_STORAGE
-from quorepo.rpc.uploads import Incoming, Upload
+from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.writes.new_repositories import Content, Made, NewRepositories, telling_the_end
+from quorepo.rpc.writes.origin import Origin
+from quorepo.rpc.writes.uploads import Incoming, Upload
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.bundle_header import BundleHeaderParser
 from quorepo.storage.names import normalize_path

@@ -3,7 +3,7 @@
 Owns authentication, error mapping and the record of changes, so that a service only raises errors
 of the tree. Must not know what any service does. Health needs no credential: a load balancer has
 none, and it tells no more than whether this node serves. Nor does reflection, which is there on
-loopback only (`server.py`).
+loopback only (`grpc_server.py`).
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
-from quorepo.rpc.auth import Identity
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
-from quorepo.rpc.grpc.asked import CHANGES, WRITING_METHODS, address_of, answered, describe
-from quorepo.rpc.grpc.errors import Context, abort
+from quorepo.rpc.grpc.call_record import CHANGES, WRITING_METHODS, address_of, answered, describe
+from quorepo.rpc.grpc.error_status import Context, abort
 from quorepo.rpc.record import Change
 from quorepo.storage.errors import (
     FatalError,

@@ -11,12 +11,12 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.access.visible_refs import shown_to
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import confirm, open_view
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
-from quorepo.rpc.repository_view import RepositoryView
-from quorepo.rpc.visible_refs import shown_to
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2

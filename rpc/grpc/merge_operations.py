@@ -5,14 +5,14 @@ from __future__ import annotations
 from typing import Any
 
 from quorepo.rpc.grpc.conversions import open_view, revision_message
-from quorepo.rpc.grpc.errors import Context, MergeConflicted
+from quorepo.rpc.grpc.error_status import Context, MergeConflicted
 from quorepo.rpc.grpc.expectations import expected_value
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.operation_metrics import counted
 from quorepo.rpc.grpc.read_messages import fitting, read_timeout_s
 from quorepo.rpc.grpc.ref_writes import revision_of
-from quorepo.rpc.operations import Built, Done
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.writes.server_commits import Built, Done
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.v1 import common_pb2, errors_pb2, operation_pb2
 

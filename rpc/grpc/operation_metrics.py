@@ -11,8 +11,8 @@ import time
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from quorepo.rpc.grpc.errors import Context, MergeConflicted
-from quorepo.rpc.metrics import EdgeMetrics
+from quorepo.rpc.edge_metrics import EdgeMetrics
+from quorepo.rpc.grpc.error_status import Context, MergeConflicted
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError, Unavailable
 from quorepo.v1 import operation_pb2
 

@@ -8,8 +8,9 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.core_client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.access.visible_refs import check_not_hidden, shown_to
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.commit_stream import CommitStream
 from quorepo.rpc.grpc.commit_walks import commit_named
 from quorepo.rpc.grpc.conversions import (
@@ -18,17 +19,16 @@ from quorepo.rpc.grpc.conversions import (
     telling_request_id,
     time_left_s,
 )
-from quorepo.rpc.grpc.errors import Context, NameConflict
+from quorepo.rpc.grpc.error_status import Context, NameConflict
 from quorepo.rpc.grpc.expectations import expected_value, mismatch
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.merge_operations import MergeOperations
 from quorepo.rpc.grpc.operation_metrics import counted
 from quorepo.rpc.grpc.ref_writes import branch_name, ref_name, revision_of
-from quorepo.rpc.history import HistoryReads, resolve
-from quorepo.rpc.operations import Built, Done, Operations
-from quorepo.rpc.repository_view import RepositoryView
-from quorepo.rpc.uploads import Incoming, Upload
-from quorepo.rpc.visible_refs import check_not_hidden, shown_to
+from quorepo.rpc.reads.history import HistoryReads, resolve
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.writes.server_commits import Built, Done, Operations
+from quorepo.rpc.writes.uploads import Incoming, Upload
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import commit_pb2, common_pb2, operation_pb2, operation_pb2_grpc

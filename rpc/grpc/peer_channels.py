@@ -13,10 +13,10 @@ import grpc.aio
 from google.protobuf.message import Message
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from quorepo.rpc.config import NodeConfig
-from quorepo.rpc.grpc.errors import Context
-from quorepo.rpc.loopback import stays_here
-from quorepo.rpc.tls import trusted_by
+from quorepo.rpc.access.loopback import stays_here
+from quorepo.rpc.access.tls import trusted_by
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.grpc.error_status import Context
 
 __all__ = ["PASSED_ON", "PeerChannels", "was_passed_on"]
 

@@ -12,13 +12,13 @@ from typing import Any
 
 from dulwich.objects import Commit
 
-from quorepo.rpc import objects
-from quorepo.rpc.api_config import ApiSection
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.grpc.conversions import PageKey, time_left_s
-from quorepo.rpc.grpc.errors import Context
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.grpc.error_status import Context
+from quorepo.rpc.reads import objects
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.history.history_source import History
 from quorepo.v1 import commit_pb2, common_pb2, diff_pb2

@@ -9,10 +9,10 @@ from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary
 
 from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.commit_walks import commit_named
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
 from quorepo.rpc.grpc.read_messages import (
@@ -22,8 +22,8 @@ from quorepo.rpc.grpc.read_messages import (
     fitting,
     read_timeout_s,
 )
-from quorepo.rpc.history import HistoryReads, head_of, resolve
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.reads.history import HistoryReads, head_of, resolve
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.commit_graph import parse_commit
 from quorepo.storage.git.ref_table import Block

@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.core_client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import time_left_s
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.ref_reads import RefReadMethods
 from quorepo.rpc.grpc.ref_updates import RefUpdates
 from quorepo.rpc.grpc.ref_writes import RefWrites
-from quorepo.rpc.history import HistoryReads
-from quorepo.rpc.ref_parts import Room
-from quorepo.rpc.transactions import Transactions
+from quorepo.rpc.reads.history import HistoryReads
+from quorepo.rpc.writes.ref_parts import Room
+from quorepo.rpc.writes.transactions import Transactions
 from quorepo.storage.errors import QuorepoError
 from quorepo.v1 import ref_pb2, ref_pb2_grpc
 

@@ -15,22 +15,22 @@ import uuid
 from collections.abc import Iterable, Sequence
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.auth import Identity
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.access.visible_refs import check_not_hidden
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.conversions import request_uuid, telling_request_id
-from quorepo.rpc.grpc.errors import NameConflict, ReferencesMismatch, to_status
+from quorepo.rpc.grpc.error_status import NameConflict, ReferencesMismatch, to_status
 from quorepo.rpc.grpc.interceptor import end_after_answer
 from quorepo.rpc.grpc.read_messages import ANSWER_BYTES_MAX
-from quorepo.rpc.objects import parse_oid
-from quorepo.rpc.push_checks import Change as RefChange
-from quorepo.rpc.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.reads.objects import parse_oid
+from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.record import Change, current_change
-from quorepo.rpc.ref_parts import Room
-from quorepo.rpc.repository_view import RepositoryView
-from quorepo.rpc.rounds import Rounds
-from quorepo.rpc.transactions import Target, Transactions, Verified
-from quorepo.rpc.visible_refs import check_not_hidden
+from quorepo.rpc.shared_rounds import Rounds
+from quorepo.rpc.writes.push_checks import Change as RefChange
+from quorepo.rpc.writes.ref_parts import Room
+from quorepo.rpc.writes.transactions import Target, Transactions, Verified
 from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,

@@ -7,22 +7,22 @@ so that a repeated request gets its first answer instead of a mismatch with its 
 from __future__ import annotations
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.core_client import PROPOSE_TIMEOUT_S, Reverify, check_result
+from quorepo.rpc.access.visible_refs import check_not_hidden
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Reverify, check_result
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import (
     open_view,
     request_uuid,
     telling_request_id,
     time_left_s,
 )
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
-from quorepo.rpc.objects import parse_oid
-from quorepo.rpc.push_checks import Change
-from quorepo.rpc.ref_parts import Room
-from quorepo.rpc.repository_view import RepositoryView
-from quorepo.rpc.transactions import Target, Transactions, Verified
-from quorepo.rpc.visible_refs import check_not_hidden
+from quorepo.rpc.reads.objects import parse_oid
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.writes.push_checks import Change
+from quorepo.rpc.writes.ref_parts import Room
+from quorepo.rpc.writes.transactions import Target, Transactions, Verified
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,

@@ -7,15 +7,15 @@ import hashlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from quorepo.rpc import objects
-from quorepo.rpc.archives import Archive
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.commit_walks import commit_named
 from quorepo.rpc.grpc.conversions import confirm, open_view, revision_message, time_left_s
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.read_messages import check_count, fitting, read_timeout_s
-from quorepo.rpc.history import HistoryReads, head_of
+from quorepo.rpc.reads import objects
+from quorepo.rpc.reads.archives import Archive
+from quorepo.rpc.reads.history import HistoryReads, head_of
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown

@@ -1,10 +1,12 @@
-"""RepositoryService of quorepo.v1. Owns nothing: asks `quorepo.rpc.repositories` and translates."""
+"""RepositoryService of quorepo.v1. Owns nothing: asks `quorepo.rpc.writes.repository_paths` and
+translates."""
 
 from __future__ import annotations
 
 from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.core_client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.access.visible_refs import shown_to
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import (
     PageKey,
     object_format_message,
@@ -17,20 +19,19 @@ from quorepo.rpc.grpc.conversions import (
     time_left_s,
     timestamp,
 )
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import confirm_page, spanning_key
 from quorepo.rpc.grpc.read_messages import fitting
 from quorepo.rpc.grpc.ref_writes import branch_name, revision_of
 from quorepo.rpc.grpc.repository_reads import RepositoryReadMethods
 from quorepo.rpc.grpc.repository_writes import RepositoryWrites
-from quorepo.rpc.history import HistoryReads
-from quorepo.rpc.origin import Origin
-from quorepo.rpc.pack_changes import Outcome
-from quorepo.rpc.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
-from quorepo.rpc.repository_view import RepositoryView
-from quorepo.rpc.upkeep import Upkeep
-from quorepo.rpc.visible_refs import shown_to
+from quorepo.rpc.reads.history import HistoryReads
+from quorepo.rpc.reads.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.upkeep.consolidation import Upkeep
+from quorepo.rpc.upkeep.pack_switch import Outcome
+from quorepo.rpc.writes.origin import Origin
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2, repository_pb2, repository_pb2_grpc

@@ -1,16 +1,17 @@
 """The calls of RepositoryService that change, move, copy and bring back whole repositories.
 
 Owns their translation; a part of `repository_service.RepositoryService`. The order of the steps
-between the two groups is that of `quorepo.rpc.repositories`: a path is reserved before its
-repository comes into being, and released after it went.
+between the two groups is that of `quorepo.rpc.writes.repository_paths`: a path is reserved before
+its repository comes into being, and released after it went.
 """
 
 from __future__ import annotations
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.core_client import PROPOSE_TIMEOUT_S, check_result
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, check_result
+from quorepo.rpc.core.rejections import NotDeleted
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import (
     PageKey,
     open_view,
@@ -20,14 +21,13 @@ from quorepo.rpc.grpc.conversions import (
     time_left_s,
     timestamp,
 )
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import confirm_page, spanning_key
 from quorepo.rpc.grpc.read_messages import fitting
 from quorepo.rpc.grpc.ref_writes import revision_of
-from quorepo.rpc.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
-from quorepo.rpc.rejections import NotDeleted
-from quorepo.rpc.reservations import Reservation
+from quorepo.rpc.reads.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
+from quorepo.rpc.writes.reservations import Reservation
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,

@@ -12,7 +12,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.advertisement import (
+from quorepo.rpc.access.auth import Action
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.fetch.advertisement import (
     RECEIVE_PACK,
     UPLOAD_PACK,
     Advertisement,
@@ -20,16 +22,14 @@ from quorepo.rpc.advertisement import (
     advertise_pushes,
     protocol_version,
 )
-from quorepo.rpc.auth import Action
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.fetch import upload_pack
+from quorepo.rpc.fetch.fetch import upload_pack
 from quorepo.rpc.grpc.byte_streams import ByteRequest, StreamReply
 from quorepo.rpc.grpc.conversions import request_uuid
-from quorepo.rpc.grpc.errors import Context
+from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.ref_writes import revision_of
-from quorepo.rpc.push import receive_pack
-from quorepo.rpc.uploads import Incoming
+from quorepo.rpc.writes.push import receive_pack
+from quorepo.rpc.writes.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument, Unavailable
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import transfer_pb2, transfer_pb2_grpc

@@ -11,7 +11,7 @@ import html
 
 from aiohttp import web
 
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.storage.errors import InvalidArgument, QuorepoError
 from quorepo.storage.names import normalize_path
 

@@ -17,7 +17,9 @@ from typing import Any
 
 from aiohttp import HttpVersion11, StreamReader, web
 
-from quorepo.rpc.advertisement import (
+from quorepo.rpc.access.auth import Action, Identity
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.fetch.advertisement import (
     RECEIVE_PACK,
     UPLOAD_PACK,
     advertise_fetches,
@@ -25,15 +27,13 @@ from quorepo.rpc.advertisement import (
     protocol_version,
     push_client,
 )
-from quorepo.rpc.auth import Action, Identity
-from quorepo.rpc.bundles import open_bundle
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.fetch import upload_pack
+from quorepo.rpc.fetch.bundles import open_bundle
+from quorepo.rpc.fetch.fetch import upload_pack
 from quorepo.rpc.http.go_import import asks_for_go_import, go_import
-from quorepo.rpc.push import receive_pack
 from quorepo.rpc.record import Change, current_change
 from quorepo.rpc.reply import Bytes
-from quorepo.rpc.uploads import Incoming
+from quorepo.rpc.writes.push import receive_pack
+from quorepo.rpc.writes.uploads import Incoming
 from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,

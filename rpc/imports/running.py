@@ -19,13 +19,13 @@ from collections.abc import Callable
 from typing import Literal
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.context import EdgeContext
+from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.imports.fetching import Source, fetch
-from quorepo.rpc.new_repositories import Content, Made, NewRepositories, telling_the_end
-from quorepo.rpc.origin import Origin
-from quorepo.rpc.reads import GROUP_STORAGE
+from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.rpc.record import current_change
-from quorepo.rpc.uploads import Upload
+from quorepo.rpc.writes.new_repositories import Content, Made, NewRepositories, telling_the_end
+from quorepo.rpc.writes.origin import Origin
+from quorepo.rpc.writes.uploads import Upload
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,

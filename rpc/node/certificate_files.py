@@ -24,7 +24,7 @@ from quorepo.cluster.peer.certificates import (
     issue_certificate,
     read_certificates,
 )
-from quorepo.rpc.config import NodeConfig
+from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
 

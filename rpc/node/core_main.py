@@ -14,7 +14,7 @@ from quorepo.rpc.node.process import run_child
 
 if TYPE_CHECKING:
     from quorepo.cluster.members.formation import FormationPlan
-    from quorepo.rpc.config import NodeConfig
+    from quorepo.rpc.config.node_config import NodeConfig
 
 __all__ = ["main"]
 
@@ -35,8 +35,8 @@ def _run() -> int:
     from quorepo.cluster.members.admission import AuthorityFiles
     from quorepo.cluster.packs.sweep import Retention
     from quorepo.cluster.state.changes import Changes
-    from quorepo.rpc.config import load_config, load_peer_credentials
-    from quorepo.rpc.log_config import start_logging
+    from quorepo.rpc.config.log_config import start_logging
+    from quorepo.rpc.config.node_config import load_config, load_peer_credentials
     from quorepo.storage.garbage import spare_what_stays
 
     config = load_config(arguments.config)

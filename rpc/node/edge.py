@@ -11,17 +11,17 @@ from pathlib import Path
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.auth import Authenticator, user_served
-from quorepo.rpc.config import NodeConfig
-from quorepo.rpc.context import EdgeContext, Slots
-from quorepo.rpc.core_client import Core, CoreClient
-from quorepo.rpc.fetch_cache import FetchCache
-from quorepo.rpc.fetch_files import FetchFiles
-from quorepo.rpc.metrics import EdgeMetrics
-from quorepo.rpc.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
-from quorepo.rpc.repositories import Repositories
-from quorepo.rpc.small_replies import SmallReplies
-from quorepo.rpc.uploads import remove_abandoned_uploads
+from quorepo.rpc.access.auth import Authenticator, user_served
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.core.core_client import Core, CoreClient
+from quorepo.rpc.edge_context import EdgeContext, Slots
+from quorepo.rpc.edge_metrics import EdgeMetrics
+from quorepo.rpc.fetch.fetch_cache import FetchCache
+from quorepo.rpc.fetch.fetch_files import FetchFiles
+from quorepo.rpc.fetch.small_replies import SmallReplies
+from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.writes.repository_paths import Repositories
+from quorepo.rpc.writes.uploads import remove_abandoned_uploads
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError

@@ -22,9 +22,9 @@ from quorepo.storage.errors import FatalError
 
 if TYPE_CHECKING:
     from quorepo.cluster.state.changes import Changes
-    from quorepo.rpc.context import EdgeContext
-    from quorepo.rpc.grpc.server import GrpcServer
-    from quorepo.rpc.ssh.server import SshServer
+    from quorepo.rpc.edge_context import EdgeContext
+    from quorepo.rpc.grpc.grpc_server import GrpcServer
+    from quorepo.rpc.ssh.ssh_server import SshServer
 
 __all__ = ["main"]
 
@@ -36,15 +36,15 @@ _GRPC_GRACE_S = 2.0
 
 async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) -> int:
     # Imported here: a child first ties its life to its parent's, and that must not take long.
-    from quorepo.rpc.auth import Authenticator
-    from quorepo.rpc.config import load_config
-    from quorepo.rpc.config_watch import ConfigWatch
-    from quorepo.rpc.grpc.server import GrpcServer
-    from quorepo.rpc.http.server import git_application, metrics_application, start_server
-    from quorepo.rpc.log_config import start_logging
+    from quorepo.rpc.access.auth import Authenticator
+    from quorepo.rpc.access.tls import listener_certificates
+    from quorepo.rpc.access.users_file import load_tokens
+    from quorepo.rpc.config.config_watch import ConfigWatch
+    from quorepo.rpc.config.log_config import start_logging
+    from quorepo.rpc.config.node_config import load_config
+    from quorepo.rpc.grpc.grpc_server import GrpcServer
+    from quorepo.rpc.http.http_server import git_application, metrics_application, start_server
     from quorepo.rpc.node.edge import open_edge
-    from quorepo.rpc.tls import listener_certificates
-    from quorepo.rpc.users_file import load_tokens
     from quorepo.storage.garbage import spare_what_stays
     from quorepo.storage.logs import fields
 
@@ -102,9 +102,9 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
 
 def _look_after(stack: contextlib.AsyncExitStack, edge: EdgeContext) -> list[asyncio.Task[None]]:
     """What the edge does without being asked. Returns the work that ends before the requests do."""
-    from quorepo.rpc.derivation import Derivation
-    from quorepo.rpc.health_watch import HealthWatch
-    from quorepo.rpc.upkeep import Upkeep
+    from quorepo.rpc.health.health_watch import HealthWatch
+    from quorepo.rpc.upkeep.consolidation import Upkeep
+    from quorepo.rpc.upkeep.derivation import Derivation
 
     _in_background(stack, edge.reads.let_removed_packs_go(), "removed packs")
     _in_background(stack, HealthWatch(edge).run(), "health")
@@ -120,7 +120,7 @@ def _look_after(stack: contextlib.AsyncExitStack, edge: EdgeContext) -> list[asy
 async def _start_ssh(edge: EdgeContext) -> SshServer | None:
     if edge.config.listen.ssh is None:
         return None
-    from quorepo.rpc.ssh.server import start_ssh  # its library takes a while to load
+    from quorepo.rpc.ssh.ssh_server import start_ssh  # its library takes a while to load
 
     return await start_ssh(edge, edge.config.listen.ssh)
 

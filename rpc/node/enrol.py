@@ -19,7 +19,7 @@ from quorepo.cluster.members.enrolment import (
     renew,
     renewal_is_due,
 )
-from quorepo.rpc.config import NodeConfig
+from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.node.process import PARENT_VARIABLE
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields

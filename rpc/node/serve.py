@@ -69,11 +69,11 @@ def _ending_on_sigterm() -> Iterator[None]:
 
 
 def _serve(config_argument: str) -> int:
-    from quorepo.rpc.config import load_config, load_peer_credentials
-    from quorepo.rpc.log_config import start_logging
+    from quorepo.rpc.access.users_file import load_tokens
+    from quorepo.rpc.config.log_config import start_logging
+    from quorepo.rpc.config.node_config import load_config, load_peer_credentials
     from quorepo.rpc.node.enrol import enrol
     from quorepo.rpc.ssh.credentials import load_ssh_credentials
-    from quorepo.rpc.users_file import load_tokens
 
     path = Path(config_argument).absolute()
     config = load_config(path)

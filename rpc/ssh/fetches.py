@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from quorepo.rpc.reply import Bytes, Reply
-from quorepo.rpc.ssh.client import Client
+from quorepo.rpc.ssh.ssh_client import Client
 from quorepo.rpc.stateful import DONE
 from quorepo.storage.git.pktline import FLUSH, read_all
 

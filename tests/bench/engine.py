@@ -14,7 +14,7 @@ from typing import Any
 from support.demo import free_base_port
 
 from bench.etcd import Figures
-from quorepo.rpc.demo.layout import prepare
+from quorepo.rpc.demo.demo_folder import prepare
 
 __all__ = ["EngineCluster"]
 

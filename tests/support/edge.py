@@ -11,10 +11,10 @@ from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorepo.rpc.auth import Authenticator
-from quorepo.rpc.config import NodeConfig
-from quorepo.rpc.context import EdgeContext
-from quorepo.rpc.http.server import git_application, metrics_application, start_server
+from quorepo.rpc.access.auth import Authenticator
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.http.http_server import git_application, metrics_application, start_server
 from quorepo.rpc.node.edge import open_edge
 from support.fake_core import FakeCore
 from support.waiting import eventually
@@ -121,7 +121,9 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
         http = await start_server(git_application(edge), config.listen.http)
         stack.push_async_callback(http.cleanup)
         if config.listen.ssh:
-            from quorepo.rpc.ssh.server import start_ssh  # only where it is needed: slow to load
+            from quorepo.rpc.ssh.ssh_server import (
+                start_ssh,  # only where it is needed: slow to load
+            )
 
             ssh = await start_ssh(edge, config.listen.ssh)
             stack.push_async_callback(ssh.stop, 10.0)

@@ -1,8 +1,8 @@
 """Clients of paths and repositories over the state machines of two groups, in one event loop that
 lets them come between each other's steps, by chance; some die in the middle of a call.
 
-What runs is `quorepo.rpc.reservations`; the core is played: a command is applied once, sooner or
-later, whether or not its proposer lives.
+What runs is `quorepo.rpc.writes.reservations`; the core is played: a command is applied once,
+sooner or later, whether or not its proposer lives.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from typing import Any
 from unittest import mock
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc import reservations
-from quorepo.rpc.core_client import check_result
-from quorepo.rpc.origin import Origin
-from quorepo.rpc.rejections import NotDeleted
-from quorepo.rpc.reservations import Reservation, Reservations
+from quorepo.rpc.core.core_client import check_result
+from quorepo.rpc.core.rejections import NotDeleted
+from quorepo.rpc.writes import reservations
+from quorepo.rpc.writes.origin import Origin
+from quorepo.rpc.writes.reservations import Reservation, Reservations
 from quorepo.storage.errors import AlreadyExists, NotFound
 from support.one_order import ABSENT, TAKEN, Call, choose
 from support.state_log import Machine, result_of

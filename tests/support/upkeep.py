@@ -8,8 +8,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quorepo.rpc.pack_changes import Outcome
-from quorepo.rpc.upkeep import Upkeep
+from quorepo.rpc.upkeep.consolidation import Upkeep
+from quorepo.rpc.upkeep.pack_switch import Outcome
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree
 from support.grpc_api import Api

@@ -27,7 +27,7 @@ from support.replicas import (
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.core_client import CoreClient, PacksChanged
+from quorepo.rpc.core.core_client import CoreClient, PacksChanged
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.objectformat import ObjectFormat

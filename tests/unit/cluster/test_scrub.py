@@ -29,7 +29,7 @@ from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.snapshot import pace
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
-from quorepo.rpc import config as node_config
+from quorepo.rpc.config import node_config
 from quorepo.rpc.node import core_main
 from quorepo.storage import garbage, logs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, retire_repository

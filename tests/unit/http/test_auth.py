@@ -6,7 +6,7 @@ import base64
 
 import pytest
 
-from quorepo.rpc.auth import Authenticator
+from quorepo.rpc.access.auth import Authenticator
 from quorepo.storage.errors import Unauthenticated
 
 AUTHENTICATOR = Authenticator({"alice": "token-of-alice", "bob": "token-of-bob"})

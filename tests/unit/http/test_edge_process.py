@@ -23,7 +23,7 @@ from support.waiting import PATIENCE_S, eventually
 
 from quorepo.cluster.core_service import serve_edge
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc
-from quorepo.rpc.config import NodeConfig
+from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.errors import Unavailable
 
 pytestmark = pytest.mark.thorough

@@ -11,7 +11,7 @@ from pydantic import ValidationError
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import ENVIRONMENT, WorkTree, git, refs_of
 
-from quorepo.rpc.git_settings import GitSection
+from quorepo.rpc.config.git_settings import GitSection
 
 
 @pytest.fixture(scope="module")

@@ -12,8 +12,8 @@ from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree, git
 from support.raw_http import FETCH_TYPE, packet, packets, request
 
-from quorepo.rpc.git_settings import GitSection
-from quorepo.rpc.push_checks import Change
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.writes.push_checks import Change
 
 HIDDEN = b"refs/internal/keep"
 

@@ -20,11 +20,11 @@ from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.cluster.peer.certificates import Issued, issue_certificate
-from quorepo.rpc.cluster_config import TlsSection
-from quorepo.rpc.http.server import start_server
-from quorepo.rpc.listener_config import ListenerTls
-from quorepo.rpc.metrics import EdgeMetrics
-from quorepo.rpc.tls import ListenerCertificate
+from quorepo.rpc.access.tls import ListenerCertificate
+from quorepo.rpc.config.cluster_config import TlsSection
+from quorepo.rpc.config.listener_config import ListenerTls
+from quorepo.rpc.edge_metrics import EdgeMetrics
+from quorepo.rpc.http.http_server import start_server
 from quorepo.storage.errors import ConfigError
 
 

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 import pytest
 
 from quorepo.rpc.reply import Bytes, Liveness
-from quorepo.rpc.uploads import Incoming
+from quorepo.rpc.writes.uploads import Incoming
 from quorepo.storage.errors import LimitExceeded, Unavailable
 
 KEEPALIVE = b"0005\x01"

@@ -12,8 +12,9 @@ import pytest
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.certificates import issue_certificate
-from quorepo.rpc.auth import Authenticator
-from quorepo.rpc.config import (
+from quorepo.rpc.access.auth import Authenticator
+from quorepo.rpc.access.users_file import load_tokens
+from quorepo.rpc.config.node_config import (
     NodeConfig,
     load_config,
     load_peer_credentials,
@@ -21,7 +22,6 @@ from quorepo.rpc.config import (
     split_address,
 )
 from quorepo.rpc.config_reference import reference
-from quorepo.rpc.users_file import load_tokens
 from quorepo.storage.errors import ConfigError, PermissionDenied
 
 PEERS = 'peers = { n1 = "127.0.0.1:7423", n2 = "127.0.0.1:7433" }'

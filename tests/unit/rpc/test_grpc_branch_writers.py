@@ -19,8 +19,8 @@ from support.grpc_api import Api, Refused, push_history, serving_api
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.grpc.server import GrpcServer
-from quorepo.rpc.operations import Operations
+from quorepo.rpc.grpc.grpc_server import GrpcServer
+from quorepo.rpc.writes.server_commits import Operations
 from quorepo.v1 import commit_pb2, operation_pb2, repository_pb2
 
 PB = operation_pb2

@@ -16,9 +16,9 @@ from support.git import WorkTree, refs_of
 from support.grpc_api import Api, Refused, push_history, serving_api
 from support.waiting import eventually
 
-from quorepo.rpc.api_config import ApiSection
-from quorepo.rpc.core_client import PROPOSE_TIMEOUT_S
-from quorepo.rpc.read_deadlines import took_too_long
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.reads.read_deadlines import took_too_long
 from quorepo.storage.errors import LimitExceeded
 from quorepo.v1 import (
     blob_pb2,

@@ -10,8 +10,8 @@ from support.git import WorkTree, git
 from support.grpc_api import Api, Refused, push_history
 
 from quorepo.rpc.grpc.read_messages import _parsed_message, _plain_message
-from quorepo.rpc.history import resolve
-from quorepo.rpc.repository_view import RepositoryView
+from quorepo.rpc.reads.history import resolve
+from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.history.history_source import History
 from quorepo.v1 import blob_pb2, commit_pb2, common_pb2, errors_pb2
 

@@ -493,8 +493,8 @@ def test_a_diff_above_its_limits_is_cut_and_marked(tight: Api) -> None:
 def test_a_worker_answers_what_is_too_much_for_the_edge(
     api: Api, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorepo.rpc.history._BUDGET", 0)
-    monkeypatch.setattr("quorepo.rpc.history._STREAMED_HERE_BYTES_MAX", 0)
+    monkeypatch.setattr("quorepo.rpc.reads.history._BUDGET", 0)
+    monkeypatch.setattr("quorepo.rpc.reads.history._STREAMED_HERE_BYTES_MAX", 0)
     asked: list[str] = []
     run = api.under_test.edge.workers.run
 

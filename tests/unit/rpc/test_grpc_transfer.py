@@ -19,8 +19,8 @@ from support.grpc_api import Api, Refused, serving_api
 from support.raw_http import ZERO, blob_entry, blob_id, commands, pack, packets
 from support.waiting import eventually
 
-from quorepo.rpc.auth import Authenticator, TokenDigest
-from quorepo.rpc.grpc.server import GrpcServer
+from quorepo.rpc.access.auth import Authenticator, TokenDigest
+from quorepo.rpc.grpc.grpc_server import GrpcServer
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import repository_pb2, transfer_pb2, transfer_pb2_grpc
 

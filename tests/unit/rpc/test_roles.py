@@ -9,7 +9,7 @@ import pytest
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
-from quorepo.rpc.auth import Authenticator, Role, TokenDigest
+from quorepo.rpc.access.auth import Authenticator, Role, TokenDigest
 from quorepo.v1 import cluster_pb2, common_pb2, repository_pb2
 
 CALLS: list[tuple[str, Callable[[Api, str], Any]]] = [

@@ -1,0 +1,117 @@
+"""The file of users (`auth.tokens_file`): who has which token or SSH keys, and which role.
+
+Owns its format. Must not know how a credential is presented. Errors never repeat what stands there.
+"""
+
+from __future__ import annotations
+
+import binascii
+import re
+import tomllib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import load_ssh_public_key
+
+from quorepo.cluster.peer.certificates import read_private
+from quorepo.rpc.access.auth import ROLES, Identity, TokenDigest
+from quorepo.storage.errors import ConfigError
+
+__all__ = ["load_ssh_keys", "load_tokens"]
+
+_USER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+_TOKEN_CHARACTERS_MIN = 20
+_SHA256_HEX = re.compile(r"[0-9a-f]{64}")
+_RSA_BITS_MIN = 2048
+
+
+def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
+    """User name to token, or to a token's digest and role; users without a token are left out.
+
+    Raises:
+        ConfigError: missing, readable by others, not TOML, a name, a token or a key that is not
+            usable, or nobody with a token.
+    """
+    tokens: dict[str, str | TokenDigest] = {}
+    for user, value, _keys in _users(path):
+        if isinstance(value, str):
+            tokens[user] = value
+        elif "sha256" in value:
+            tokens[user] = TokenDigest(bytes.fromhex(value["sha256"]), value["role"])
+    digests = [t if isinstance(t, TokenDigest) else TokenDigest.of(t) for t in tokens.values()]
+    if not digests:  # what the nodes sign with (`Authenticator.derived_key`) would be no secret
+        raise ConfigError(f"auth.tokens_file {str(path)!r}: no user has a token")
+    if len({token.sha256 for token in digests}) != len(digests):
+        raise ConfigError(f"auth.tokens_file {str(path)!r}: two users have the same token")
+    return tokens
+
+
+def load_ssh_keys(path: Path) -> Mapping[bytes, Identity]:
+    """Public keys, as SSH sends them, and whose they are.
+
+    Raises:
+        ConfigError: as `load_tokens`, or two users have the same key.
+    """
+    owners: dict[bytes, Identity] = {}
+    for user, value, keys in _users(path):
+        for key in keys:
+            if key in owners:
+                raise ConfigError(f"auth.tokens_file {str(path)!r}: an SSH key stands there twice")
+            owners[key] = Identity(user, value["role"])
+    return owners
+
+
+def _users(path: Path) -> Iterator[tuple[str, Any, list[bytes]]]:
+    """Name, what stands there, and SSH keys of each user."""
+    text = read_private(path, "tokens_file", "auth")
+    try:
+        data = tomllib.loads(text.decode())
+    except ValueError as error:
+        raise ConfigError(f"auth.tokens_file {str(path)!r} is not TOML: {error}") from error
+    for user, value in data.items():
+        if not _USER_NAME.fullmatch(user):
+            raise ConfigError(f"auth.tokens_file {str(path)!r}: user name {user!r} is not usable")
+        try:
+            yield user, value, _check(user, value)
+        except ValueError as error:
+            raise ConfigError(f"auth.tokens_file {str(path)!r}: {error}") from None
+
+
+def _check(user: str, value: object) -> list[bytes]:
+    """The user's SSH keys. Raises ValueError."""
+    if isinstance(value, dict):
+        known = value.keys() <= {"sha256", "role", "ssh_keys"} and len(value) > 1
+        if not known or value.get("role") not in ROLES:
+            raise ValueError(
+                f"{user!r} needs a `role` of {', '.join(ROLES)}, and `sha256`, `ssh_keys` or both"
+            )
+        digest, keys = value.get("sha256", "0" * 64), value.get("ssh_keys", [])
+        if not isinstance(digest, str) or not _SHA256_HEX.fullmatch(digest):
+            raise ValueError(f"the sha256 of {user!r} must be 64 lowercase hex digits")
+        if not isinstance(keys, list):
+            raise ValueError(f"the ssh_keys of {user!r} must be a list of public keys")
+        return [_ssh_key(user, number, key) for number, key in enumerate(keys, 1)]
+    if not isinstance(value, str) or len(value) < _TOKEN_CHARACTERS_MIN:
+        raise ValueError(
+            f"the token of {user!r} must be a string of at least {_TOKEN_CHARACTERS_MIN} characters"
+        )
+    return []
+
+
+def _ssh_key(user: str, number: int, line: object) -> bytes:
+    """A line of `~/.ssh/*.pub`, in the bytes that SSH sends."""
+    what = f"SSH key {number} of {user!r}"
+    if str(line).startswith("ssh-dss"):
+        raise ValueError(f"{what} is a DSA key, which nobody takes any more")
+    try:
+        key = load_ssh_public_key(str(line).encode())
+    except (ValueError, UnsupportedAlgorithm):
+        raise ValueError(
+            f"{what} is no public key; it must be a line as in ~/.ssh/id_ed25519.pub"
+        ) from None
+    if isinstance(key, rsa.RSAPublicKey) and key.key_size < _RSA_BITS_MIN:
+        raise ValueError(f"{what} has {key.key_size} bits; RSA needs {_RSA_BITS_MIN} at least")
+    return binascii.a2b_base64(str(line).split()[1])

@@ -1,0 +1,1 @@
+"""The edge's calls to the core process of its node."""

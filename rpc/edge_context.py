@@ -1,0 +1,194 @@
+"""What the services of one edge process share. Built by `rpc/node/edge_main.py`, or by a test.
+
+Must not know any protocol: HTTP and gRPC take what they need from here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+import os
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any, TypeVar
+
+from quorepo.rpc.access.auth import Authenticator
+from quorepo.rpc.access.refused_logins import RefusedLogins
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.core.core_client import Core
+from quorepo.rpc.edge_metrics import EdgeMetrics
+from quorepo.rpc.fetch.fetch_cache import FetchCache
+from quorepo.rpc.fetch.old_reads import OldReads
+from quorepo.rpc.fetch.small_replies import SmallReplies
+from quorepo.rpc.health.picture import ClusterPicture
+from quorepo.rpc.health.readiness import Readiness
+from quorepo.rpc.reads.question_workers import QuestionWorkers
+from quorepo.rpc.reads.reads import Reads
+from quorepo.rpc.record import current_change
+from quorepo.rpc.writes.origin import Origin
+from quorepo.rpc.writes.repository_paths import Repositories
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
+from quorepo.storage.logs import Work, current_work, fields, work_for
+from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+__all__ = ["EdgeContext", "Slots", "TakesNothing"]
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+
+def _clock_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+def _exit_at_once(error: FatalError) -> None:
+    log.critical("this process must end", exc_info=error)
+    os._exit(error.exit_code)
+
+
+class TakesNothing(Unavailable):
+    """Somebody wished that this node takes nothing new: it is drained, or it is stopping."""
+
+
+class Slots:
+    """How many requests of one kind are served at a time; more of them are refused, not queued."""
+
+    def __init__(self, kind: str, count_max: int) -> None:
+        self._kind = kind
+        self._count_max = count_max
+        self._count = 0
+        self.closed = False  # set when this process is about to stop
+        self.drained = False  # an operator wants no more of them here
+        self.problem = ""  # why this node can take none, for people; empty: it can
+
+    def check_open(self) -> None:
+        """Raises Unavailable when this node takes none at all, whether or not one is free."""
+        if self.closed:
+            raise TakesNothing("this node is shutting down", next_step="try again")
+        if self.drained:
+            raise TakesNothing(
+                f"this node is drained and takes no {self._kind}; nothing was changed",
+                next_step="use another node",
+            )
+        if self.problem:
+            raise Unavailable(
+                f"{self.problem}: it takes no {self._kind}; nothing was changed",
+                next_step="use another node, and tell its operator: quorepo cluster health",
+            )
+
+    @contextlib.contextmanager
+    def take(self) -> Iterator[None]:
+        """Holds one slot. Raises Unavailable when none is free."""
+        self.check_open()
+        if self._count >= self._count_max:
+            raise Unavailable(
+                f"this node is busy: it serves {self._count} {self._kind} already "
+                "(workers.queue_max)",
+                next_step="try again later, or try another node",
+            )
+        self._count += 1
+        try:
+            yield
+        finally:
+            self._count -= 1
+
+
+@dataclasses.dataclass(slots=True)
+class EdgeContext:
+    """The shared parts of an edge, each with an interface of its own."""
+
+    config: NodeConfig
+    core: Core
+    reads: Reads
+    repositories: Repositories
+    pack_cache: PackCache
+    workers: WorkerPool
+    metrics: EdgeMetrics
+    authenticator: Authenticator
+    fetch_cache: FetchCache
+    small_replies: SmallReplies
+    push_slots: Slots
+    fetch_slots: Slots
+    disk: DiskReserve
+    refused_logins: RefusedLogins = dataclasses.field(default_factory=RefusedLogins)
+    clock_ms: Callable[[], int] = _clock_ms  # Unix time, ms
+    packs_to_derive: int = 0  # that wait for their derived files, or are being given them
+    imports_running: int = 0  # from other servers
+    upkeep: list[str] = dataclasses.field(default_factory=list)  # what runs or waits, for people
+    stopping: bool = False  # new requests are refused, see `stop_taking`
+    on_fatal: Callable[[FatalError], None] = _exit_at_once
+    upkeep_lock: asyncio.Lock = dataclasses.field(default_factory=asyncio.Lock)
+    _running: set[asyncio.Task[Any]] = dataclasses.field(default_factory=set)
+    picture: ClusterPicture = dataclasses.field(init=False)
+    readiness: Readiness = dataclasses.field(init=False)
+    old_reads: OldReads = dataclasses.field(init=False)
+    questions: QuestionWorkers = dataclasses.field(init=False)
+    # config.git as it was at the start, but for `fsck`, which is as the file says now.
+    git: GitSection = dataclasses.field(init=False)
+
+    def __post_init__(self) -> None:
+        self.git = self.config.git
+        self.picture = ClusterPicture(self)
+        self.readiness = Readiness(self)
+        self.old_reads = OldReads(self)
+        count, queue_max = self.config.workers.count, self.config.workers.queue_max
+        self.questions = QuestionWorkers(self.workers, count, queue_max, self.config.limits)
+
+    def stop_taking(self) -> None:
+        """New work is refused from now on; what runs goes on."""
+        self.stopping = self.push_slots.closed = self.fetch_slots.closed = True
+
+    def origin(self, actor: str, request_id: bytes | None = None) -> Origin:
+        """Names a request that has just arrived, in the lines about it too.
+
+        Raises:
+            InvalidArgument: a given request id is not 16 bytes long.
+        """
+        origin = Origin.new(actor, request_id, self.clock_ms)
+        work = current_work()
+        if work is None:
+            work_for(Work(origin.request_id))
+        else:
+            work.request_id = origin.request_id
+        return origin
+
+    def failed(self, log: logging.Logger, what: str, path: str, error: Exception) -> str:
+        """Logs and counts an error that nobody foresaw; gives what its client is told."""
+        incident = os.urandom(4).hex()
+        log.error(what, extra=fields(path=path, incident=incident), exc_info=error)
+        self.metrics.errors.labels(QuorepoError.reason).inc()
+        return f"internal error {incident} on node {self.config.node.name}, see its log"
+
+    async def finish(self, work: Coroutine[Any, Any, _T], name: str) -> _T:
+        """The result of such work. When the client goes away, the record of its change waits for
+        the end."""
+        task = self.spawn(work, name)
+        change = current_change()
+        if change is not None:
+            change.follow(task)
+        result: _T = await asyncio.shield(task)
+        return result
+
+    def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
+        """Starts work that must come to its end even when its client goes away."""
+        task = asyncio.create_task(work, name=name)
+        self._running.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    async def drain(self, timeout_s: float) -> int:
+        """Waits for spawned work. Returns how many are still running after `timeout_s`."""
+        if self._running:
+            await asyncio.wait(set(self._running), timeout=timeout_s)
+        return len(self._running)
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        self._running.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.debug("spawned work failed", extra=fields(task=task.get_name()), exc_info=error)

@@ -1,0 +1,1 @@
+"""Clones and fetches for every protocol: advertisements, answers, and their caches."""

@@ -1,0 +1,545 @@
+"""What is wrong with a cluster: who is served what now, what the next failure costs, what to do.
+
+One pure function of a picture of the cluster. `quorepo cluster health`, `status` and `doctor`, the
+answer of /readyz, the metrics and so the alerts all come from here, so that they never disagree.
+Owns the rules and the words. Must not know how the picture was taken or how problems are shown.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
+from quorepo.rpc.access.loopback import stays_here
+from quorepo.v1 import cluster_pb2
+
+__all__ = [
+    "KINDS",
+    "Judgement",
+    "Problem",
+    "Service",
+    "Verdict",
+    "clock_offsets_s",
+    "clock_text",
+    "is_refused",
+    "judge",
+    "service_of",
+]
+
+Verdict = Literal["healthy", "degraded", "unavailable"]
+Severity = Literal["critical", "warning", "info"]
+
+# What a problem is called by programs: the field `kind`, the label of quorepo_health_problems.
+KINDS = (
+    *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
+    *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
+    *("packs_missing", "replica_behind", "disconnected", "versions"),
+    *("removed_member", "drained", "learner"),
+)
+_ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
+_NOT_SERVED = frozenset({"no_group", "no_majority", "no_leader", "out_of_service"})
+
+LAG_ENTRIES_MAX = 1000
+WAITS_FOR_REPLACE = "waiting to be replaced"  # the phase that cluster/members/formation.py tells
+_DRAINED = ("draining", "drained")
+_MAY_BE_OLD = "no majority is there: they may be old"
+
+# A clock that is off by more is told. What one made that is off by hours, the log refuses.
+_CLOCK_OFF_S = 60.0
+_CLOCK_BEHIND_S_MAX = REQUEST_WINDOW_MS / 1000
+_CLOCK_AHEAD_S_MAX = FIRST_SEEN_AHEAD_MS_MAX / 1000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Problem:
+    """One thing that an operator should know.
+
+    `severity`: critical (something is not served, or data is at stake), warning (somebody has to
+    act before the next failure) or info.
+    """
+
+    kind: str
+    severity: Severity
+    what: str
+    next_step: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Service:
+    """What git clients get from a node now; `why` says why not everything."""
+
+    node: str
+    clones: bool
+    pushes: bool
+    why: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Judgement:
+    """`problems`: the worst first. `next_failure`: what one more failure costs, for people."""
+
+    verdict: Verdict
+    problems: tuple[Problem, ...]
+    services: tuple[Service, ...]
+    next_failure: str
+
+    def document(self) -> dict[str, Any]:
+        """As `-o json` shows it."""
+        return {
+            "verdict": self.verdict,
+            "served": [dataclasses.asdict(service) for service in self.services],
+            "next_failure": self.next_failure,
+            "problems": [dataclasses.asdict(problem) for problem in self.problems],
+        }
+
+    @property
+    def served(self) -> str:
+        """Who is served what now, in a line."""
+        alike: dict[str, list[str]] = {}
+        for service in self.services:
+            got = "pushes and clones" if service.pushes else "clones only"
+            text = got if service.clones else "nothing"
+            why = f" ({service.why})" if service.why else ""
+            alike.setdefault(f"{text} at {{}}{why}", []).append(service.node)
+        return "; ".join(text.format(", ".join(nodes)) for text, nodes in alike.items())
+
+
+def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
+    """Everything that is not as it should be, and what it means."""
+    offsets_s = clock_offsets_s(status.nodes)
+    found = [
+        *_of_the_cluster(status),
+        *_of_clocks(offsets_s),
+        *(problem for node in status.nodes for problem in _of_node(node, status)),
+        *_of_groups(status),
+    ]
+    problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
+    return Judgement(
+        _verdict(problems),
+        tuple(problems),
+        tuple(
+            service_of(node, offsets_s.get(node.name, 0.0))
+            for node in status.nodes
+            if _member(node)
+        ),
+        _next_failure(status),
+    )
+
+
+def _verdict(problems: Iterable[Problem]) -> Verdict:
+    """`degraded`: everything is served, but somebody should act."""
+    if any(p.severity == "critical" and p.kind in _NOT_SERVED for p in problems):
+        return "unavailable"
+    return "degraded" if any(p.severity != "info" for p in problems) else "healthy"
+
+
+def _member(node: cluster_pb2.NodeStatus) -> bool:
+    return node.member != "removed"
+
+
+# ---- who is served
+
+
+def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Service:
+    """What git clients get from a node.
+
+    Args:
+        clock_offset_s: its clock against those of most members.
+    """
+    if node.serves_without_majority and not _is_unfit(node):
+        return Service(node.name, clones=True, pushes=False, why=_MAY_BE_OLD)
+    if why := _serves_nothing(node):
+        return Service(node.name, clones=False, pushes=False, why=why)
+    why = ""
+    if node.phase in _DRAINED or node.draining:
+        why = "it is drained"
+    elif node.condition.disk_lacks:
+        why = f"its disk is full: too few free {node.condition.disk_lacks}"
+    elif is_refused(clock_offset_s):
+        why = f"its clock is {clock_text(clock_offset_s)}"
+    return Service(node.name, clones=True, pushes=not why, why=why)
+
+
+def _is_unfit(node: cluster_pb2.NodeStatus) -> str:
+    """Why a node serves nothing, whatever the others do."""
+    if not node.reachable:
+        return "it does not answer"
+    if node.problem:
+        return "it is out of service"
+    if node.other_cluster_id:
+        return "it belongs to another cluster"
+    if node.condition.write_stalled_ms:
+        return "its disk hangs"
+    return ""
+
+
+def _serves_nothing(node: cluster_pb2.NodeStatus) -> str:
+    if why := _is_unfit(node):
+        return why
+    if node.condition.disk_full:  # it is behind from the next push on
+        return f"its disk is full: no free {node.condition.disk_lacks or 'room'}"
+    if not node.ready and node.phase not in _DRAINED:
+        return _why_not_ready(node)
+    return ""
+
+
+def _why_not_ready(node: cluster_pb2.NodeStatus) -> str:
+    phase = node.phase if node.phase != "serving" else ""
+    return phase or "it has no leader, or has not caught up"
+
+
+# ---- the members
+
+
+def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    asked = status.answered_by
+    refused = any(node.name == asked and node.problem for node in status.nodes)
+    if not status.groups and not refused:
+        phase = next((node.phase for node in status.nodes if node.name == asked), "")
+        yield Problem(
+            "no_group",
+            "critical",
+            f"{asked} takes part in no group ({phase or 'phase not known'}): it serves nothing",
+            f"on another node: quorepo node replace {asked}"
+            if phase == WAITS_FOR_REPLACE
+            else f"look at the log of {asked}; quorepo doctor --config FILE on it says what is "
+            "missing",
+        )
+    versions: dict[str, list[str]] = {}
+    for node in status.nodes:
+        if node.version and _member(node):
+            versions.setdefault(node.version, []).append(node.name)
+    if len(versions) > 1:
+        listed = "; ".join(f"{', '.join(names)}: {v}" for v, names in sorted(versions.items()))
+        yield Problem(
+            "versions",
+            "warning",
+            f"nodes run different versions ({listed})",
+            "finish the upgrade: the same version on every node, one node at a time",
+        )
+
+
+def clock_offsets_s(nodes: Iterable[cluster_pb2.NodeStatus]) -> dict[str, float]:
+    """Each member's clock against the time that the log gets: the latest one that the clocks of a
+    majority have reached (cluster/raft/log_time.py)."""
+    known = {
+        node.name: node.condition.clock_offset_ms / 1000
+        for node in nodes
+        if node.HasField("condition") and _member(node)
+    }
+    if not known:
+        return {}
+    agreed_s = sorted(known.values(), reverse=True)[len(known) // 2]
+    return {name: offset_s - agreed_s for name, offset_s in known.items()}
+
+
+def is_refused(offset_s: float) -> bool:
+    """Whether the log refuses what is made by a clock that is so far off."""
+    return not -_CLOCK_BEHIND_S_MAX < offset_s < _CLOCK_AHEAD_S_MAX
+
+
+def clock_text(offset_s: float) -> str:
+    """How far a clock is off, for people."""
+    for unit, seconds in (("days", 86_400), ("hours", 3600), ("minutes", 60), ("seconds", 1)):
+        if abs(offset_s) >= 2 * seconds or unit == "seconds":
+            break
+    direction = "ahead of" if offset_s > 0 else "behind"
+    return f"{abs(offset_s) / seconds:.1f} {unit} {direction} the clocks of the other members"
+
+
+def _of_clocks(offsets_s: Mapping[str, float]) -> Iterator[Problem]:
+    for name, offset_s in offsets_s.items():
+        if abs(offset_s) < _CLOCK_OFF_S:
+            continue
+        yield Problem(
+            "clock_off",
+            "warning",
+            f"the clock of {name} is {clock_text(offset_s)}"
+            + (": pushes there are refused" if is_refused(offset_s) else ""),
+            f"compare it with a clock that you trust: timedatectl on {name}; is chrony or "
+            "systemd-timesyncd running?",
+        )
+
+
+def _of_node(
+    node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    if node.other_cluster_id:
+        yield _second_cluster(node, status)
+    elif not _member(node):
+        yield Problem(
+            "removed_member",
+            "info",
+            f"{node.name} was removed from this cluster",
+            f"leave it stopped: what is on its disk belongs to no cluster any more; "
+            f"quorepo node remove {node.name} forgets it",
+        )
+    elif not node.reachable:
+        yield Problem(
+            "node_silent",
+            "warning",
+            f"{node.name} does not answer at {node.grpc_address or 'its gRPC address'}",
+            "is it running? Start it as it was started; its log says why it ended"
+            if stays_here(node.grpc_address)
+            else f"is it running? On {node.name}: systemctl status quorepo, then "
+            "systemctl start quorepo; its log says why it ended",
+        )
+    else:
+        yield from _of_disk(node)
+        yield from _of_part(node, status)
+
+
+def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
+    """Two clusters that take pushes to one path: each push is in one of them only."""
+    asked, other = status.answered_by, node.other_cluster_id
+    if node.other_cluster_removed_us:
+        what = (
+            f"{node.name} belongs to cluster {other}, which was recovered without {asked}: what is "
+            f"pushed to {asked} is not there"
+        )
+        step = (
+            f"stop {asked}, and every other node that is not in {other}; empty their data "
+            f"directories, then on {node.name}: quorepo node add"
+        )
+    elif not _member(node):
+        what = (
+            f"{node.name} was removed from this cluster, and serves another one ({other}): what is "
+            "pushed there is not here"
+        )
+        step = (
+            f"stop {node.name} now (on it: systemctl stop quorepo), and empty its data directory "
+            "before it comes back"
+        )
+    else:
+        what = f"{node.name} belongs to another cluster ({other}): what is pushed there is not here"
+        step = f"stop {node.name}, or {asked}: whichever your users should not push to"
+    return Problem("second_cluster", "critical", what, step)
+
+
+def _of_disk(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
+    name, condition = node.name, node.condition
+    if condition.write_stalled_ms:
+        yield Problem(
+            "disk_stalled",
+            "warning",
+            f"the disk of {name} has not finished a write for "
+            f"{condition.write_stalled_ms / 1000:.0f} s: {name} is no part of a majority",
+            f"on {name}: dmesg, iostat -x 1; if the disk is broken: quorepo node replace {name}",
+        )
+    elif condition.disk_lacks:
+        inodes = condition.disk_lacks == "inodes"
+        left = (
+            f"{condition.disk_free_inodes} inodes" if inodes else _size(condition.disk_free_bytes)
+        )
+        yield Problem(
+            "disk_full",
+            "warning",
+            f"the disk of {name} is full ({left} free): {name} takes no pushes"
+            + (", and is no part of a majority" if condition.disk_full else ""),
+            f"on {name}: {'df -i' if inodes else 'df'}; free space below its data directory, or "
+            "enlarge the disk; it goes on by itself",
+        )
+
+
+def _of_part(
+    node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    """Of a node that answers: the first thing that keeps it from its part in the cluster."""
+    name = node.name
+    if node.draining:
+        yield Problem(
+            "drained",
+            "info",
+            f"{name} is drained: it leads nothing and takes no pushes",
+            f"quorepo node undrain {name}, once its maintenance is over",
+        )
+    elif node.member == "learner":
+        yield Problem(
+            "learner",
+            "info",
+            f"{name} is a learner ({node.catch_up.doing or 'waiting'}, "
+            f"{node.catch_up.percent} %): it does not count for the majority yet",
+            "it votes once it has caught up; one that was kept a learner: quorepo node "
+            f"promote {name}",
+        )
+    elif node.problem:
+        what, _, next_step = node.problem.partition("; ")
+        yield Problem(
+            "out_of_service",
+            "critical" if name == status.answered_by else "warning",
+            f"{name} is out of service: {what}",
+            next_step,
+        )
+    elif node.packs_missing:
+        yield Problem(
+            "packs_missing",
+            "warning",
+            f"{name} lacks {node.packs_missing} of {node.packs_total} packs "
+            f"({node.missing_bytes / 2**20:.1f} MiB): its disk lost them, and it fetches "
+            "them from the other nodes",
+            "quorepo status -W shows how far it is; if they stay missing: quorepo cluster "
+            "verify names them",
+        )
+    elif not node.ready and status.groups and not node.serves_without_majority:
+        yield Problem(
+            "node_not_ready",
+            "warning",
+            f"{name} answers but does not serve ({_why_not_ready(node)})",
+            f"its disk is empty; to take it in again: quorepo node replace {name}"
+            if node.phase == WAITS_FOR_REPLACE
+            else f"quorepo --endpoint {node.grpc_address} status; it serves once every group has a "
+            "leader it can reach and it has caught up; if it stays so, look at its log",
+        )
+
+
+# ---- the groups
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Votes:
+    """The arithmetic of one group. `working`: voters that answer and store what is sent to them."""
+
+    voters: Sequence[str]
+    silent: Sequence[str]
+    idle: Sequence[str]  # answer, and store nothing
+
+    @property
+    def majority(self) -> int:
+        return len(self.voters) // 2 + 1
+
+    @property
+    def working(self) -> int:
+        return len(self.voters) - len(self.silent) - len(self.idle)
+
+    def __str__(self) -> str:
+        reachable = f"{len(self.voters)} voters, {len(self.voters) - len(self.silent)} reachable"
+        idle = f", {', '.join(self.idle)} stores nothing" if self.idle else ""
+        return f"{reachable}{idle}, majority {self.majority}"
+
+
+def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse) -> _Votes:
+    nodes = {node.name: node for node in status.nodes}
+    voters = [replica for replica in group.replicas if replica.votes]
+    silent = [replica.node for replica in voters if not _answers(replica, status)]
+    idle = [
+        replica.node
+        for replica in voters
+        if replica.node not in silent
+        and (node := nodes.get(replica.node)) is not None
+        and (node.condition.disk_full or node.condition.write_stalled_ms or node.problem)
+    ]
+    return _Votes([replica.node for replica in voters], silent, idle)
+
+
+def _answers(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusResponse) -> bool:
+    """Its core is what counts: one whose edge is down still votes."""
+    return replica.reachable or replica.node == status.answered_by
+
+
+def _of_groups(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    alike: dict[Problem, list[str]] = {}  # one line for what several groups have
+    for group in status.groups:
+        for problem in _of_group(group, status):
+            alike.setdefault(problem, []).append(str(group.group))
+    for problem, groups in alike.items():
+        where = f"group {groups[0]}" if len(groups) == 1 else f"groups {', '.join(groups)}"
+        yield dataclasses.replace(problem, what=f"{where}: {problem.what}")
+
+
+def _of_group(
+    group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    votes = _votes(group, status)
+    if votes.voters and votes.working < votes.majority:
+        yield Problem(
+            "no_majority",
+            "critical",
+            f"no majority ({votes}): no push, no up-to-date read",
+            _to_a_majority(votes),
+        )
+    elif not group.leader:
+        yield Problem(
+            "no_leader",
+            "critical",
+            f"no leader ({votes}): pushes wait for one",
+            "an election takes seconds: quorepo status -W; if none is found, the nodes cannot "
+            "reach each other: quorepo doctor --config FILE on each",
+        )
+    elif votes.working == votes.majority and len(votes.voters) > 1:
+        away = [*votes.silent, *votes.idle]
+        yield Problem(
+            "next_failure",
+            "warning" if away else "info",
+            f"tolerates no further failure ({votes})",
+            f"bring back {', '.join(away)}" if away else "three voters tolerate one failure",
+        )
+    elif len(votes.voters) == 1 and any(not _member(node) for node in status.nodes):
+        yield Problem(
+            "next_failure",
+            "warning",
+            f"{votes.voters[0]} is the only voter: what its disk loses is lost",
+            "quorepo node add NAME --peer-address HOST:PORT, until there are three",
+        )
+    for replica in group.replicas:
+        if _answers(replica, status):
+            yield from _of_replica(replica, group, status)
+
+
+def _to_a_majority(votes: _Votes) -> str:
+    missing = votes.majority - votes.working
+    steps = []
+    if votes.idle:
+        steps.append(f"make the disk of {', '.join(votes.idle)} work again")
+    if votes.silent:
+        steps.append(f"start {min(missing, len(votes.silent))} of {', '.join(votes.silent)}")
+    return (
+        f"{', or '.join(steps)}; nothing acknowledged is lost meanwhile. Only when their disks are "
+        "gone for good: quorepo cluster recover"
+    )
+
+
+def _of_replica(
+    replica: cluster_pb2.ReplicaStatus,
+    group: cluster_pb2.GroupStatus,
+    status: cluster_pb2.GetStatusResponse,
+) -> Iterator[Problem]:
+    name, asked = replica.node, status.answered_by
+    if not replica.connected and name != asked:
+        yield Problem(
+            "disconnected",
+            "warning",
+            f"{asked} has no connection with {name}, though {name} answers",
+            "is the peer port open both ways, and are the certificates of one CA? "
+            "quorepo doctor --config FILE on both",
+        )
+    lag = group.commit_index - replica.applied_index
+    if lag > LAG_ENTRIES_MAX:
+        yield Problem(
+            "replica_behind",
+            "warning",
+            f"{name} is {lag} entries behind",
+            f"it catches up by itself; when it does not (quorepo status -W), look at the disk "
+            f"and the log of {name}",
+        )
+
+
+def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
+    votes = [_votes(group, status) for group in status.groups]
+    if not votes:
+        return "nothing is served already"
+    worst = min(votes, key=lambda one: one.working - one.majority)
+    spare = worst.working - worst.majority
+    if spare < 0 or any(not group.leader for group in status.groups):
+        return "pushes and up-to-date clones have stopped already"
+    if len(worst.voters) == 1:
+        return f"without {worst.voters[0]} nothing is served, and its disk has the only copy"
+    if spare == 0:
+        working = [v for v in worst.voters if v not in (*worst.silent, *worst.idle)]
+        return f"without any one of {', '.join(working)} pushes and up-to-date clones stop"
+    return f"any {'one node' if spare == 1 else f'{spare} nodes'} may fail: pushes and clones go on"
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:.0f} MiB"

@@ -1,0 +1,166 @@
+"""The picture of the whole cluster that one node can take: what GetStatus answers, and what health
+is judged by.
+
+The core asks the other cores how far they are; whether a node serves clients is asked of the
+others' edges here, through the same health check that a load balancer uses. All under one short
+deadline: a node that does not answer is shown as not reachable. Must not know what is wrong with
+what it shows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import TYPE_CHECKING
+
+from quorepo import __version__
+from quorepo.cluster.state.members import intentions
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.rows import NodeRow
+from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.grpc.member_views import (
+    condition_message,
+    fill_in,
+    group_message,
+    node_message,
+)
+from quorepo.rpc.grpc.peer_channels import PeerChannels
+from quorepo.rpc.reads.reads import GROUP_DIRECTORY
+from quorepo.storage.errors import Unavailable
+from quorepo.v1 import cluster_pb2
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge_context import EdgeContext
+
+__all__ = ["ClusterPicture"]
+
+CORE_TIMEOUT_S = 4.0  # above what the core gives its peers
+_PEER_TIMEOUT_S = 1.5
+_IDENTIFY_TIMEOUT_S = 1.0
+
+
+class ClusterPicture:
+    """One node's view, taken anew each time it is asked for."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._peers = PeerChannels(edge.config)
+        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
+
+    async def close(self) -> None:
+        """Closes the channels to the other nodes."""
+        await self._peers.close()
+        self._directory.close()
+
+    async def take(
+        self, timeout_s: float = CORE_TIMEOUT_S, *, this_node_only: bool = False
+    ) -> cluster_pb2.GetStatusResponse:
+        """Works without a leader, and without a core."""
+        own_name = self._edge.config.node.name
+        rows = [] if this_node_only else await self._registered()
+        others = [row for row in rows if row.name != own_name]
+        peer_timeout_s = min(timeout_s, _PEER_TIMEOUT_S)
+        status, health = await asyncio.gather(
+            self.core_status(timeout_s),
+            asyncio.gather(
+                *(self._peers.health(row.grpc_address, peer_timeout_s) for row in others)
+            ),
+        )
+        nodes = [self._own_node(status)]
+        nodes.extend(map(node_message, others, health))
+        if not this_node_only:
+            fill_in(nodes, status, await self._draining())
+            await self._find_strangers(nodes, status)
+        return cluster_pb2.GetStatusResponse(
+            cluster_id=status.cluster_id,
+            answered_by=own_name,
+            nodes=sorted(nodes, key=lambda node: node.name),
+            groups=[group_message(group) for group in status.groups],
+            level=status.cluster_level,
+        )
+
+    async def own_node(self) -> cluster_pb2.NodeStatus:
+        """This node alone. Asks no other node, so that one that hangs delays nobody here."""
+        return self._own_node(await self.core_status(CORE_TIMEOUT_S, this_node_only=True))
+
+    async def core_status(
+        self, timeout_s: float, *, this_node_only: bool = False
+    ) -> core_pb2.CoreStatus:
+        """What the core says, or that it says nothing."""
+        try:
+            return await self._edge.core.status(
+                min(timeout_s, CORE_TIMEOUT_S), this_node_only=this_node_only
+            )
+        except Unavailable:  # the edge lives, its core does not: that is worth showing
+            return core_pb2.CoreStatus(phase="core is not running")
+
+    async def _find_strangers(
+        self, nodes: list[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus
+    ) -> None:
+        """Who serves clients, and whose core tells this one nothing, may be of another cluster:
+        after `quorepo cluster recover`, when somebody started a node of the old one."""
+        heard = {view.node for view in status.views}
+        silent = [node for node in nodes if node.reachable and node.name not in heard]
+        if not status.cluster_id or not heard:
+            return  # this node belongs to none, or its core is the one that is silent
+        await asyncio.gather(*(self._ask_who(node, status.cluster_id) for node in silent))
+
+    async def _ask_who(self, node: cluster_pb2.NodeStatus, own_cluster: str) -> None:
+        with contextlib.suppress(Unavailable):  # shown as it is
+            found = await self._edge.core.identify_node(
+                node.name, node.peer_address, _IDENTIFY_TIMEOUT_S
+            )
+            if found.cluster_id and found.cluster_id != own_cluster:
+                node.other_cluster_id = found.cluster_id
+                node.other_cluster_removed_us = found.removed_us
+
+    async def _registered(self) -> list[NodeRow]:
+        try:
+            return await self._edge.reads.in_thread(self._directory.nodes)
+        except Unavailable:  # no state yet: the node is forming its cluster
+            return []
+
+    async def _draining(self) -> frozenset[str]:
+        try:
+            wanted = await self._edge.reads.in_thread(lambda: self._directory.read(intentions))
+        except Unavailable:  # no state yet
+            return frozenset()
+        return wanted.draining
+
+    def _own_node(self, status: core_pb2.CoreStatus) -> cluster_pb2.NodeStatus:
+        config = self._edge.config
+        return cluster_pb2.NodeStatus(
+            name=config.node.name,
+            replica_id=status.replica_id,
+            reachable=True,
+            ready=status.ready and self._edge.readiness.caught_up,
+            phase=status.phase,
+            problem=status.problem,
+            http_url=config.advertise.http_url,
+            grpc_address=config.advertise.grpc_address,
+            metrics_url=config.advertise.metrics_url,
+            peer_address=config.advertise.peer_address,
+            ssh_address=config.advertise.ssh_address,
+            version=__version__,
+            level=status.level,
+            serving=self._serving(),
+            serves_without_majority=status.serves_without_majority,
+            condition=condition_message(status),
+        )
+
+    def _serving(self) -> cluster_pb2.ServingStatus:
+        edge = self._edge
+        return cluster_pb2.ServingStatus(
+            answers_kept=edge.fetch_cache.answers_held,
+            answers_bytes=edge.fetch_cache.bytes_held,
+            answers_bytes_max=edge.config.limits.fetch_cache_bytes_max,
+            workers=edge.config.workers.count,
+            jobs_running=edge.workers.running,
+            jobs_waiting=edge.workers.queued,
+            jobs_waiting_max=edge.config.workers.queue_max,
+            packs_to_derive=edge.packs_to_derive,
+            upkeep=edge.upkeep,
+            imports_running=edge.imports_running,
+            imports_running_max=edge.config.imports.concurrent_max,
+            state_age_ms=edge.old_reads.age_ms,
+        )

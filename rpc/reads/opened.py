@@ -1,0 +1,37 @@
+"""Objects that the event loop may read by itself: whether they are at hand, and who sees to it.
+
+Owns the opening of packs ahead of the next request. What is small enough to be answered at once is
+`storage/packs/patience.py`'s matter.
+"""
+
+from __future__ import annotations
+
+import contextlib
+
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.git.small_fetch import open_graph
+from quorepo.storage.packs.open_packs import open_newest
+
+__all__ = ["are_open"]
+
+
+def are_open(edge: EdgeContext, view: RepositoryView, *, with_graph: bool) -> bool:
+    """Whether the packs of a picture, and the graph of its commits, can be read without waiting. If
+    not they are opened in a thread, for the next one who asks.
+
+    Raises DamagedPack.
+    """
+    sizes = [row.pack_bytes + row.index_bytes for row in view.pack_rows]
+    if (open_graph if with_graph else open_newest)(view.packs, sizes):
+        return True
+    if not view.is_being_opened:
+        view.is_being_opened = True
+        edge.spawn(edge.reads.in_thread(lambda: _open(view)), "open packs")
+    return False
+
+
+def _open(view: RepositoryView) -> None:
+    with contextlib.suppress(QuorepoError):  # whoever needs what is damaged is told
+        open_graph(view.packs)

@@ -1,0 +1,1 @@
+"""When repositories are consolidated and pruned, and when derived files are made."""

@@ -1,0 +1,278 @@
+"""Prune: objects that no ref leads to, and none has for the grace time, leave every replica.
+
+Owns when a repository is looked at, and the steps:
+
+    look     what refs and young packs lead to, in a worker; the rest is dead
+    build    a pack of what lives in the packs that hold dead objects
+    prove    every replica checks it, at whatever revision it is at by then
+    order    the command, for the revision of this moment; again when a push came in between
+
+The log refuses a prune when any transaction came since the revision it was computed from: the new
+one may need what was dead. In a repository that is pushed to all the time the first three steps are
+always overtaken. But they need not be repeated: what they found stays true of everything that was
+there, and only what came since has to be looked at. Each replica does that in milliseconds
+(cluster/packs/replacements.py), so the last step is short and is tried many times. Must not know
+HTTP or gRPC, nor what is in a pack.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import random
+from collections.abc import Callable
+
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.rows import PackRow, PackUse, PruneRoots
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, NeededAgain, PacksChanged, check_result
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.upkeep.pack_switch import (
+    Outcome,
+    Progress,
+    build,
+    command_at,
+    counted,
+    prove,
+    silent,
+    switched,
+)
+from quorepo.rpc.writes.origin import Origin
+from quorepo.rpc.writes.repository_paths import object_format_message
+from quorepo.rpc.writes.verification import pack_addition
+from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.upkeep.upkeep_plan import turn_of
+from quorepo.storage.verify.ingest import IngestResult
+
+__all__ = ["Pruning"]
+
+log = logging.getLogger(__name__)
+
+_BUILDS_MAX = 3
+_PAUSE_S_MAX = 0.1  # between two attempts to order it; of random length, as pushes come
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Built:
+    """A prune that is ready to be ordered."""
+
+    roots: PruneRoots
+    before_ms: int  # log time: what came or was led to since stays
+    removed: list[PackRow]
+    result: IngestResult | None  # None: nothing of them is left
+    dropped: int
+
+
+class Pruning:
+    """Prunes repositories, on demand and by themselves."""
+
+    def __init__(self, edge: EdgeContext, storage: StateReader) -> None:
+        self._edge = edge
+        self._storage = storage
+        self._looked_s: dict[str, float] = {}  # when repositories were looked at, Unix time
+        # Revisions at which everything was old and nothing dead: they stay that way.
+        self._clean: dict[str, int] = {}
+
+    async def prune(
+        self, path: str, origin: Origin, *, grace_s: float, progress: Progress = silent
+    ) -> Outcome:
+        """Removes objects that nothing has led to for `grace_s` seconds of log time.
+
+        Raises:
+            NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
+            Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
+        """
+        return await self._prune(path, origin, grace_s, progress)
+
+    def is_due(self, use: PackUse, leads_since_s: float) -> bool:
+        """Whether a repository is to be looked at by itself: once per storage.prune_interval_s, at
+        a time of its own, so that a start or a new leader does not set off a look at all of them.
+        """
+        settings = self._edge.config.storage
+        if not settings.prune or self._clean.get(use.repository_id) == use.counter:
+            return False
+        last_s = max(leads_since_s, self._looked_s.get(use.repository_id, 0.0))
+        interval_s = settings.prune_interval_s
+        return turn_of(use.repository_id, self._now_s(), interval_s) > turn_of(
+            use.repository_id, last_s, interval_s
+        )
+
+    async def look_after(self, use: PackUse, path: str, origin: Origin) -> None:
+        """Prunes a repository if enough of it is dead. Raises as `prune`."""
+        settings = self._edge.config.storage
+        started_s = self._now_s()
+        await self._prune(
+            path,
+            origin,
+            settings.prune_grace_s,
+            silent,
+            dead_part=settings.dead_fraction_max,
+            bytes_max=settings.consolidation_bytes_max,
+        )
+        self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
+
+    def forget(self, known: Callable[[str], bool]) -> None:
+        """Drops what is remembered of repositories that are not `known` any more."""
+        for table in (self._looked_s, self._clean):
+            for repository_id in [one for one in table if not known(one)]:
+                del table[repository_id]
+
+    def _now_s(self) -> float:
+        return self._edge.clock_ms() / 1000
+
+    # ---- the steps
+
+    async def _prune(
+        self,
+        path: str,
+        origin: Origin,
+        grace_s: float,
+        progress: Progress,
+        dead_part: float = 0.0,
+        bytes_max: int = 0,
+    ) -> Outcome:
+        with counted(self._edge, "prune", path) as run:
+            for _ in range(_BUILDS_MAX):
+                async with self._edge.upkeep_lock:
+                    view = await self._edge.reads.open(path)
+                    built = await self._build(view, grace_s, progress, dead_part, bytes_max)
+                    if built is None:
+                        count = len(view.pack_rows)
+                        run.outcome = Outcome(view.row.revision, count, count)
+                        return run.outcome
+                    try:
+                        await self._prove(view, built, origin, progress)
+                        run.outcome = await self._order(view, built, origin)
+                        return run.outcome
+                    except (PacksChanged, NeededAgain) as error:
+                        log.info("prune has to begin anew", extra=fields(error=str(error)))
+                        self._edge.metrics.upkeep_retries.labels("prune").inc()
+            raise Unavailable(
+                "the packs change faster than they are pruned", next_step="try again later"
+            )
+
+    async def _build(
+        self,
+        view: RepositoryView,
+        grace_s: float,
+        progress: Progress,
+        dead_part: float,
+        bytes_max: int,
+    ) -> _Built | None:
+        """None when nothing is dead, or too little."""
+        repository_id = view.repository_id
+        before_ms = await asyncio.to_thread(self._storage.log_time_ms) - int(grace_s * 1000)
+        roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
+        if roots is None or roots.deleted:
+            raise NotFound(f"repository {view.path!r} does not exist")
+        old = [row for row in roots.packs if row.arrived_ms < before_ms]
+        if not old:
+            return None
+        all_bytes = sum(row.pack_bytes for row in roots.packs)
+        digests = [row.digest for row in roots.packs]
+        arguments = {
+            "repository": describe(view.layout, repository_id, digests, view.object_format),
+            "merge": [row.digest.hex() for row in old],
+            **await asyncio.to_thread(roots.retained),
+            "dead_bytes_min": max(1, int(dead_part * all_bytes)),
+            "bytes_max": bytes_max,
+        }
+        new_bytes = sum(row.pack_bytes for row in old)  # at most
+        if bytes_max:
+            disk = self._edge.disk
+            room = max(1, disk.free_bytes() - disk.reserve_bytes)
+            new_bytes = arguments["bytes_max"] = min(bytes_max, room, new_bytes)
+        answer = await build(self._edge, "prune", view, arguments, new_bytes, progress)
+        dead_bytes = int(answer["dead_bytes"])
+        self._edge.metrics.upkeep_dead_bytes.inc(dead_bytes)
+        log.info(
+            "looked for dead objects",
+            extra=fields(
+                repository=repository_id, dead_bytes=dead_bytes, of_bytes=all_bytes,
+                worth_it=bool(answer["removed"]),
+            ),
+        )  # fmt: skip
+        if not dead_bytes and not roots.recent and len(old) == len(roots.packs):
+            self._clean[repository_id] = roots.counter
+        removed = {bytes.fromhex(digest) for digest in answer["removed"]}
+        if not removed:
+            return None
+        result = None if answer["result"] is None else IngestResult.from_json(answer["result"])
+        rows = [row for row in old if row.digest in removed]
+        return _Built(roots, before_ms, rows, result, int(answer["dropped"]))
+
+    async def _prove(
+        self, view: RepositoryView, built: _Built, origin: Origin, progress: Progress
+    ) -> None:
+        """Every replica that can be reached has the new pack, and has checked the prune once."""
+        progress("Replicas check the new pack")
+        if built.result is not None:
+            pack = pack_addition(built.result)
+        else:
+            # None is added. One that goes stands for the command, since every replica has it; the
+            # largest, because the time that a peer is given for its answer goes by that.
+            row = max(built.removed, key=lambda row: row.pack_bytes)
+            pack = log_pb2.PackAddition(
+                digest=row.digest,
+                index_digest=row.index_digest,
+                pack_bytes=row.pack_bytes,
+                index_bytes=row.index_bytes,
+            )
+        command = self._command(view, built, origin, built.roots.counter)
+        await prove(self._edge, self._storage, view, pack, command.prune.removed, command)
+
+    async def _order(self, view: RepositoryView, built: _Built, origin: Origin) -> Outcome:
+        """Raises PacksChanged: it has to be built again. Unavailable: overtaken every time."""
+        attempts_max = self._edge.config.storage.prune_attempts_max
+        removed = {row.digest for row in built.removed}
+        for _ in range(attempts_max):
+            row = await asyncio.to_thread(self._storage.repository, view.repository_id)
+            if row is None or row.deleted:
+                raise NotFound(f"repository {view.path!r} does not exist")
+            command = self._command(view, built, origin, row.counter)
+            try:
+                applied = check_result(
+                    await self._edge.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
+                )
+                return switched(
+                    self._edge,
+                    command,
+                    applied,
+                    built.roots.packs,
+                    list(command.prune.removed),
+                    built.result,
+                    built.dropped,
+                )
+            except PacksChanged:
+                rows = await asyncio.to_thread(self._storage.packs, view.repository_id)
+                if row.prune_epoch != built.roots.prune_epoch or not removed <= {
+                    one.digest for one in rows
+                }:
+                    raise
+                self._edge.metrics.prune_attempts_overtaken.inc()
+            await asyncio.sleep(random.uniform(0, _PAUSE_S_MAX))  # noqa: S311
+        raise Unavailable(
+            f"pushes overtook the prune {attempts_max} times (storage.prune_attempts_max)",
+            next_step="try again when there are fewer",
+        )
+
+    def _command(
+        self, view: RepositoryView, built: _Built, origin: Origin, counter: int
+    ) -> log_pb2.Command:
+        """The prune, computed from revision `counter`: built earlier, and proven up to it."""
+        removed = [row.digest for row in built.removed]
+        command = command_at(self._edge, origin, counter, removed)
+        body = command.prune
+        body.repository_id = view.repository_id
+        body.prune_epoch = built.roots.prune_epoch
+        body.object_format = object_format_message(view.object_format)
+        body.computed_from = counter
+        body.unreachable_before_ms = built.before_ms
+        body.removed.extend(removed)
+        if built.result is not None:
+            body.added.append(pack_addition(built.result))
+        return command

@@ -1,0 +1,1 @@
+"""The write path for every protocol: pushes, commits made here, and whole repositories."""

@@ -1,0 +1,305 @@
+"""From verified ref changes to the transaction's result, for git pushes and for the API alike.
+
+Owns the command, the attempts at it and what each refusal of a ref is called. Must not know HTTP,
+gRPC, side-bands or how a pack was verified: that is a callback, because a prune can make it
+necessary again.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from collections.abc import Awaitable, Callable, Sequence
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.core.core_client import (
+    PROPOSE_TIMEOUT_S,
+    Core,
+    RepositoryDeleted,
+    Reverify,
+    check_result,
+)
+from quorepo.rpc.reads.reads import GROUP_STORAGE, Reads
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.record import REFS_MAX, current_change
+from quorepo.rpc.writes.origin import Origin
+from quorepo.rpc.writes.push_checks import (
+    ATOMIC_FAILURE,
+    Change,
+    conflict_reason,
+    stale_reason,
+)
+from quorepo.rpc.writes.ref_parts import Room
+from quorepo.rpc.writes.repository_paths import Repositories, object_format_message
+from quorepo.rpc.writes.reservations import Reservation
+from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.objectformat import ObjectFormat
+
+__all__ = ["Series", "Target", "Transactions", "Verified", "refusal_reason", "refusal_reasons"]
+
+_ATTEMPTS_MAX = 4  # of prunes or deletions that come between verifying and applying
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Target:
+    """Where a transaction goes: a repository as it was seen, or a path that has none yet."""
+
+    path: str
+    view: RepositoryView | None
+    object_format: ObjectFormat
+
+    @property
+    def prune_epoch(self) -> int:
+        """What the objects were checked under."""
+        return 0 if self.view is None else self.view.row.prune_epoch
+
+    @property
+    def revision(self) -> int:
+        """The revision counter the objects were checked at."""
+        return 0 if self.view is None else self.view.row.counter
+
+    @property
+    def checksum(self) -> bytes:
+        """What this node's replica has at that revision."""
+        return b"" if self.view is None else self.view.row.checksum
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Verified:
+    """What verification says: every new object id is stored, given the packs that come with it."""
+
+    target: Target
+    packs: Sequence[log_pb2.PackAddition] = ()
+
+
+@dataclasses.dataclass(slots=True)
+class Series:
+    """What the transactions of one request have in common, where there may be several."""
+
+    place: Reservation
+    # One of them set a ref: the repository is there and has the packs, and the others go to it or
+    # nowhere.
+    is_begun: bool = False
+
+
+Verify = Callable[[Target], Awaitable[Verified]]
+
+
+class Transactions:
+    """Proposes ref changes until they have a certain result, or none can be had."""
+
+    def __init__(self, core: Core, reads: Reads, repositories: Repositories, room: Room) -> None:
+        self._core = core
+        self._reads = reads
+        self._reservations = repositories.reservations
+        self._room = room
+
+    @staticmethod
+    def steps(origin: Origin) -> list[Origin]:
+        """What the verdict on a request may be kept under, the first attempt's first."""
+        return [Transactions.step(origin, deletions) for deletions in range(_ATTEMPTS_MAX)]
+
+    @staticmethod
+    def step(origin: Origin, deletions: int) -> Origin:
+        """The origin of the attempt after so many deletions of what was at the path."""
+        return origin if deletions == 0 else origin.step(f"transaction {deletions}")
+
+    async def kept(
+        self, path: str, view: RepositoryView | None, origin: Origin
+    ) -> log_pb2.TransactionResult | None:
+        """What apply said to this request before, if it was applied with `first_answer(path)`.
+
+        Args:
+            view: what is at the path; of a picture that was taken before this question, so that
+                whoever finds nothing here can't be refused for the request's own effect.
+        """
+        group = GROUP_STORAGE if view is None else view.group
+        scope = None if view is None else view.repository_id
+        for step in self.steps(origin):
+            found = await self._reads.kept(group, step.request_id, scope)
+            if found is not None and found.transaction.refs:
+                told = found.transaction.answer
+                if view is not None or told in self._first_answers(path):
+                    return found.transaction
+        return None
+
+    @staticmethod
+    def first_answer(path: str, *, more: bool = False) -> bytes:
+        """Kept with a verdict, it tells the path of a request whose repository is gone; and
+        whether the request had `more` changes than this transaction."""
+        told: dict[str, object] = {"path": path}
+        return json.dumps(told | {"more": True} if more else told).encode("ascii")
+
+    @classmethod
+    def _first_answers(cls, path: str) -> tuple[bytes, bytes]:
+        return cls.first_answer(path), cls.first_answer(path, more=True)
+
+    async def place(self, target: Target, origin: Origin, attempt: int = 0) -> Reservation:
+        """Where a target's objects go; reserves the path of a repository that is not there yet.
+
+        Raises:
+            Unavailable: not known; nothing happened.
+        """
+        if target.view is not None:
+            return Reservation(target.path, target.view.repository_id, target.view.group)
+        return await self._reservations.reserve(target.path, origin.step(f"reserve {attempt}"))
+
+    async def commit(
+        self,
+        verified: Verified,
+        changes: Sequence[Change],
+        *,
+        atomic: bool,
+        origin: Origin,
+        verify: Verify,
+        series: Series | None = None,
+        push_options: Sequence[str] = (),
+        timeout_s: float = PROPOSE_TIMEOUT_S,
+        answer: bytes = b"",
+        must_create: bool = False,
+        head: bytes = b"",
+    ) -> log_pb2.TransactionResult:
+        """Proposes one transaction; all attempts at one verification carry one request id.
+
+        Args:
+            verified: what the changes were verified against.
+            verify: verifies them again, when objects were pruned in between.
+            series: with what `place` gave for this target and origin, when the caller asked
+                already. The packs go with the first transaction of the series that sets a ref.
+            answer: comes back with the first result, also to a repeated request.
+            must_create: the repository must come into being here, with HEAD at the branch `head`
+                (empty: HEAD follows the branches).
+
+        Returns:
+            Apply's verdict on every change, in their order.
+
+        Raises:
+            LimitExceeded: too many changes for one log entry, whoever asks.
+            NotFound: the repository was deleted in between.
+            AlreadyExists: `must_create`, and another request has made it.
+            Unavailable: certainly not applied.
+            OutcomeUnknown: it may be applied, now or later.
+        """
+        self._room.check_count(len(changes), "ref changes in one transaction")
+        record = current_change()
+        if record is not None and not record.knows_refs:
+            record.asked(changes)
+        place = None if series is None else series.place
+        begun = series.place.repository_id if series is not None and series.is_begun else ""
+        if begun or not any(change.new for change in changes):
+            verified = dataclasses.replace(verified, packs=())
+        deletions = 0
+        for attempt in range(_ATTEMPTS_MAX):
+            if place is None:
+                place = await self.place(verified.target, origin, attempt)
+            # A verdict is stored under its request id: asking again needs a new one. Only REVERIFY
+            # is not, so that a request that was verified again stays one request.
+            step = self.step(origin, deletions)
+            command = _command(step, place, verified, changes, atomic, push_options)
+            command.transaction.answer = answer
+            command.transaction.must_create = must_create
+            command.transaction.head = head
+            if begun:
+                command.transaction.create_if_missing = False
+            try:
+                applied = check_result(await self._core.propose(place.group, command, timeout_s))
+                result = applied.transaction
+                if record is not None:
+                    former = self._former(place, changes, result, step)
+                    record.transacted(changes, result.refs, former)
+                if series is not None and _sets_a_ref(changes, result):
+                    series.place, series.is_begun = place, True
+                return result
+            except Reverify:
+                view = await self._reads.find(verified.target.path)
+                if begun and (view is None or view.repository_id != begun):
+                    raise _gone(verified.target) from None
+                target = dataclasses.replace(verified.target, view=view)
+                verified = await verify(target)
+            except RepositoryDeleted:
+                if begun or verified.target.view is not None:
+                    raise _gone(verified.target) from None
+                await self._reservations.free(place, origin)
+                deletions += 1
+            place = None
+        raise Unavailable("objects are pruned faster than they are checked", next_step="try again")
+
+    def _former(
+        self,
+        place: Reservation,
+        changes: Sequence[Change],
+        result: log_pb2.TransactionResult,
+        step: Origin,
+    ) -> dict[bytes, bytes | None] | None:
+        """What those refs were of which no old value was expected."""
+        if not any(change.any_old for change in changes):
+            return {}
+        counter = result.revision.counter
+        return self._reads.changed(
+            place.group, place.repository_id, counter, step.request_id, REFS_MAX
+        )
+
+
+def refusal_reasons(
+    result: log_pb2.TransactionResult, changes: Sequence[Change], object_format: ObjectFormat
+) -> dict[int, str]:
+    """Apply's refusals by position of the change, in the words that a git client is shown."""
+    judged = enumerate(zip(changes, result.refs, strict=True))
+    return {
+        position: refusal_reason(change, ref, object_format)
+        for position, (change, ref) in judged
+        if ref.status != log_pb2.REF_STATUS_OK
+    }
+
+
+def refusal_reason(change: Change, ref: log_pb2.RefResult, object_format: ObjectFormat) -> str:
+    """Why apply refused one change."""
+    if ref.status == log_pb2.REF_STATUS_STALE:
+        return stale_reason(change.expected, ref.actual_old_oid or None, object_format)
+    if ref.status == log_pb2.REF_STATUS_NAME_CONFLICT:
+        return conflict_reason(change.name, ref.conflicting_name)
+    if ref.status == log_pb2.REF_STATUS_INVALID_NAME:
+        return "funny refname"
+    if ref.status == log_pb2.REF_STATUS_ATOMIC_ABORTED:
+        return ATOMIC_FAILURE
+    return f"refused ({log_pb2.RefStatus.Name(ref.status)})"
+
+
+def _sets_a_ref(changes: Sequence[Change], result: log_pb2.TransactionResult) -> bool:
+    return any(
+        change.new and ref.status == log_pb2.REF_STATUS_OK
+        for change, ref in zip(changes, result.refs, strict=False)
+    )
+
+
+def _gone(target: Target) -> NotFound:
+    return NotFound(f"repository {target.path!r} was deleted meanwhile")
+
+
+def _command(
+    origin: Origin,
+    place: Reservation,
+    verified: Verified,
+    changes: Sequence[Change],
+    atomic: bool,
+    push_options: Sequence[str],
+) -> log_pb2.Command:
+    command = origin.command()
+    transaction = command.transaction
+    transaction.repository_id = place.repository_id
+    transaction.create_if_missing = verified.target.view is None
+    transaction.object_format = object_format_message(verified.target.object_format)
+    transaction.verified_revision = verified.target.revision
+    transaction.verified_checksum = verified.target.checksum
+    transaction.prune_epoch = verified.target.prune_epoch
+    transaction.atomic = atomic
+    transaction.packs_added.extend(verified.packs)
+    transaction.push_options.extend(push_options)
+    for change in changes:
+        transaction.ref_updates.add(
+            name=change.name,
+            new_oid=change.new or b"",
+            expected_old_oid=change.expected or b"",
+            any_old=change.any_old,
+        )
+    return command
