@@ -8,10 +8,7 @@ from pathlib import Path
 
 from quorepo.rpc.access.users_file import load_tokens
 from quorepo.rpc.config.node_config import load_config
-from quorepo.rpc.doctor import cluster_checks as cluster
-from quorepo.rpc.doctor import disk_checks as disk
-from quorepo.rpc.doctor import network_checks as network
-from quorepo.rpc.doctor import secret_checks as secrets
+from quorepo.rpc.doctor import cluster_checks, disk_checks, network_checks, secret_checks
 from quorepo.rpc.doctor.findings import CHECKS, Finding, Machine
 from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 
@@ -38,26 +35,26 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
     machine = Machine(
         config,
         config_file,
-        disk.core_process(config.node.data_dir),
+        disk_checks.core_process(config.node.data_dir),
         token or _own_token(config.auth.tokens_file),
         timeout_s,
     )
-    others = network.other_nodes(machine)
+    others = network_checks.other_nodes(machine)
     checks: dict[int, Callable[[], Iterator[Finding]]] = {
-        2: lambda: disk.check_data_directory(machine),
-        3: lambda: disk.check_sync_latency(machine),
-        4: lambda: disk.check_free_space(machine),
-        5: lambda: disk.check_open_files(machine),
-        6: lambda: secrets.check_secret_files(machine),
-        7: lambda: secrets.check_peer_certificate(machine),
-        8: lambda: secrets.check_listener_certificates(machine),
-        9: lambda: network.check_versions(machine, others),
-        10: lambda: network.check_addresses(machine),
-        11: lambda: network.check_peers(machine, others),
-        12: lambda: network.check_heard(machine, others),
-        13: lambda: network.check_clocks(machine, others),
-        14: lambda: cluster.check_cluster(machine),
-        15: lambda: disk.check_machine(machine),
+        2: lambda: disk_checks.check_data_directory(machine),
+        3: lambda: disk_checks.check_sync_latency(machine),
+        4: lambda: disk_checks.check_free_space(machine),
+        5: lambda: disk_checks.check_open_files(machine),
+        6: lambda: secret_checks.check_secret_files(machine),
+        7: lambda: secret_checks.check_peer_certificate(machine),
+        8: lambda: secret_checks.check_listener_certificates(machine),
+        9: lambda: network_checks.check_versions(machine, others),
+        10: lambda: network_checks.check_addresses(machine),
+        11: lambda: network_checks.check_peers(machine, others),
+        12: lambda: network_checks.check_heard(machine, others),
+        13: lambda: network_checks.check_clocks(machine, others),
+        14: lambda: cluster_checks.check_cluster(machine),
+        15: lambda: disk_checks.check_machine(machine),
     }
     for number, check in checks.items():
         try:

@@ -14,8 +14,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from quorepo.storage.errors import LimitExceeded
-from quorepo.storage.history import log_walk as walk
-from quorepo.storage.history import merge_base
+from quorepo.storage.history import log_walk, merge_base
 from quorepo.storage.history.changed_paths import Change, PathFilter, Side, changed_paths
 from quorepo.storage.history.checkup import check_everything
 from quorepo.storage.history.history_source import History
@@ -44,23 +43,23 @@ def raw(values: list[str]) -> list[bytes]:
 
 def _log(history: History, arguments: Arguments) -> dict[str, Any]:
     """{query, offset, limit} -> {oids, more}."""
-    query = walk.LogQuery.from_json(arguments["query"])
+    query = log_walk.LogQuery.from_json(arguments["query"])
     offset, limit = arguments["offset"], arguments["limit"]
-    found = itertools.islice(walk.commits_of(history, query), offset, offset + limit + 1)
+    found = itertools.islice(log_walk.commits_of(history, query), offset, offset + limit + 1)
     oids = [oid.hex() for oid in found]
     return {"oids": oids[:limit], "more": len(oids) > limit}
 
 
 def _count(history: History, arguments: Arguments) -> dict[str, Any]:
     """{query, at_most} -> {count}."""
-    query = walk.LogQuery.from_json(arguments["query"])
-    return {"count": walk.count_commits(history, query, arguments["at_most"])}
+    query = log_walk.LogQuery.from_json(arguments["query"])
+    return {"count": log_walk.count_commits(history, query, arguments["at_most"])}
 
 
 def _diverging(history: History, arguments: Arguments) -> dict[str, Any]:
     """{left, right, at_most} -> {left, right}."""
     left, right = raw([arguments["left"], arguments["right"]])
-    lefts, rights = walk.count_diverging(history, left, right, arguments["at_most"])
+    lefts, rights = log_walk.count_diverging(history, left, right, arguments["at_most"])
     return {"left": lefts, "right": rights}
 
 
@@ -86,7 +85,7 @@ def _containing(history: History, arguments: Arguments) -> dict[str, Any]:
 def _last_commits(history: History, arguments: Arguments) -> dict[str, Any]:
     """{tip, paths} -> {oids}, null where no commit had the path."""
     tip = bytes.fromhex(arguments["tip"])
-    oids = [walk.last_commit_for_path(history, tip, path) for path in raw(arguments["paths"])]
+    oids = [log_walk.last_commit_for_path(history, tip, path) for path in raw(arguments["paths"])]
     return {"oids": [None if oid is None else oid.hex() for oid in oids]}
 
 

@@ -1,4 +1,4 @@
-"""Catching up by a snapshot on a simulated node: source.py and receiver.py, in virtual time.
+"""Catching up by a snapshot on a simulated node: sender.py and receiver.py, in virtual time.
 
 The product's own are the manifest (`SnapshotSource._describe`), the pins that keep a log, the
 staging (`StagedSnapshot`, real files in memory), the switch of generations, the repair at a start

@@ -326,9 +326,9 @@ def test_pack_with_junk_is_refused(tmp_path: Path) -> None:
 
 FOLDER = Path(quorepo.storage.__file__).parent
 POINTS = sorted(
-    re.findall(r'failpoint\("([^"]+)"\)', (FOLDER / "consolidate.py").read_text("utf-8"))
+    re.findall(r'failpoint\("([^"]+)"\)', (FOLDER / "upkeep/consolidate.py").read_text("utf-8"))
     + re.findall(
-        r'failpoint\("(layout.retire_pack[^"]+)"\)', (FOLDER / "layout.py").read_text("utf-8")
+        r'failpoint\("(layout.retire_pack[^"]+)"\)', (FOLDER / "disk/layout.py").read_text("utf-8")
     )
 )
 CHILD = """
