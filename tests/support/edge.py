@@ -121,9 +121,7 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
         http = await start_server(git_application(edge), config.listen.http)
         stack.push_async_callback(http.cleanup)
         if config.listen.ssh:
-            from quorepo.rpc.ssh.ssh_server import (
-                start_ssh,  # only where it is needed: slow to load
-            )
+            from quorepo.rpc.ssh.ssh_server import start_ssh  # slow to load
 
             ssh = await start_ssh(edge, config.listen.ssh)
             stack.push_async_callback(ssh.stop, 10.0)
