@@ -298,7 +298,8 @@ def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> No
                 os.link(source, target)
         _link_derived(sources[0].parent, targets[0], digest)
     failpoint("layout.promote.before_dir_fsync")
-    fsync_paths([*folders, layout.quarantine])
+    for folder in (*folders, layout.quarantine):
+        fsync_dir(folder)
 
 
 def _move_pack(
