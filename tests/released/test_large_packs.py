@@ -1,0 +1,32 @@
+"""Our nodes send derived files behind a large pack. A released node takes the pack all the same."""
+
+import pytest
+from support.git import WorkTree, clone, refs_in
+from support.waiting import eventually
+
+from released.mixed import MixedDemo
+from released.program import OURS
+
+pytestmark = pytest.mark.system
+
+
+def test_a_pack_with_derived_files_reaches_nodes_of_both_programs(released, tmp_path):
+    work = WorkTree(tmp_path / "work")
+    oid = work.commit("many", {f"file{number}": f"{number}\n" for number in range(4000)})
+    with MixedDemo(tmp_path / "demo", released) as demo:
+        demo.switch("n1", OURS)
+        demo.kill("n3")  # so the push needs the copy on n2
+        url = demo.url("n1", "team/app")
+        eventually(
+            lambda: work.git("push", url, "HEAD:refs/heads/main", check=False).returncode == 0,
+            what="the push is taken",
+        )
+        demo.kill("n2")  # so n3 fetches the pack from n1
+        demo.start_node("n3", OURS)
+        data = demo.nodes["n3"].data_dir
+        eventually(lambda: list(data.rglob("quorepo-*.roots")), what="n3 has the pack's roots")
+        demo.start_node("n2")
+        demo.wait_ready(*demo.nodes)
+        for name in demo.nodes:
+            copy = clone(demo.url(name, "team/app"), tmp_path / name, "--mirror")
+            assert refs_in(copy)["refs/heads/main"] == oid
