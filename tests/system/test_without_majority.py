@@ -55,7 +55,8 @@ def test_the_last_node_serves_clones_until_a_majority_is_back(demo, work, tmp_pa
     assert health["verdict"] == "unavailable"
     assert (served["n3"]["clones"], served["n3"]["pushes"]) == (True, False)
     assert "they may be old" in served["n3"]["why"]
-    assert "git clients get what may be" in demo.cli("status", node="n3").stdout
+    status = " ".join(demo.cli("status", node="n3").stdout.split())  # it wraps at 80 columns
+    assert "git clients get what may be" in status
     assert "quorepo_reads_without_majority_total 0.0" not in demo.metrics("n3")
 
     # The processes after a restart have seen no majority at all.
