@@ -183,7 +183,8 @@ def receive_pack(_client: quorepo.Client, path: str, _demo: Demo) -> Any:
     content = path.encode()
     line = f"{ZERO} {blob_id(content)} refs/tags/pushed"
     header = transfer_pb2.TransferHeader(repository=path)
-    body = commands(line) + pack(blob_entry(content))
+    # No side band: how much progress it carries depends on how long the call takes.
+    body = commands(line, capabilities="report-status") + pack(blob_entry(content))
     return _stream(transfer_pb2.ReceivePackRequest, header, body)
 
 
