@@ -8,7 +8,6 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from quorepo.rpc.edge_context import EdgeContext
-from quorepo.rpc.grpc.commit_trees import tree_start
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
@@ -19,6 +18,7 @@ from quorepo.rpc.grpc.read_messages import (
     encoded_page,
     fitting,
     read_timeout_s,
+    tree_start,
 )
 from quorepo.rpc.reads import objects
 from quorepo.rpc.reads.history import HistoryReads, tree_of

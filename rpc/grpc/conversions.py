@@ -1,4 +1,4 @@
-"""Between the messages of quorepo.v1 and our own types: revisions, ids, pages, deadlines.
+"""Converts between quorepo.v1 and our own types: revisions, ref names, ids, pages, deadlines.
 
 Must not know any service. What a client sent wrong is an InvalidArgument that names the field.
 """
@@ -14,6 +14,7 @@ from collections.abc import Iterator
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import shown_to
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.error_status import Context
@@ -22,6 +23,8 @@ from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected
+from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.limits import StorageLimits, exceeded_by_name
 from quorepo.storage.names import normalize_path
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.v1 import common_pb2
@@ -29,13 +32,16 @@ from quorepo.v1 import common_pb2
 __all__ = [
     "PageKey",
     "RevisionNotReached",
+    "branch_name",
     "confirm",
     "object_format_message",
     "object_format_of",
     "open_view",
     "page_size",
+    "ref_name",
     "request_uuid",
     "revision_message",
+    "revision_of",
     "telling_request_id",
     "time_left_s",
     "timestamp",
@@ -54,6 +60,34 @@ class RevisionNotReached(Rejected):
 def revision_message(view: RepositoryView) -> common_pb2.Revision:
     """The revision that a view shows."""
     return common_pb2.Revision(incarnation=view.row.incarnation, counter=view.row.counter)
+
+
+def revision_of(revision: log_pb2.Revision) -> common_pb2.Revision:
+    """A revision of the log in the words of the API."""
+    return common_pb2.Revision(incarnation=revision.incarnation, counter=revision.counter)
+
+
+def ref_name(name: bytes, prefix: bytes, limits: StorageLimits, *, is_new: bool = False) -> bytes:
+    """A full name under `prefix`, from a full or a short one.
+
+    Raises:
+        InvalidArgument: no name that git allows.
+        LimitExceeded: limits.ref_name_bytes_max; limits.ref_name_levels_max, if it `is_new`.
+    """
+    full = name if name.startswith(b"refs/") else prefix + name
+    problem = check_ref_name(full)
+    if problem is None and not full.startswith(prefix):
+        problem = f"it is not under {prefix.decode()}"
+    if problem is not None:
+        raise InvalidArgument(f"{name[:200].decode('utf-8', 'backslashreplace')!r}: {problem}")
+    if exceeded := exceeded_by_name(full, limits, is_new=is_new):
+        raise exceeded
+    return full
+
+
+def branch_name(name: bytes, limits: StorageLimits, *, is_new: bool = False) -> bytes:
+    """The full name of a branch. Raises as `ref_name`."""
+    return ref_name(name, b"refs/heads/", limits, is_new=is_new)
 
 
 def object_format_message(object_format: ObjectFormat) -> common_pb2.ObjectFormat.ValueType:

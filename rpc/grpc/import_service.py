@@ -17,6 +17,7 @@ from quorepo.rpc.grpc.conversions import (
     PageKey,
     page_size,
     request_uuid,
+    revision_of,
     telling_request_id,
     time_left_s,
     timestamp,
@@ -24,7 +25,6 @@ from quorepo.rpc.grpc.conversions import (
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.peer_channels import PeerChannels, was_passed_on
-from quorepo.rpc.grpc.ref_writes import revision_of
 from quorepo.rpc.imports.fetching import Source
 from quorepo.rpc.imports.running import Imports, Operation
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE

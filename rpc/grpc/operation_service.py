@@ -1,37 +1,48 @@
-"""OperationService of quorepo.v1: commits, branches and tags made by the server."""
+"""OperationService of quorepo.v1: the server makes commits, merges, branches and tags."""
 
 from __future__ import annotations
 
 import asyncio
+import functools
 import math
-from collections.abc import AsyncIterator
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import check_not_hidden, shown_to
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.edge_metrics import EdgeMetrics
 from quorepo.rpc.grpc.commit_stream import CommitStream
-from quorepo.rpc.grpc.commit_walks import commit_named
 from quorepo.rpc.grpc.conversions import (
+    branch_name,
     open_view,
+    ref_name,
     request_uuid,
+    revision_message,
+    revision_of,
     telling_request_id,
     time_left_s,
 )
-from quorepo.rpc.grpc.error_status import Context, NameConflict
-from quorepo.rpc.grpc.expectations import expected_value, mismatch
+from quorepo.rpc.grpc.error_status import Context, MergeConflicted, NameConflict, ReferencesMismatch
 from quorepo.rpc.grpc.interceptor import caller
-from quorepo.rpc.grpc.merge_operations import MergeOperations
-from quorepo.rpc.grpc.operation_metrics import counted
-from quorepo.rpc.grpc.ref_writes import branch_name, ref_name, revision_of
-from quorepo.rpc.reads.history import HistoryReads, resolve
+from quorepo.rpc.grpc.read_messages import fitting, read_timeout_s
+from quorepo.rpc.reads.history import HistoryReads, commit_named, resolve
+from quorepo.rpc.reads.objects import parse_oid
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.server_commits import Built, Done, Operations
 from quorepo.rpc.writes.uploads import Incoming, Upload
-from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
+from quorepo.storage.errors import (
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    QuorepoError,
+    Rejected,
+    Unavailable,
+)
 from quorepo.storage.names import normalize_path
-from quorepo.v1 import commit_pb2, common_pb2, operation_pb2, operation_pb2_grpc
+from quorepo.v1 import commit_pb2, common_pb2, errors_pb2, operation_pb2, operation_pb2_grpc
 
 __all__ = ["OperationService"]
 
@@ -40,17 +51,62 @@ _OFFSET_MINUTES_MAX = 14 * 60
 _MESSAGE_BYTES_MAX = 1024 * 1024
 _HELD_BYTES_MAX = 64 * 1024  # content that goes to the worker with its job, without a file
 _TAGS = b"refs/tags/"
+_MODES = {
+    PB.MergeRequest.MODE_UNSPECIFIED: "any",
+    PB.MergeRequest.MODE_FAST_FORWARD_OR_MERGE: "any",
+    PB.MergeRequest.MODE_FAST_FORWARD_ONLY: "ff",
+    PB.MergeRequest.MODE_MERGE_COMMIT: "commit",
+    PB.MergeRequest.MODE_SQUASH: "squash",
+}
+_OUTCOMES = {
+    "fast_forward": PB.MergeResponse.OUTCOME_FAST_FORWARD,
+    "commit": PB.MergeResponse.OUTCOME_COMMIT,
+}
+_UP_TO_DATE = PB.MergeResponse.OUTCOME_UP_TO_DATE
+_Build = Callable[[RepositoryView], Awaitable[Built]]
+_Method = Callable[[Any, Any, Context], Awaitable[Any]]
 
 
-class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServicer):
-    """See protos/quorepo/v1/operation.proto."""
+class _UpToDate(Exception):
+    def __init__(self, oid: bytes, revision: common_pb2.Revision) -> None:
+        super().__init__("up to date")
+        self.oid, self.revision = oid, revision
+
+
+def _counted(method: _Method) -> _Method:
+    """Counts and times the calls of a method, however they end."""
+    operation = method.__name__
+
+    @functools.wraps(method)
+    async def call(service: OperationService, request: Any, context: Context) -> Any:
+        started, outcome = time.monotonic(), "failed"
+        try:
+            response = await method(service, request, context)
+            outcome = _outcome_of(response)
+            return response
+        except QuorepoError as error:
+            outcome = _outcome_of_error(error)
+            raise
+        except asyncio.CancelledError:
+            outcome = "cancelled"
+            raise
+        finally:
+            seconds, metrics = time.monotonic() - started, service._edge.metrics
+            # After the answer is on its way.
+            asyncio.get_running_loop().call_soon(_count, metrics, operation, outcome, seconds)
+
+    return call
+
+
+class OperationService(operation_pb2_grpc.OperationServiceServicer):
+    """Has the calls in the order of protos/quorepo/v1/operation.proto."""
 
     def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
         self._edge = edge
         self._history = history
         self._operations = Operations(edge)
 
-    @counted
+    @_counted
     async def CommitFiles(
         self, requests: AsyncIterator[Any], context: Context
     ) -> PB.CommitFilesResponse:
@@ -93,7 +149,7 @@ class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServi
                         )  # fmt: skip
                         answer["created"] = tip is None
                         return Built(
-                            new, expected_value(view, branch, tip, header.expected), answer, packs
+                            new, _expected_value(view, branch, tip, header.expected), answer, packs
                         )
 
                     done = await self._run(
@@ -107,26 +163,11 @@ class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServi
             revision=revision_of(done.result.revision),
         )
 
-    async def _base(
-        self, view: RepositoryView, tip: bytes | None, header: PB.CommitFilesRequest.Header
-    ) -> bytes | None:
-        if tip is not None:
-            return tip
-        if not header.start and view.resolve(b"HEAD") is None:
-            return None
-        return await self._commit(view, header.start or b"HEAD")
-
-    async def _commit(self, view: RepositoryView, name: bytes) -> bytes:
-        view = shown_to(self._edge, caller(), view)
-        return await self._history.read(
-            view, lambda history: commit_named(history, view, name), small=True
-        )
-
-    @counted
+    @_counted
     async def CreateBranch(
         self, request: PB.CreateBranchRequest, context: Context
     ) -> PB.CreateBranchResponse:
-        """No object is made."""
+        """Points a new branch to an existing commit."""
         branch = self._branch(request.branch, is_new=True)
 
         async def build(view: RepositoryView) -> Built:
@@ -138,11 +179,11 @@ class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServi
             oid=done.answer["oid"], revision=revision_of(done.result.revision)
         )
 
-    @counted
+    @_counted
     async def DeleteBranch(
         self, request: PB.DeleteBranchRequest, context: Context
     ) -> PB.DeleteBranchResponse:
-        """Not the one that HEAD points to."""
+        """Deletes a branch, unless HEAD points to it."""
         branch = self._branch(request.branch)
 
         async def build(view: RepositoryView) -> Built:
@@ -158,11 +199,11 @@ class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServi
             oid=done.answer["oid"], revision=revision_of(done.result.revision)
         )
 
-    @counted
+    @_counted
     async def CreateTag(
         self, request: PB.CreateTagRequest, context: Context
     ) -> PB.CreateTagResponse:
-        """Annotated with a message, lightweight without."""
+        """Creates an annotated tag if the request has a message, else a lightweight tag."""
         tag = ref_name(request.tag, _TAGS, self._edge.config.limits, is_new=True)
         tagger = self._person(request.tagger, "tagger") if request.message else b""
         message = _message(request.message)
@@ -192,11 +233,11 @@ class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServi
             revision=revision_of(done.result.revision),
         )
 
-    @counted
+    @_counted
     async def DeleteTag(
         self, request: PB.DeleteTagRequest, context: Context
     ) -> PB.DeleteTagResponse:
-        """The ref; a tag object stays until a prune."""
+        """Deletes the ref. A tag object stays until a prune."""
         tag = ref_name(request.tag, _TAGS, self._edge.config.limits)
 
         async def build(view: RepositoryView) -> Built:
@@ -207,10 +248,139 @@ class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServi
             oid=done.answer["oid"], revision=revision_of(done.result.revision)
         )
 
-    # ---- what they share
+    @_counted
+    async def Merge(self, request: PB.MergeRequest, context: Context) -> PB.MergeResponse:
+        """Makes one commit, fast-forwards the branch, or finds it up to date."""
+        branch = self._branch(request.branch)
+        mode = _MODES.get(request.mode)
+        if mode is None:
+            raise InvalidArgument(f"mode {request.mode} is unknown")
+        author = committer = b""
+        if request.author.ByteSize():
+            author, committer = self._people(request.author, request.committer)
+        short = branch.removeprefix(b"refs/heads/")
+        message = request.message or b"Merge %b into %b" % (request.source, short)
+
+        async def build(view: RepositoryView) -> Built:
+            theirs = await self._commit(view, request.source)
+            spec = {
+                "theirs": theirs.hex(),
+                "mode": mode,
+                "author": author.hex(),
+                "committer": committer.hex(),
+                "message": (message if message.endswith(b"\n") else message + b"\n").hex(),
+            }
+            return await self._build_on_tip(view, branch, "merge", spec, request.expected)
+
+        try:
+            done = await self._change(request, branch, build, context, request.expected)
+        except _UpToDate as found:
+            return PB.MergeResponse(
+                outcome=PB.MergeResponse.OUTCOME_UP_TO_DATE,
+                commit_oid=found.oid.hex(),
+                revision=found.revision,
+            )
+        return PB.MergeResponse(
+            outcome=_OUTCOMES[done.answer["outcome"]],
+            commit_oid=done.answer["commit"],
+            revision=revision_of(done.result.revision),
+        )
+
+    @_counted
+    async def MergeCheck(
+        self, request: PB.MergeCheckRequest, context: Context
+    ) -> PB.MergeCheckResponse:
+        """Tries a merge and writes nothing."""
+        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        spec = {
+            "ours": (await self._commit(view, request.target)).hex(),
+            "theirs": (await self._commit(view, request.source)).hex(),
+        }
+        timeout_s = read_timeout_s(self._edge, context)
+        answer = await self._operations.try_out(view, "check", spec, timeout_s)
+        response = PB.MergeCheckResponse(revision=revision_message(view))
+        if "conflicts" in answer:
+            detail = _conflict_message(answer)
+            response.conflicts.extend(detail.conflicts[: fitting(detail.conflicts)])
+            response.conflict_count = detail.conflict_count
+            return response
+        response.clean = True
+        response.up_to_date = answer["up_to_date"]
+        response.fast_forward = answer["fast_forward"]
+        response.tree_oid = answer["tree"]
+        response.merge_base_oids.extend(answer["bases"])
+        return response
+
+    @_counted
+    async def CherryPick(
+        self, request: PB.CherryPickRequest, context: Context
+    ) -> PB.CherryPickResponse:
+        """Applies the change of a commit to a branch and keeps the author."""
+        committer = self._person(request.committer, "committer")
+        done = await self._pick(request, context, b"", committer, revert=False)
+        return PB.CherryPickResponse(
+            commit_oid=done.answer["commit"],
+            tree_oid=done.answer["tree"],
+            revision=revision_of(done.result.revision),
+        )
+
+    @_counted
+    async def Revert(self, request: PB.RevertRequest, context: Context) -> PB.RevertResponse:
+        """Makes a commit that undoes another commit."""
+        author, committer = self._people(request.author, request.committer)
+        done = await self._pick(request, context, author, committer, revert=True)
+        return PB.RevertResponse(
+            commit_oid=done.answer["commit"],
+            tree_oid=done.answer["tree"],
+            revision=revision_of(done.result.revision),
+        )
+
+    @_counted
+    async def Rebase(self, request: PB.RebaseRequest, context: Context) -> PB.RebaseResponse:
+        """Moves the branch to the replayed commits."""
+        branch = self._branch(request.branch)
+        committer = self._person(request.committer, "committer")
+
+        async def build(view: RepositoryView) -> Built:
+            onto = await self._commit(view, request.onto)
+            upstream = await self._commit(view, request.upstream) if request.upstream else onto
+            spec = {
+                "onto": onto.hex(),
+                "upstream": upstream.hex(),
+                "committer": committer.hex(),
+                "commits_max": self._edge.config.api.rebase_commits_max,
+            }
+            return await self._build_on_tip(view, branch, "rebase", spec, request.expected)
+
+        try:
+            done = await self._change(request, branch, build, context, request.expected)
+        except _UpToDate as found:
+            return PB.RebaseResponse(commit_oid=found.oid.hex(), revision=found.revision)
+        return PB.RebaseResponse(
+            commit_oid=done.answer["commit"],
+            commits_replayed=done.answer["replayed"],
+            commits_dropped=done.answer["dropped"],
+            revision=revision_of(done.result.revision),
+        )
+
+    async def _base(
+        self, view: RepositoryView, tip: bytes | None, header: PB.CommitFilesRequest.Header
+    ) -> bytes | None:
+        if tip is not None:
+            return tip
+        if not header.start and view.resolve(b"HEAD") is None:
+            return None
+        return await self._commit(view, header.start or b"HEAD")
+
+    async def _commit(self, view: RepositoryView, name: bytes) -> bytes:
+        view = shown_to(self._edge, caller(), view)
+        return await self._history.read(
+            view, lambda history: commit_named(history, view, name), small=True
+        )
 
     async def _change(
-        self, request: Any, ref: bytes, build: Any, context: Context,
+        self, request: Any, ref: bytes, build: _Build, context: Context,
         expected: PB.BranchExpectation | None = None,
     ) -> Done:  # fmt: skip
         with telling_request_id(request_id := request_uuid(request.request_id)):
@@ -224,7 +394,7 @@ class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServi
                 )
 
     async def _run(
-        self, path: str, ref: bytes, request_id: bytes, build: Any,
+        self, path: str, ref: bytes, request_id: bytes, build: _Build,
         expected: PB.BranchExpectation, context: Context, confirmed: asyncio.Task[None],
     ) -> Done:  # fmt: skip
         check_not_hidden(self._edge, caller(), [ref])
@@ -253,7 +423,7 @@ class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServi
         return self._person(author, "author"), self._person(by, "committer")
 
     def _person(self, person: commit_pb2.Signature, what: str) -> bytes:
-        """As git writes one; the time is this node's where the caller gives none."""
+        """Formats a person as git does. The time defaults to this node's clock."""
         for value in (person.name, person.email):
             if not value.strip() or any(byte in value for byte in b"<>\n\0"):
                 raise InvalidArgument(f"{what} needs a name and an email without <, > and newlines")
@@ -267,6 +437,41 @@ class OperationService(MergeOperations, operation_pb2_grpc.OperationServiceServi
         zone = b"%b%02d%02d" % (b"-" if offset < 0 else b"+", *divmod(abs(offset), 60))
         return b"%b <%b> %d %b" % (person.name.strip(), person.email.strip(), seconds, zone)
 
+    async def _pick(
+        self, request: Any, context: Context, author: bytes, committer: bytes, *, revert: bool
+    ) -> Done:
+        branch = self._branch(request.branch)
+
+        async def build(view: RepositoryView) -> Built:
+            spec = {
+                "commit": (await self._commit(view, request.commit)).hex(),
+                "mainline": request.mainline,
+                "revert": revert,
+                "author": author.hex(),
+                "committer": committer.hex(),
+                "message": request.message.hex(),
+                "allow_empty": request.allow_empty,
+            }
+            return await self._build_on_tip(view, branch, "pick", spec, request.expected)
+
+        return await self._change(request, branch, build, context, request.expected)
+
+    async def _build_on_tip(
+        self, view: RepositoryView, branch: bytes, kind: str, spec: dict[str, Any],
+        expected: PB.BranchExpectation,
+    ) -> Built:  # fmt: skip
+        ours = view.refs.get(branch)
+        if ours is None:
+            raise NotFound(f"branch {branch.decode(errors='backslashreplace')!r} does not exist")
+        wanted = _expected_value(view, branch, ours, expected)
+        spec["ours"] = ours.hex()
+        new, answer, packs = await self._operations.make(view, branch, kind, spec)
+        if "conflicts" in answer:
+            raise MergeConflicted(_conflict_message(answer))
+        if new == ours:
+            raise _UpToDate(ours, revision_message(view))
+        return Built(new, wanted, answer, packs)
+
 
 def _message(message: bytes) -> bytes:
     if len(message) > _MESSAGE_BYTES_MAX or b"\0" in message:
@@ -278,13 +483,13 @@ def _deletion(view: RepositoryView, ref: bytes, expected: PB.BranchExpectation) 
     actual = view.refs.get(ref)
     if actual is None:
         raise NotFound(f"ref {_text(ref)!r} of {view.path!r} does not exist")
-    return Built(None, expected_value(view, ref, actual, expected), {"oid": actual.hex()})
+    return Built(None, _expected_value(view, ref, actual, expected), {"oid": actual.hex()})
 
 
 def _raise_refusal(done: Done) -> None:
     (verdict,) = done.result.refs
     if verdict.status == log_pb2.REF_STATUS_STALE:
-        raise mismatch(verdict.name, done.change.expected, verdict.actual_old_oid)
+        raise _mismatch(verdict.name, done.change.expected, verdict.actual_old_oid)
     if verdict.status == log_pb2.REF_STATUS_NAME_CONFLICT:
         raise NameConflict(verdict.name, verdict.conflicting_name)
     if verdict.status != log_pb2.REF_STATUS_OK:
@@ -293,3 +498,62 @@ def _raise_refusal(done: Done) -> None:
 
 def _text(name: bytes) -> str:
     return name[:200].decode("utf-8", "backslashreplace")
+
+
+def _conflict_message(answer: dict[str, Any]) -> errors_pb2.MergeConflict:
+    detail = errors_pb2.MergeConflict(conflict_count=answer["count"], commit_oid=answer["commit"])
+    for path, ancestor, ours, theirs in answer["conflicts"]:
+        detail.conflicts.add(
+            path=bytes.fromhex(path), ancestor_oid=ancestor, our_oid=ours, their_oid=theirs
+        )
+    return detail
+
+
+def _expected_value(
+    view: RepositoryView,
+    ref: bytes,
+    actual: bytes | None,
+    expected: PB.BranchExpectation,
+) -> bytes | None:
+    """Returns the old value that apply must compare again. Raises ReferencesMismatch."""
+    if expected.WhichOneof("kind") != "oid":
+        return actual
+    wanted = parse_oid(view, expected.oid) if expected.oid else None
+    wanted = None if wanted == view.object_format.zero else wanted
+    if wanted != actual:
+        raise _mismatch(ref, wanted, actual)
+    return wanted
+
+
+def _mismatch(ref: bytes, wanted: bytes | None, actual: bytes | None) -> ReferencesMismatch:
+    """Makes the error for a ref that lacks the expected value."""
+    return ReferencesMismatch(
+        [
+            errors_pb2.ReferenceMismatch.Mismatch(
+                name=ref,
+                expected_oid=(wanted or b"").hex(),
+                actual_oid=(actual or b"").hex(),
+            )
+        ]
+    )
+
+
+def _count(metrics: EdgeMetrics, operation: str, outcome: str, seconds: float) -> None:
+    metrics.operations.labels(operation, outcome).inc()
+    metrics.operation_seconds.labels(operation).observe(seconds)
+
+
+def _outcome_of(response: Any) -> str:
+    if isinstance(response, PB.MergeResponse) and response.outcome == _UP_TO_DATE:
+        return "up_to_date"
+    if isinstance(response, PB.MergeCheckResponse) and not response.clean:
+        return "conflict"
+    return "ok"
+
+
+def _outcome_of_error(error: QuorepoError) -> str:
+    if isinstance(error, MergeConflicted):
+        return "conflict"
+    if isinstance(error, OutcomeUnknown):
+        return "unknown"
+    return "unavailable" if isinstance(error, Unavailable) else "refused"

@@ -18,9 +18,11 @@ from quorepo.rpc.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.grpc.conversions import PageKey, time_left_s
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.reads import objects
+from quorepo.rpc.reads.history import tree_of
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.history.history_source import History
+from quorepo.storage.packs.pack_set import COMMIT, TREE
 from quorepo.v1 import commit_pb2, common_pb2, diff_pb2
 
 __all__ = [
@@ -39,6 +41,7 @@ __all__ = [
     "read_timeout_s",
     "tag_message",
     "tree_entry_message",
+    "tree_start",
     "unhexed",
 ]
 
@@ -139,6 +142,25 @@ def unhexed(history: History, values: Sequence[str]) -> list[bytes]:
             raise InvalidArgument("page_token is not a token of this service")
         history.need(oid)
     return oids
+
+
+def tree_start(
+    history: History,
+    view: RepositoryView,
+    revision: bytes,
+    folder: bytes,
+    token: dict[str, Any] | None,
+) -> dict[str, str]:
+    """The tree to list, the commit it is of ("" for none), and the path that was listed last."""
+    if token is None:
+        commit, tree = tree_of(history, view, revision, folder)
+        return {"tree": tree.hex(), "commit": commit.hex() if commit else "", "after": ""}
+    start = {name: str(token[name]) for name in ("tree", "commit", "after")}
+    oids = unhexed(history, [start["tree"], *([start["commit"]] if start["commit"] else [])])
+    for oid, kind in zip(oids, (TREE, COMMIT), strict=False):
+        if history.objects.object_type(oid) != kind:
+            raise InvalidArgument("page_token is not a token of this service")
+    return start
 
 
 def fitting(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:

@@ -1,26 +1,74 @@
-"""RefService of quorepo.v1: refs at one revision, and their changes through the log."""
+"""RefService of quorepo.v1: reads refs at one revision and changes them through the log.
+
+Only apply compares old values, so a repeated request gets its first answer instead of a mismatch
+with its own effect.
+"""
 
 from __future__ import annotations
 
-from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
+from typing import Any
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.access.visible_refs import check_not_hidden
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Reverify, check_result
 from quorepo.rpc.edge_context import EdgeContext
-from quorepo.rpc.grpc.conversions import time_left_s
+from quorepo.rpc.grpc.conversions import (
+    PageKey,
+    branch_name,
+    open_view,
+    page_size,
+    ref_name,
+    request_uuid,
+    revision_message,
+    revision_of,
+    telling_request_id,
+    time_left_s,
+)
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
-from quorepo.rpc.grpc.ref_reads import RefReadMethods
+from quorepo.rpc.grpc.listings import open_page
+from quorepo.rpc.grpc.read_messages import (
+    check_count,
+    decoded_page,
+    encoded_page,
+    fitting,
+    read_timeout_s,
+)
+from quorepo.rpc.grpc.ref_pages import (
+    Page,
+    left_by_date,
+    left_by_name,
+    page_by_name,
+    refs_message,
+    rows_under,
+)
 from quorepo.rpc.grpc.ref_updates import RefUpdates
-from quorepo.rpc.grpc.ref_writes import RefWrites
-from quorepo.rpc.reads.history import HistoryReads
+from quorepo.rpc.reads.history import HistoryReads, commit_named, head_of, resolve
+from quorepo.rpc.reads.objects import parse_oid
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.ref_parts import Room
-from quorepo.rpc.writes.transactions import Transactions
-from quorepo.storage.errors import QuorepoError
-from quorepo.v1 import ref_pb2, ref_pb2_grpc
+from quorepo.rpc.writes.transactions import Target, Transactions, Verified
+from quorepo.storage.errors import (
+    InvalidArgument,
+    NotFound,
+    QuorepoError,
+    RepositoryNotFound,
+    Unavailable,
+)
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.packs.pack_set import COMMIT
+from quorepo.v1 import common_pb2, ref_pb2, ref_pb2_grpc
 
 __all__ = ["RefService"]
 
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 10_000
+_ATTEMPTS_MAX = 4  # SetHead tries again when a prune comes between its check and apply
 
-class RefService(RefReadMethods, RefWrites, ref_pb2_grpc.RefServiceServicer):
-    """See protos/quorepo/v1/ref.proto."""
+
+class RefService(ref_pb2_grpc.RefServiceServicer):
+    """Has the calls in the order of protos/quorepo/v1/ref.proto."""
 
     def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
         self._edge = edge
@@ -30,10 +78,176 @@ class RefService(RefReadMethods, RefWrites, ref_pb2_grpc.RefServiceServicer):
         )
         self._updates = RefUpdates(edge, self._transactions)
 
+    async def ListRefs(
+        self, request: ref_pb2.ListRefsRequest, context: Context
+    ) -> ref_pb2.ListRefsResponse:
+        """Returns a page of refs. The next page continues after the last ref, whatever was
+        written meanwhile (by date: see `left_by_date`)."""
+        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        key = PageKey(
+            *("refs", request.repository, request.prefix, request.pointing_at),
+            *(request.containing, f"{request.order}{request.descending}"),
+        )
+        token = decoded_page(key, request.page_token, ("after", "first", "target", "commit"))
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        if request.order not in ref_pb2.RefOrder.values():
+            raise InvalidArgument(f"order {request.order} is unknown")
+        view = await open_page(self._edge, context, request.repository, request.consistency, token)
+        start = token or await self._start(view, request)
+        after, first, target = (bytes.fromhex(start[name]) for name in ("after", "first", "target"))
+        containing = None
+        if start["commit"]:
+            name = start["commit"].encode()
+            containing = await self._containing(context, view, name, request.prefix)
+        by_date = request.order == ref_pb2.REF_ORDER_COMMITTER_DATE
+
+        def chosen(history: History) -> Page:
+            rows = rows_under(view, request.prefix)
+            if containing is not None:
+                rows = [row for row in rows if (row[2] or row[1]) in containing]
+            if target:
+                rows = [row for row in rows if target in row[1:]]
+            if by_date:
+                left, revisions = left_by_date(
+                    history, view, rows, after, first, request.descending
+                )
+            else:
+                left, revisions = left_by_name(rows, after, request.descending), b""
+            refs = refs_message(row for _, row in left[:size]).refs
+            count = fitting(refs)
+            last = left[count - 1][0] if len(left) > count else b""
+            return Page(ref_pb2.ListRefsResponse(refs=refs[:count]), last, revisions)
+
+        def read(history: History) -> ref_pb2.ListRefsResponse:
+            if by_date or containing is not None or target:
+                response, last, revisions = chosen(history)
+            else:
+                response, last, revisions = page_by_name(view, request, after, size)
+            if last:
+                following = {**start, "after": last.hex(), "first": revisions.hex()}
+                response.next_page_token = encoded_page(key, following, view)
+            response.head = view.head
+            response.revision.CopyFrom(revision_message(view))
+            return response
+
+        return await self._history.read(view, read)
+
+    async def GetRef(
+        self, request: ref_pb2.GetRefRequest, context: Context
+    ) -> ref_pb2.GetRefResponse:
+        """Finds one ref by its full name, or `HEAD`."""
+        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        is_head = request.name == b"HEAD"
+        if is_head and view.row.detached_head is not None:
+            detached = ref_pb2.Ref(name=b"HEAD", oid=view.row.detached_head.hex())
+            return ref_pb2.GetRefResponse(ref=detached, revision=revision_message(view))
+        name = (view.head or b"") if is_head else request.name
+        if view.knows_refs:
+            row = view.refs_view().table.find(name)
+        else:
+            row = await self._edge.reads.in_thread(lambda: view.refs_view().table.find(name))
+        if row is None:
+            raise NotFound(f"ref {shown(request.name)} of {view.path!r} does not exist")
+        (ref,) = refs_message([row]).refs
+        if is_head:
+            ref.name, ref.symbolic_target = b"HEAD", name
+        return ref_pb2.GetRefResponse(ref=ref, revision=revision_message(view))
+
+    async def CheckRefExists(
+        self, request: ref_pb2.CheckRefExistsRequest, context: Context
+    ) -> ref_pb2.CheckRefExistsResponse:
+        """Whether there is such a ref; HEAD exists when its branch does."""
+        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        if not request.name:
+            raise InvalidArgument("name must not be empty")
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        exists = request.name in view.refs
+        if request.name == b"HEAD":
+            exists = head_of(view) is not None
+        return ref_pb2.CheckRefExistsResponse(exists=exists, revision=revision_message(view))
+
+    async def GetDefaultBranch(
+        self, request: ref_pb2.GetDefaultBranchRequest, context: Context
+    ) -> ref_pb2.GetDefaultBranchResponse:
+        """Returns the branch that HEAD points to."""
+        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        oid = head_of(view)
+        return ref_pb2.GetDefaultBranchResponse(
+            name=view.head or b"",
+            oid=oid.hex() if oid else "",
+            revision=revision_message(view),
+        )
+
+    async def FindMergeBase(
+        self, request: ref_pb2.FindMergeBaseRequest, context: Context
+    ) -> ref_pb2.FindMergeBaseResponse:
+        """All best common ancestors."""
+        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        if len(request.commits) < 2:
+            raise InvalidArgument(f"a merge base needs two commits, got {len(request.commits)}")
+        check_count(self._edge.config.api, len(request.commits), "commits")
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+
+        def prepare(history: History) -> dict[str, Any]:
+            commits = [commit_named(history, view, name) for name in request.commits]
+            return {"commits": [oid.hex() for oid in commits]}
+
+        def finish(history: History, found: dict[str, Any]) -> ref_pb2.FindMergeBaseResponse:
+            return ref_pb2.FindMergeBaseResponse(
+                oids=found["oids"], revision=revision_message(view)
+            )
+
+        timeout_s = read_timeout_s(self._edge, context)
+        return await self._history.ask(view, "merge_bases", prepare, finish, timeout_s)
+
+    async def ListRefsContaining(
+        self, request: ref_pb2.ListRefsContainingRequest, context: Context
+    ) -> ref_pb2.ListRefsContainingResponse:
+        """A page of the refs that reach a commit."""
+        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        key = PageKey("containing", request.repository, request.commit, request.prefix)
+        token = key.key(request.page_token)
+        size = page_size(request.page_size, _PAGE_SIZE, self._edge.config.api.page_size_max)
+        if not request.commit:
+            raise InvalidArgument("commit must not be empty")
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        # The token holds the commit, and the last name: a branch that moves changes nothing.
+        width = view.object_format.hash_bytes
+        if token and len(token) <= width:
+            raise InvalidArgument("page_token is not a token of this service")
+        after = token[width:]
+        if token:
+            target = token[:width]
+        else:
+            target = await self._history.read(
+                view, lambda history: commit_named(history, view, request.commit)
+            )
+        name = target.hex().encode()
+        containing = await self._containing(context, view, name, request.prefix)
+
+        def read(history: History) -> ref_pb2.ListRefsContainingResponse:
+            rows = [
+                row
+                for row in rows_under(view, request.prefix)
+                if row[0] > after and (row[2] or row[1]) in containing
+            ]
+            refs = refs_message(rows[:size]).refs
+            count = fitting(refs)
+            more = len(rows) > count
+            return ref_pb2.ListRefsContainingResponse(
+                refs=refs[:count],
+                next_page_token=key.token(target + rows[count - 1][0]) if more else "",
+                revision=revision_message(view),
+            )
+
+        return await self._history.read(view, read)
+
     async def UpdateRefs(
         self, request: ref_pb2.UpdateRefsRequest, context: Context
     ) -> ref_pb2.UpdateRefsResponse:
-        """One transaction."""
+        """Runs one transaction."""
         timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
         (outcome,) = await self._updates.run([request], caller(), timeout_s)
         if isinstance(outcome.answer, QuorepoError):
@@ -43,6 +257,140 @@ class RefService(RefReadMethods, RefWrites, ref_pb2_grpc.RefServiceServicer):
     async def BatchUpdateRefs(
         self, request: ref_pb2.BatchUpdateRefsRequest, context: Context
     ) -> ref_pb2.BatchUpdateRefsResponse:
-        """Many transactions, each with an answer of its own."""
+        """Runs many transactions and answers each separately."""
         timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
         return await self._updates.batch(request, caller(), timeout_s)
+
+    async def DeleteRefs(
+        self, request: ref_pb2.DeleteRefsRequest, context: Context
+    ) -> ref_pb2.DeleteRefsResponse:
+        """Deletes the refs in one transaction, whatever their values are."""
+        identity = caller()
+        self._edge.authenticator.authorize(identity, "write", request.repository)
+        request_id = request_uuid(request.request_id)
+        limits = self._edge.config.limits
+        with telling_request_id(request_id):
+            if not request.names:
+                raise InvalidArgument("names must not be empty")
+            Room.of(self._edge.config).check_count(len(request.names), "names")
+            names = dict.fromkeys(ref_name(name, b"refs/", limits) for name in request.names)
+            check_not_hidden(self._edge, identity, names)
+            view = await open_view(
+                self._edge, context, request.repository, common_pb2.Consistency()
+            )
+
+            async def verify(target: Target) -> Verified:
+                if target.view is None:
+                    raise RepositoryNotFound(target.path)
+                return Verified(target)
+
+            result = await self._transactions.commit(
+                await verify(Target(view.path, view, view.object_format)),
+                [Change(name, None, None, any_old=True) for name in names],
+                atomic=True,
+                origin=self._edge.origin(identity.user, request_id.bytes),
+                verify=verify,
+                timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
+            )
+        return ref_pb2.DeleteRefsResponse(revision=revision_of(result.revision))
+
+    async def SetDefaultBranch(
+        self, request: ref_pb2.SetDefaultBranchRequest, context: Context
+    ) -> ref_pb2.SetDefaultBranchResponse:
+        """Points HEAD to a branch without checking its old value."""
+        head = branch_name(request.branch, self._edge.config.limits)
+        answer = await self.SetHead(
+            ref_pb2.SetHeadRequest(
+                request_id=request.request_id, repository=request.repository, branch=head
+            ),
+            context,
+        )
+        return ref_pb2.SetDefaultBranchResponse(revision=answer.revision, head=head)
+
+    async def SetHead(
+        self, request: ref_pb2.SetHeadRequest, context: Context
+    ) -> ref_pb2.SetHeadResponse:
+        """Points HEAD to a branch or detaches it."""
+        identity = caller()
+        self._edge.authenticator.authorize(identity, "write", request.repository)
+        request_id = request_uuid(request.request_id)
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        with telling_request_id(request_id):
+            if request.WhichOneof("target") is None:
+                raise InvalidArgument("SetHead needs a branch or an oid")
+            for _attempt in range(_ATTEMPTS_MAX):
+                view = await open_view(
+                    self._edge, context, request.repository, common_pb2.Consistency()
+                )
+                command = origin.command()
+                command.set_head.CopyFrom(await self._head(view, request))
+                timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+                try:
+                    result = check_result(
+                        await self._edge.core.propose(view.group, command, timeout_s)
+                    )
+                except Reverify:
+                    continue
+                return ref_pb2.SetHeadResponse(revision=revision_of(result.repository.revision))
+            raise Unavailable("objects are pruned faster than they are checked")
+
+    async def _start(
+        self, view: RepositoryView, request: ref_pb2.ListRefsRequest
+    ) -> dict[str, str]:
+        """Resolves the filters for the first page. The token keeps the ids, as branches move."""
+        named = {"after": "", "first": "", "target": "", "commit": ""}
+
+        def read(history: History) -> dict[str, str]:
+            if request.pointing_at:
+                named["target"] = resolve(history, view, request.pointing_at).hex()
+            if request.containing:
+                named["commit"] = commit_named(history, view, request.containing).hex()
+            return named
+
+        if request.pointing_at or request.containing:
+            await self._history.read(view, read)
+        return named
+
+    async def _containing(
+        self, context: Context, view: RepositoryView, revision: bytes, prefix: bytes
+    ) -> set[bytes]:
+        """Returns the tips of the refs under `prefix` that reach `revision`."""
+
+        def prepare(history: History) -> dict[str, Any]:
+            target = commit_named(history, view, revision)
+            ends = {row[2] or row[1] for row in rows_under(view, prefix)}
+            tips = [oid for oid in ends if history.objects.object_type(oid) == COMMIT]
+            return {"target": target.hex(), "tips": [oid.hex() for oid in tips]}
+
+        def finish(history: History, found: dict[str, Any]) -> set[bytes]:
+            return {bytes.fromhex(oid) for oid in found["tips"]}
+
+        timeout_s = read_timeout_s(self._edge, context)
+        return await self._history.ask(view, "containing", prepare, finish, timeout_s)
+
+    async def _head(self, view: RepositoryView, request: ref_pb2.SetHeadRequest) -> log_pb2.SetHead:
+        command = log_pb2.SetHead(
+            repository_id=view.repository_id, prune_epoch=view.row.prune_epoch
+        )
+        if request.WhichOneof("target") == "branch":
+            limits = self._edge.config.limits
+            command.branch = branch_name(request.branch, limits)
+            check_not_hidden(self._edge, caller(), [command.branch])
+        else:
+            command.detached_oid = parse_oid(view, request.oid, "oid")
+            await self._edge.reads.in_thread(lambda: _check_commit(view, command.detached_oid))
+        match request.WhichOneof("expectation"):
+            case None:
+                command.any_old = True
+            case "expected_branch":
+                command.expected_branch = request.expected_branch
+            case "expected_oid":
+                command.expected_detached_oid = parse_oid(view, request.expected_oid)
+        return command
+
+
+def _check_commit(view: RepositoryView, oid: bytes) -> None:
+    if oid not in view.packs:
+        raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
+    if view.packs.object_type(oid) != COMMIT:
+        raise InvalidArgument(f"HEAD must point to a commit, {oid.hex()} is none")

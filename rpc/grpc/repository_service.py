@@ -1,20 +1,33 @@
-"""RepositoryService of quorepo.v1. Owns nothing: asks `quorepo.rpc.writes.repository_paths` and
-translates."""
+"""RepositoryService of quorepo.v1: the calls that concern a whole repository.
+
+`rpc/writes/repository_paths.py` orders the steps between the two Raft groups: it reserves a path
+before the repository is created, and releases the path after the repository is deleted.
+"""
 
 from __future__ import annotations
 
+import contextlib
+import hashlib
+from collections.abc import AsyncIterator
+from typing import Any
+
 from quorepo.cluster.state.reader import StateReader
+from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import shown_to
-from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, check_result
+from quorepo.rpc.core.rejections import NotDeleted
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import (
     PageKey,
+    branch_name,
+    confirm,
     object_format_message,
     object_format_of,
     open_view,
     page_size,
     request_uuid,
     revision_message,
+    revision_of,
     telling_request_id,
     time_left_s,
     timestamp,
@@ -22,17 +35,24 @@ from quorepo.rpc.grpc.conversions import (
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import confirm_page, spanning_key
-from quorepo.rpc.grpc.read_messages import fitting
-from quorepo.rpc.grpc.ref_writes import branch_name, revision_of
-from quorepo.rpc.grpc.repository_reads import RepositoryReadMethods
-from quorepo.rpc.grpc.repository_writes import RepositoryWrites
-from quorepo.rpc.reads.history import HistoryReads
+from quorepo.rpc.grpc.read_messages import check_count, fitting, read_timeout_s
+from quorepo.rpc.reads import objects
+from quorepo.rpc.reads.archives import Archive
+from quorepo.rpc.reads.history import HistoryReads, commit_named, head_of
 from quorepo.rpc.reads.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.upkeep.consolidation import Upkeep
 from quorepo.rpc.upkeep.pack_switch import Outcome
 from quorepo.rpc.writes.origin import Origin
-from quorepo.storage.errors import InvalidArgument
+from quorepo.rpc.writes.reservations import Reservation
+from quorepo.storage.errors import (
+    InvalidArgument,
+    NotFound,
+    Rejected,
+    RepositoryNotFound,
+)
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.revisions import shown
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2, repository_pb2, repository_pb2_grpc
 
@@ -40,12 +60,18 @@ __all__ = ["RepositoryService"]
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 _GRACE_S_MAX = 10 * 366 * 86_400.0
+_DESCRIPTION_BYTES_MAX = 4096
+_PREFIX_BYTES_MAX = 1024
+_FORMATS = {
+    repository_pb2.ARCHIVE_FORMAT_UNSPECIFIED: "tar",
+    repository_pb2.ARCHIVE_FORMAT_TAR: "tar",
+    repository_pb2.ARCHIVE_FORMAT_TAR_GZ: "tar.gz",
+    repository_pb2.ARCHIVE_FORMAT_ZIP: "zip",
+}
 
 
-class RepositoryService(
-    RepositoryReadMethods, RepositoryWrites, repository_pb2_grpc.RepositoryServiceServicer
-):
-    """See protos/quorepo/v1/repository.proto."""
+class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
+    """Has the calls in the order of protos/quorepo/v1/repository.proto."""
 
     def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
         self._edge = edge
@@ -111,6 +137,107 @@ class RepositoryService(
             next_page_token=following and key.token(await spanning_key(self._edge, following)),
         )
 
+    async def UpdateRepository(
+        self, request: repository_pb2.UpdateRepositoryRequest, context: Context
+    ) -> repository_pb2.UpdateRepositoryResponse:
+        """Changes only the fields that the request sets."""
+        identity = caller()
+        self._edge.authenticator.authorize(identity, "admin", request.path)
+        request_id = request_uuid(request.request_id)
+        with telling_request_id(request_id):
+            if not (request.HasField("description") or request.HasField("read_only")):
+                raise InvalidArgument("nothing to change: set description or read_only")
+            size = len(request.description.encode())
+            if size > _DESCRIPTION_BYTES_MAX:
+                raise InvalidArgument(
+                    f"description has {size} bytes, at most {_DESCRIPTION_BYTES_MAX} are kept"
+                )
+            view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
+            command = self._edge.origin(identity.user, request_id.bytes).command()
+            change = command.update_repository
+            change.repository_id = view.repository_id
+            if request.HasField("description"):
+                change.description = request.description
+            if request.HasField("read_only"):
+                change.read_only = request.read_only
+            timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+            result = check_result(await self._edge.core.propose(view.group, command, timeout_s))
+        return repository_pb2.UpdateRepositoryResponse(
+            revision=revision_of(result.repository.revision)
+        )
+
+    async def RenameRepository(
+        self, request: repository_pb2.RenameRepositoryRequest, context: Context
+    ) -> repository_pb2.RenameRepositoryResponse:
+        """Renames with one log entry of the directory. A repeat gets its first answer."""
+        identity = caller()
+        self._edge.authenticator.authorize(identity, "admin", request.path)
+        self._edge.authenticator.authorize(identity, "create", request.new_path)
+        request_id = request_uuid(request.request_id)
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        with telling_request_id(request_id):
+            path, new_path = normalize_path(request.path), normalize_path(request.new_path)
+            if path == new_path:
+                raise InvalidArgument(f"path and new_path are both {path!r}")
+            await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            view = await self._edge.reads.find(path, consistency="local")
+            if view is None:
+                # Renamed by this same request already, or never there: apply keeps the answer.
+                view = await self._edge.reads.find(new_path, consistency="local")
+            if view is None:
+                raise RepositoryNotFound(path)
+            try:
+                result = await self._edge.repositories.reservations.rename(
+                    Reservation(path, view.repository_id, view.group),
+                    new_path,
+                    view.row.counter,
+                    origin,
+                    time_left_s(context, PROPOSE_TIMEOUT_S),
+                )
+            except NotFound:
+                raise RepositoryNotFound(path) from None
+            if result.path.path != new_path:
+                raise Rejected("the request id is that of another renaming; nothing was changed")
+            renamed = result.path.repository_id  # on a repeat, `path` may hold another by now
+            row = await self._edge.reads.in_thread(lambda: self._storage.repository(renamed))
+            if row is None:
+                raise NotFound(f"repository {renamed!r} does not exist any more")
+        return repository_pb2.RenameRepositoryResponse(
+            repository_id=renamed,
+            path=new_path,
+            revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
+        )
+
+    async def ForkRepository(
+        self, request: repository_pb2.ForkRepositoryRequest, context: Context
+    ) -> repository_pb2.ForkRepositoryResponse:
+        """Reserves the path, then copies in one entry; packs are linked."""
+        identity = caller()
+        self._edge.authenticator.authorize(identity, "read", request.path)
+        self._edge.authenticator.authorize(identity, "create", request.new_path)
+        request_id = request_uuid(request.request_id)
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        with telling_request_id(request_id):
+            new_path = normalize_path(request.new_path)
+            view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
+
+            def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
+                command = (origin.step(f"fork {attempt}") if attempt else origin).command()
+                command.fork_repository.repository_id = repository_id
+                command.fork_repository.source_id = view.repository_id
+                return command
+
+            result = await self._edge.repositories.reservations.make(
+                new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
+            )
+        made = result.repository
+        return repository_pb2.ForkRepositoryResponse(
+            repository_id=made.repository_id,
+            path=new_path,
+            revision=revision_of(made.revision),
+            source_revision=revision_of(made.source_revision),
+        )
+
     async def DeleteRepository(
         self, request: repository_pb2.DeleteRepositoryRequest, context: Context
     ) -> repository_pb2.DeleteRepositoryResponse:
@@ -134,6 +261,59 @@ class RepositoryService(
                     revision=revision_message(view), repository_id=view.repository_id
                 )
         return done
+
+    async def UndeleteRepository(
+        self, request: repository_pb2.UndeleteRepositoryRequest, context: Context
+    ) -> repository_pb2.UndeleteRepositoryResponse:
+        """Reserves the path for the tombstone's id, then takes the tombstone back."""
+        identity = caller()
+        self._edge.authenticator.authorize(identity, "delete", request.path)
+        request_id = request_uuid(request.request_id)
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        with telling_request_id(request_id):
+            await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            wanted = request.repository_id
+            row = await self._edge.reads.in_thread(lambda: self._storage.repository(wanted))
+            if row is None:
+                raise NotFound(f"there was never a repository {wanted[:80]!r}")
+            known = await self._edge.reads.kept(GROUP_STORAGE, origin.request_id, wanted)
+            if known is not None and known.WhichOneof("kind") == "repository":
+                return _undeleted(request.path or known.repository.path, known)
+            if not row.deleted:
+                raise NotDeleted(f"repository {wanted!r} is not deleted")
+            path = normalize_path(request.path or row.deleted_path or "")
+            place = Reservation(path, wanted, GROUP_STORAGE)
+            result = await self._edge.repositories.reservations.take_back(
+                place, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
+            )
+        return _undeleted(path, result)
+
+    async def ListDeletedRepositories(
+        self, request: repository_pb2.ListDeletedRepositoriesRequest, context: Context
+    ) -> repository_pb2.ListDeletedRepositoriesResponse:
+        """Returns a page of deleted repositories, sorted by id."""
+        self._edge.authenticator.authorize(caller(), "delete")
+        key = PageKey("deleted")
+        token = key.key(request.page_token)
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        after = await confirm_page(self._edge, context, request.consistency, token)
+        rows = await self._edge.reads.in_thread(lambda: self._storage.undeletable(after, size + 1))
+        found = [
+            repository_pb2.DeletedRepository(
+                repository_id=row.repository_id,
+                path=row.deleted_path or "",
+                delete_time=timestamp(row.deleted_ms or 0),
+                purge_time=timestamp(row.purge_ms or 0),
+                revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
+            )
+            for row in rows[:size]
+        ]
+        count = fitting(found)
+        following = rows[count - 1].repository_id if len(rows) > count else ""
+        return repository_pb2.ListDeletedRepositoriesResponse(
+            repositories=found[:count],
+            next_page_token=following and key.token(await spanning_key(self._edge, following)),
+        )
 
     async def OptimizeRepository(
         self, request: repository_pb2.OptimizeRepositoryRequest, context: Context
@@ -180,8 +360,174 @@ class RepositoryService(
             revision=_revision(outcome), change=_pack_change(outcome)
         )
 
+    async def CheckRepositoryExists(
+        self, request: repository_pb2.CheckRepositoryExistsRequest, context: Context
+    ) -> repository_pb2.CheckRepositoryExistsResponse:
+        """Whether a path has a repository."""
+        self._edge.authenticator.authorize(caller(), "read", request.path)
+        path = normalize_path(request.path)
+        await confirm(self._edge, context, request.consistency)
+        view = await self._edge.reads.find(path, consistency="local")
+        if view is None:
+            return repository_pb2.CheckRepositoryExistsResponse(exists=False)
+        return repository_pb2.CheckRepositoryExistsResponse(
+            exists=True, revision=revision_message(view)
+        )
+
+    async def GetRepositorySize(
+        self, request: repository_pb2.GetRepositorySizeRequest, context: Context
+    ) -> repository_pb2.GetRepositorySizeResponse:
+        """Measures what one replica stores."""
+        self._edge.authenticator.authorize(caller(), "read", request.path)
+        view = await open_view(self._edge, context, request.path, request.consistency)
+
+        def read() -> repository_pb2.GetRepositorySizeResponse:
+            packs = view.packs.packs
+            return repository_pb2.GetRepositorySizeResponse(
+                pack_bytes=sum(pack.pack_bytes for pack in packs),
+                objects=sum(pack.object_count for pack in packs),
+                pack_count=len(packs),
+                ref_count=len(view.refs),
+                revision=revision_message(view),
+            )
+
+        return await self._edge.reads.in_thread(read)
+
+    async def GetRepositoryChecksum(
+        self, request: repository_pb2.GetRepositoryChecksumRequest, context: Context
+    ) -> repository_pb2.GetRepositoryChecksumResponse:
+        """The checksum that apply keeps."""
+        self._edge.authenticator.authorize(caller(), "read", request.path)
+        view = await open_view(self._edge, context, request.path, request.consistency)
+        return repository_pb2.GetRepositoryChecksumResponse(
+            checksum=view.row.checksum.hex(), revision=revision_message(view)
+        )
+
+    async def FsckRepository(
+        self, request: repository_pb2.FsckRepositoryRequest, context: Context
+    ) -> repository_pb2.FsckRepositoryResponse:
+        """Reads and checks every object in a worker."""
+        self._edge.authenticator.authorize(caller(), "admin", request.path)
+        api = self._edge.config.api
+        view = await open_view(self._edge, context, request.path, request.consistency)
+
+        def prepare(history: History) -> dict[str, Any]:
+            return {
+                "refs": [[name.hex(), oid.hex()] for name, oid in view.refs.items()],
+                "problems_max": api.fsck_problems_max,
+                "overrides": {},
+            }
+
+        def finish(
+            history: History, found: dict[str, Any]
+        ) -> repository_pb2.FsckRepositoryResponse:
+            problems = [
+                repository_pb2.FsckRepositoryResponse.Problem(
+                    message_id=problem["message_id"],
+                    oid=problem["oid"],
+                    ref_name=bytes.fromhex(problem["ref_name"]),
+                    text=problem["text"],
+                )
+                for problem in found["problems"]
+            ]
+            count = fitting(problems)
+            return repository_pb2.FsckRepositoryResponse(
+                problems=problems[:count],
+                objects=found["objects"],
+                packs=found["packs"],
+                truncated=found["truncated"] or count < len(problems),
+                revision=revision_message(view),
+            )
+
+        timeout_s = time_left_s(context, api.fsck_timeout_s)
+        return await self._history.ask(view, "fsck", prepare, finish, timeout_s, "fsck_timeout_s")
+
+    async def GetArchive(
+        self, request: repository_pb2.GetArchiveRequest, context: Context
+    ) -> AsyncIterator[repository_pb2.GetArchiveResponse]:
+        """Streams the files of a commit."""
+        self._edge.authenticator.authorize(caller(), "read", request.path)
+        kind = _FORMATS.get(request.format)
+        if kind is None:
+            raise InvalidArgument(f"format {request.format} is unknown")
+        _check_prefix(request.prefix)
+        folder = objects.normal_path(request.folder)
+        view = await open_view(self._edge, context, request.path, request.consistency)
+        api = self._edge.config.api
+
+        def prepare(history: History) -> dict[str, Any]:
+            asked = Archive(request.commit, folder, kind, request.prefix)
+            return asked.arguments(history, view, api.archive_bytes_max)
+
+        arguments = await self._history.read(view, prepare)
+        yield repository_pb2.GetArchiveResponse(
+            header=repository_pb2.GetArchiveResponse.Header(
+                commit_oid=arguments["comment"],
+                tree_oid=arguments["tree"],
+                revision=revision_message(view),
+            )
+        )
+        digest, size = hashlib.sha256(), 0
+        parts = self._history.stream(
+            view, "archive", lambda _: arguments, read_timeout_s(self._edge, context)
+        )
+        async with contextlib.aclosing(parts):
+            async for part in parts:
+                assert isinstance(part, bytes)
+                digest.update(part)
+                size += len(part)
+                yield repository_pb2.GetArchiveResponse(chunk=part)
+        yield repository_pb2.GetArchiveResponse(
+            trailer=repository_pb2.GetArchiveResponse.Trailer(sha256=digest.digest(), size=size)
+        )
+
+    async def CreateBundle(
+        self, request: repository_pb2.CreateBundleRequest, context: Context
+    ) -> AsyncIterator[repository_pb2.CreateBundleResponse]:
+        """Streams refs with their history."""
+        self._edge.authenticator.authorize(caller(), "read", request.path)
+        api = self._edge.config.api
+        check_count(api, len(request.exclusions), "exclusions")
+        view = await open_view(self._edge, context, request.path, request.consistency)
+
+        def prepare(history: History) -> dict[str, Any]:
+            refs = dict(view.refs)
+            head = head_of(view)
+            if head is not None:
+                refs = {b"HEAD": head, **refs}
+            names = list(dict.fromkeys(request.refs)) or list(refs)
+            for name in names:
+                if name not in refs:
+                    raise NotFound(f"ref {shown(name)} of {view.path!r} does not exist")
+            exclusions = [commit_named(history, view, name) for name in request.exclusions]
+            return {
+                "refs": [[name.hex(), refs[name].hex()] for name in names],
+                "exclusions": [oid.hex() for oid in exclusions],
+                "bundle_bytes_max": api.bundle_bytes_max,
+            }
+
+        arguments = await self._history.read(view, prepare)
+        yield repository_pb2.CreateBundleResponse(
+            header=repository_pb2.CreateBundleResponse.Header(
+                refs=len(arguments["refs"]), revision=revision_message(view)
+            )
+        )
+        digest, size = hashlib.sha256(), 0
+        parts = self._history.stream(
+            view, "bundle", lambda _: arguments, read_timeout_s(self._edge, context)
+        )
+        async with contextlib.aclosing(parts):
+            async for part in parts:
+                assert isinstance(part, bytes)
+                digest.update(part)
+                size += len(part)
+                yield repository_pb2.CreateBundleResponse(chunk=part)
+        yield repository_pb2.CreateBundleResponse(
+            trailer=repository_pb2.CreateBundleResponse.Trailer(sha256=digest.digest(), size=size)
+        )
+
     def _deleted_by(self, origin: Origin) -> repository_pb2.DeleteRepositoryResponse | None:
-        """What this same request's deletion answered; None when it deleted nothing."""
+        """Returns the first answer to this request, or None if the request deleted nothing."""
         result = self._storage.result_of(origin.step("delete").request_id)
         if result is None or result.WhichOneof("kind") != "repository":
             return None
@@ -241,3 +587,20 @@ def _is_chosen(
         and (not chosen.HasField("is_fork") or chosen.is_fork == bool(repository.forked_from_id))
         and chosen.forked_from_id in ("", repository.forked_from_id)
     )
+
+
+def _undeleted(path: str, result: log_pb2.Result) -> repository_pb2.UndeleteRepositoryResponse:
+    return repository_pb2.UndeleteRepositoryResponse(
+        path=path, revision=revision_of(result.repository.revision)
+    )
+
+
+def _check_prefix(prefix: bytes) -> None:
+    """A prefix must not lead out of the folder that an archive is unpacked in."""
+    parts = prefix.removesuffix(b"/").split(b"/")
+    if len(prefix) > _PREFIX_BYTES_MAX or b"\0" in prefix:
+        raise InvalidArgument(f"prefix must have at most {_PREFIX_BYTES_MAX} bytes and no zero")
+    if prefix and any(part in (b"", b".", b"..") for part in parts):
+        raise InvalidArgument(
+            f"prefix {shown(prefix)} must be relative, without empty, '.' or '..' parts"
+        )

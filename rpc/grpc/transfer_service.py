@@ -24,10 +24,9 @@ from quorepo.rpc.fetch.advertisement import (
 )
 from quorepo.rpc.fetch.fetch import upload_pack
 from quorepo.rpc.grpc.byte_streams import ByteRequest, StreamReply
-from quorepo.rpc.grpc.conversions import request_uuid
+from quorepo.rpc.grpc.conversions import request_uuid, revision_of
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
-from quorepo.rpc.grpc.ref_writes import revision_of
 from quorepo.rpc.writes.push import receive_pack
 from quorepo.rpc.writes.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument, Unavailable

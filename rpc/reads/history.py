@@ -34,10 +34,10 @@ from quorepo.storage.history.streams import (
     PartList,
     parts_of,
 )
-from quorepo.storage.packs.pack_set import BLOB, TREE
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE
 from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
 
-__all__ = ["HistoryReads", "head_of", "resolve"]
+__all__ = ["HistoryReads", "commit_named", "head_of", "resolve"]
 
 # Commits and trees looked at on the event loop, before a reader thread is asked.
 _BUDGET_AT_ONCE = 150
@@ -77,6 +77,11 @@ def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
         return revisions.resolve(history, text, lookup, may_abbreviate=not view.hides_refs)
     except NotFound as error:
         raise NotFound(f"{error.message}, in repository {view.path!r}") from None
+
+
+def commit_named(history: History, view: RepositoryView, revision: bytes) -> bytes:
+    """The commit that a revision names, tags followed. Raises NotFound, InvalidArgument."""
+    return revisions.peel(history, resolve(history, view, revision), COMMIT)[0]
 
 
 def tree_of(

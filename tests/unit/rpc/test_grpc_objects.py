@@ -131,7 +131,7 @@ def test_a_name_that_is_asked_for_often_is_looked_up_once(
         looked_up.append(name)
         return resolve(history, view, name)
 
-    monkeypatch.setattr("quorepo.rpc.grpc.commit_trees.resolve", counted)
+    monkeypatch.setattr("quorepo.rpc.grpc.commit_service.resolve", counted)
     names = [b"main", b"main~1", b"nothing"] * 100
     request = commit_pb2.CheckObjectsExistRequest(repository=pushed, revisions=names)
     objects = api.call(api.commits.CheckObjectsExist, request).objects
