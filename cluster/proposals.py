@@ -26,6 +26,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed
 from quorepo.cluster.state.levels import level_of
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import Work, fields, forget_work, work_for
 
@@ -156,7 +157,7 @@ class ProposalDriver:
 
     async def _propose(self, group: int, command: log_pb2.Command, deadline: float) -> Answer:
         payload = command.SerializeToString(deterministic=True)
-        certain = True
+        certainty: Certainty[str] = Certainty()
         held = None
         reason = "no leader"
         started = time.monotonic()
@@ -174,7 +175,7 @@ class ProposalDriver:
                 return Answer(Outcome.APPLIED, result_or_none(attempt.result), attempt.index)
             reason = attempt.reason
             if attempt.outcome is Outcome.UNKNOWN:
-                certain = False
+                certainty.note_unknown(reason)
             elif reason in _NOT_RETRIED or (
                 reason == "disk-full" and time.monotonic() > started + _DISK_FULL_RETRIED_S
             ):
@@ -182,7 +183,7 @@ class ProposalDriver:
             elif reason == "packs-missing":
                 await self._replicate_again(group, command, deadline)
             await asyncio.sleep(_RETRY_INTERVAL_S)
-        outcome = Outcome.NOT_APPLIED if certain else Outcome.UNKNOWN
+        outcome = Outcome.NOT_APPLIED if certainty.is_certain() else Outcome.UNKNOWN
         return Answer(outcome, reason=reason, needs_level=held is not None)
 
     async def _replicate_again(self, group: int, command: log_pb2.Command, deadline: float) -> None:

@@ -27,6 +27,7 @@ from quorepo.rpc.client.errors import (
     ReferenceMismatch,
     Unavailable,
 )
+from quorepo.storage.certainty import Certainty
 
 __all__ = ["OF_ONE_NODE", "Attempts", "check_size"]
 
@@ -67,7 +68,7 @@ class Attempts:
         self.request_id = request_id
         self._failures = 0
         self._bad_disks = 0
-        self._doubt: ApiError | None = None  # an attempt that may have happened
+        self._certainty: Certainty[ApiError] = Certainty()
 
     def time_left_s(self) -> float:
         """Seconds until the call's deadline; at least 0."""
@@ -86,7 +87,7 @@ class Attempts:
         self._bad_disks += error.reason in _OF_ONE_DISK
         uncertain = error.conclusion == "unknown" and bool(self.request_id)
         if uncertain:
-            self._doubt = error
+            self._certainty.note_unknown(error)
         elif not self._may_be_repeated(error):
             if self._leaves_a_doubt(error):
                 raise self._unknown(error) from error
@@ -99,8 +100,8 @@ class Attempts:
 
     def gave_up(self, last: ApiError) -> ApiError:
         """The error of a call whose time is over."""
-        if self._doubt is not None:
-            return self._unknown(self._doubt)
+        if not self._certainty.is_certain():
+            return self._unknown(self._certainty.doubt)
         if isinstance(last, Unavailable) or last.reason != "TRANSPORT":
             return last
         return Unavailable(
@@ -113,9 +114,9 @@ class Attempts:
     def without_data(self, failure: Exception) -> Exception:
         """The error of a call whose next attempt can't read the caller's own data: `failure`,
         unless an attempt before it may have happened."""
-        if self._doubt is None:
+        if self._certainty.is_certain():
             return failure
-        unknown = self._unknown(self._doubt)
+        unknown = self._unknown(self._certainty.doubt)
         unknown.__cause__ = failure
         return unknown
 
@@ -127,12 +128,10 @@ class Attempts:
         """
         if refusal is not None and not self._leaves_a_doubt(refusal):
             return refusal
-        cause = refusal or self._doubt
-        assert cause is not None, "a call without a doubt does not end as OutcomeUnknown"
-        return self._unknown(cause, request_id)
+        return self._unknown(refusal or self._certainty.doubt, request_id)
 
     def _leaves_a_doubt(self, refusal: ApiError) -> bool:
-        return self._doubt is not None and not isinstance(refusal, _SETTLES_A_DOUBT)
+        return not self._certainty.is_certain(knows_request=isinstance(refusal, _SETTLES_A_DOUBT))
 
     def _unknown(self, cause: ApiError, request_id: str = "") -> OutcomeUnknown:
         request_id = request_id or self.request_id

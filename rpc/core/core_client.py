@@ -32,6 +32,7 @@ from quorepo.rpc.core.rejections import (
     check_result,
 )
 from quorepo.rpc.record import current_change
+from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,
@@ -170,7 +171,7 @@ class CoreClient:
         if change is not None and command.WhichOneof("kind") not in _MERE_STEPS:
             change.is_proposed = True
         deadline = _Deadline(timeout_s)
-        doubt = ""  # why an earlier attempt may yet be applied
+        certainty: Certainty[str] = Certainty()
         while True:
             response: core_pb2.ProposeResponse | None = None
             if await self._connected(deadline):
@@ -184,22 +185,22 @@ class CoreClient:
                     )
                     failpoint("edge.propose.after_answer")
                 except InvalidArgument:
-                    if not doubt:  # else an earlier attempt may still be applied
+                    if certainty.is_certain():
                         raise
                 except grpc.aio.AioRpcError as error:
                     refused = _refusal(error)
-                    if refused is not None and not doubt:
+                    if refused is not None and certainty.is_certain():
                         raise refused from error
-                    doubt = error.details() or error.code().name.lower()
+                    certainty.note_unknown(error.details() or error.code().name.lower())
             if response is not None:
                 if response.outcome == core_pb2.OUTCOME_APPLIED:
                     return check_result(response.result)
                 if response.outcome != core_pb2.OUTCOME_NOT_APPLIED:
-                    doubt = response.reason or "the core does not know"
-                elif not doubt:
+                    certainty.note_unknown(response.reason or "the core does not know")
+                elif certainty.is_certain():
                     raise _not_applied(response)
             if deadline.left_s() <= _RETRY_PAUSE_S:
-                raise _unresolved(doubt)
+                raise _no_core() if certainty.is_certain() else _unknown(certainty.doubt)
             await asyncio.sleep(_RETRY_PAUSE_S)
 
     async def _propose_once(
@@ -439,12 +440,10 @@ class _Deadline:
         return max(1, int(self.left_s() * 1000))
 
 
-def _unresolved(doubt: str) -> QuorepoError:
-    if doubt:
-        return OutcomeUnknown(
-            f"the outcome is not known: {doubt}", next_step="look at the refs, or repeat it"
-        )
-    return _no_core()
+def _unknown(doubt: str) -> OutcomeUnknown:
+    return OutcomeUnknown(
+        f"the outcome is not known: {doubt}", next_step="look at the refs, or repeat it"
+    )
 
 
 def _no_core() -> Unavailable:

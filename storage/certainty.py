@@ -1,0 +1,40 @@
+"""Is a failed request certainly not applied? Client, edge and core all ask this class.
+
+Each of them repeats a request under one request id, and a refusal speaks only for the attempt that
+it answers (cluster/DESIGN.md, invariant 8). The client imports this module, so it must import
+nothing else of the project.
+"""
+
+from __future__ import annotations
+
+from typing import Generic, TypeVar
+
+__all__ = ["Certainty"]
+
+_Cause = TypeVar("_Cause")
+
+
+class Certainty(Generic[_Cause]):
+    """What the attempts of one request allow a caller to conclude. A doubt never goes away."""
+
+    def __init__(self) -> None:
+        self._doubt: _Cause | None = None
+
+    def note_unknown(self, cause: _Cause) -> None:
+        """Records an attempt that may have been applied, or may be applied later."""
+        self._doubt = cause
+
+    def is_certain(self, *, knows_request: bool = False) -> bool:
+        """Whether a failure may be reported as the outcome of the whole request.
+
+        Args:
+            knows_request: the failure was found after the request id was looked up, so it also
+                speaks for the earlier attempts.
+        """
+        return self._doubt is None or knows_request
+
+    @property
+    def doubt(self) -> _Cause:
+        """The cause of the latest unknown attempt. Ask only after `is_certain` said no."""
+        assert self._doubt is not None, "no attempt had an unknown outcome"
+        return self._doubt

@@ -1,0 +1,34 @@
+"""The one rule by which client, edge and core call a failure certain."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+
+import pytest
+
+from quorepo.storage.certainty import Certainty
+
+
+@pytest.mark.parametrize("cause", ["timeout", ""])
+def test_a_failure_is_certain_until_an_attempt_is_unknown(cause: str) -> None:
+    certainty: Certainty[str] = Certainty()
+    assert certainty.is_certain()
+    certainty.note_unknown(cause)
+    assert not certainty.is_certain()
+    assert certainty.doubt == cause
+
+
+def test_an_answer_that_knows_the_request_settles_only_itself() -> None:
+    """One call may carry many requests, and each has its own answer."""
+    certainty: Certainty[str] = Certainty()
+    certainty.note_unknown("timeout")
+    assert certainty.is_certain(knows_request=True)
+    assert not certainty.is_certain()
+
+
+def test_the_client_imports_nothing_else_of_the_server_for_it() -> None:
+    code = "import sys, quorepo.rpc.client.attempts; print(*sys.modules)"
+    loaded = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    server = [name for name in loaded if name.startswith(("quorepo.storage.", "quorepo.cluster"))]
+    assert server == ["quorepo.storage.certainty"]
