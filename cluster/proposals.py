@@ -24,7 +24,6 @@ from quorepo.cluster.packs.inline_packs import without_bytes
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed
-from quorepo.cluster.state.levels import level_of
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable
@@ -117,7 +116,7 @@ class ProposalDriver:
 
     async def _order(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
         started = time.monotonic()
-        if packs_inside(command) and not self._may_be_inside(command):
+        if packs_inside(command) and command.ByteSize() > self._command_bytes_max:
             try:
                 command = await self._take_packs_out(group, command, started + timeout_s)
             except QuorepoError as error:
@@ -138,11 +137,6 @@ class ProposalDriver:
         log.warning("the clock of this node is off", extra=fields(why=rejection.message))
         command.first_seen_ms = self._log_time_ms(group)
         return await self.propose(group, command, timeout_s)
-
-    def _may_be_inside(self, command: log_pb2.Command) -> bool:
-        """Whether every member knows that a pack's bytes may be in its entry."""
-        known = self._levels is None or self._levels.cluster >= level_of(command)
-        return known and command.ByteSize() <= self._command_bytes_max
 
     async def _take_packs_out(
         self, group: int, command: log_pb2.Command, deadline: float

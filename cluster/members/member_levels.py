@@ -57,38 +57,23 @@ class Levels:
     def held_back(self, command: log_pb2.Command) -> Held | None:
         """Why the members' levels hold a command back; None when it may be proposed now."""
         needed = level_of(command)
-        if needed <= self.cluster or command.WhichOneof("kind") in _ALWAYS:
+        if needed <= self.cluster:
             return None
-        leaving = _who_leaves(command)
-        older = sorted(n for n, level in self._told.items() if level < needed and n != leaving)
+        older = sorted(n for n, level in self._told.items() if level < needed)
         if older:
             names = ", ".join(f"{name} ({told(self._versions[name])[0]})" for name in older)
             return Held(
                 f"this needs level {needed} of every member, and {names} run an older quorepo",
                 passes=False,
             )
-        silent = [name for name in self._silent if name != leaving]
-        if not self._told or silent:
-            who = ", ".join(silent) or "the members"
+        if not self._told or self._silent:
+            who = ", ".join(self._silent) or "the members"
             return Held(
                 f"this needs level {needed} of every member, and {who} did not tell yet "
                 "which quorepo they run",
                 passes=True,
             )
-        # Everybody else knows it; the one that holds the level down is what this gets rid of.
-        return None if leaving else Held("the cluster's level is about to rise", passes=True)
-
-
-# Proposed because of what the members told, or after what needed the same.
-_ALWAYS = ("raise_level", "end_membership_change")
-
-_LEAVE = (log_pb2.MEMBERSHIP_KIND_REMOVE, log_pb2.MEMBERSHIP_KIND_REPLACE)
-
-
-def _who_leaves(command: log_pb2.Command) -> str:
-    """The node whose old replica goes with this command."""
-    begin = command.begin_membership_change
-    return begin.node if begin.kind in _LEAVE else ""
+        return Held("the cluster's level is about to rise", passes=True)
 
 
 def refuse_older_program(stores: Mapping[int, StateStore], own: int) -> None:

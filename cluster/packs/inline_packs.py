@@ -7,8 +7,8 @@ again what came with entries since the last sync.
 
     groups/<group>/synced-packs     index of an entry: the files of all packs up to it are durable
 
-Owns that record, that start, and the other way round: a pack taken out of a command, where a member
-of an older level would not know it there. Must not know how entries are ordered.
+Owns that record, that start, and the other way round: taking the packs out of a command that is too
+large for one entry. Must not know how entries are ordered.
 """
 
 from __future__ import annotations
@@ -130,7 +130,7 @@ def _ending_on_failure(doing: str) -> Iterator[None]:
 
 
 def without_bytes(command: log_pb2.Command) -> tuple[log_pb2.Command, Mapping[bytes, bytes]]:
-    """The command as a member of any level takes it, and what its packs were, by digest: the
+    """The command without the bytes of its packs, and what its packs were, by digest: the
     bytes of the pack and of the index behind them."""
     plain = log_pb2.Command()
     plain.CopyFrom(command)

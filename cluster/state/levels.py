@@ -1,8 +1,7 @@
 """Levels: which commands of the log the members know. Pure; see cluster/DESIGN.md, "Two versions".
 
-A level is raised with every release that adds a kind of command, or a meaning to one; a kind is
-proposed only once the cluster is at its level. A node tells its level with the version that it
-registers: that string is stored by the oldest program too, alike on all replicas.
+A release that adds a kind of command, or a field that apply reads, has a higher level. Such a
+command is proposed only once the cluster has reached that level.
 """
 
 from __future__ import annotations
@@ -14,54 +13,19 @@ from quorepo.internal.v1 import log_pb2
 
 __all__ = ["LEVEL", "LEVEL_MIN", "SINCE", "cluster_level", "level_of", "registered_version", "told"]
 
-LEVEL_MIN = 1
+LEVEL_MIN = 1  # of a new cluster, until all its members have registered
 LEVEL = 4  # of this program
 
-# The level at which each kind of command came. A member of a lower one ends on such an entry.
-SINCE: Mapping[str, int] = {
-    "create_repository": 1,
-    "delete_repository": 1,
-    "transaction": 1,
-    "replace_packs": 1,
-    "prune": 1,
-    "reserve_path": 1,
-    "release_path": 1,
-    "register_node": 1,
-    "set_head": 2,
-    "update_repository": 2,
-    "undelete_repository": 2,
-    "fork_repository": 2,
-    "rename_path": 2,
-    "add_join_token": 2,
-    "use_join_token": 2,
-    "revoke_join_token": 2,
-    "begin_membership_change": 2,
-    "end_membership_change": 2,
-    "set_node_draining": 2,
-    "raise_level": 2,
-    "bury_repository": 4,
-}
+# The level that each kind of command needs. A member with a lower level exits on such an entry.
+# The kinds of levels 1 to 4 are not listed, because every release knows them.
+SINCE: Mapping[str, int] = {}
 
 _MARK = "+level."
-_ON_TOMBSTONES = ("undelete_repository", "reserve_path", "release_path", "rename_path")
 
 
 def level_of(command: log_pb2.Command) -> int:
-    """What every member has to know before this may be proposed."""
-    kind = command.WhichOneof("kind") or ""
-    if kind == "transaction" and any(
-        pack.encoding == log_pb2.PACK_ENCODING_INLINE for pack in command.transaction.packs_added
-    ):
-        return 3  # an older program refuses the transaction that everybody else applies
-    if kind in _ON_TOMBSTONES and getattr(command, kind).tombstone:
-        return 4  # it would not compare
-    if kind == "delete_repository" and (
-        command.delete_repository.retention_ms or command.delete_repository.path
-    ):
-        return 2  # fields that a program of level 1 would not read, and so delete at once
-    if kind == "transaction" and (command.transaction.must_create or command.transaction.head):
-        return 2  # likewise: it would write into a repository that is there
-    return SINCE[kind]
+    """The level that the cluster must have reached before `command` may be proposed."""
+    return SINCE.get(command.WhichOneof("kind") or "", LEVEL_MIN)
 
 
 def registered_version(version: str, level: int) -> str:
@@ -70,7 +34,7 @@ def registered_version(version: str, level: int) -> str:
 
 
 def told(registered: str) -> tuple[str, int]:
-    """The version and the level that a node registered. Who told none has the first."""
+    """The version and the level that a node registered. A missing level counts as the lowest."""
     version, mark, level = registered.partition(_MARK)
     if not mark or not (level.isascii() and level.isdigit()):
         return registered, LEVEL_MIN

@@ -26,8 +26,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Core, RepositoryDeleted, check_result
-from quorepo.rpc.core.rejections import MembersTooOld, NotDeleted, Overtaken, RetentionOver
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Core, RepositoryDeleted
+from quorepo.rpc.core.rejections import NotDeleted, Overtaken, RetentionOver
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.writes.origin import Origin
 from quorepo.storage.disk.layout import new_repository_id
@@ -95,7 +95,7 @@ class Reservations:
             place = await self.reserve(path, origin.step(f"reserve {attempt}"), left_s)
             command = command_for(place.repository_id, attempt)
             try:
-                return check_result(await self._core.propose(place.group, command, left_s))
+                return await self._core.propose(place.group, command, left_s)
             except AlreadyExists:
                 # It may have been taken back meanwhile, to another path.
                 if await self._holder(path) == place:
@@ -138,7 +138,7 @@ class Reservations:
         command.delete_repository.repository_id = place.repository_id
         command.delete_repository.path = place.path
         command.delete_repository.retention_ms = retention_ms
-        result = check_result(await self._core.propose(place.group, command, timeout_s))
+        result = await self._core.propose(place.group, command, timeout_s)
         tombstone = result.repository.revision.counter
         try:
             await self._release(place, tombstone, origin.step("release"), timeout_s)
@@ -171,7 +171,7 @@ class Reservations:
             command.rename_path.repository_id = place.repository_id
             command.rename_path.tombstone = counter + 1
             try:
-                return await self._in_directory(command, left_s)
+                return await self._core.propose(GROUP_DIRECTORY, command, left_s)
             except Overtaken as error:
                 raise NotFound(error.message) from None
             except AlreadyExists:
@@ -210,7 +210,7 @@ class Reservations:
                 command = origin.command()
                 command.undelete_repository.repository_id = place.repository_id
                 command.undelete_repository.tombstone = tombstone
-                return check_result(await self._core.propose(place.group, command, left_s))
+                return await self._core.propose(place.group, command, left_s)
             except Overtaken:
                 continue
             except (NotDeleted, RetentionOver):
@@ -255,22 +255,12 @@ class Reservations:
     ) -> log_pb2.Result:
         """One of the steps that mean nothing to readers: whether it was taken need not be known."""
         try:
-            if group == GROUP_DIRECTORY:
-                return await self._in_directory(command, timeout_s)
-            return check_result(await self._core.propose(group, command, timeout_s))
+            return await self._core.propose(group, command, timeout_s)
         except OutcomeUnknown as error:
             kind = str(command.WhichOneof("kind")).replace("_", " ")
             raise Unavailable(
                 f"could not {kind} ({error.message})", next_step="try again"
             ) from error
-
-    async def _in_directory(self, command: log_pb2.Command, timeout_s: float) -> log_pb2.Result:
-        """Without the tombstone where a member runs an older quorepo: it would not compare it."""
-        try:
-            return check_result(await self._core.propose(GROUP_DIRECTORY, command, timeout_s))
-        except MembersTooOld:
-            getattr(command, str(command.WhichOneof("kind"))).tombstone = 0
-            return check_result(await self._core.propose(GROUP_DIRECTORY, command, timeout_s))
 
 
 async def _attempts(timeout_s: float) -> AsyncIterator[tuple[int, float]]:

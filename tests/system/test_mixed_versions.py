@@ -1,5 +1,7 @@
 """A rolling upgrade from the release before, under pushes: what the older nodes do not know is
 refused and never reaches their logs, and is taken as soon as all nodes know it.
+
+Both releases are this program. They pretend that draining came with level 2.
 """
 
 from __future__ import annotations
@@ -29,24 +31,34 @@ from quorepo.cluster.state.levels import LEVEL
 pytestmark = pytest.mark.system
 
 PATH = "team/repo"
-OLDER_CORE = """\
+CORE = """\
 import functools
 import sys
 
 if "quorepo.rpc.node.core_main" in sys.orig_argv:
     from quorepo.cluster.members import formation
+    from quorepo.cluster.state import levels
 
-    formation.FormationPlan = functools.partial(formation.FormationPlan, level=1)
+    levels.SINCE["set_node_draining"] = 2
+    formation.FormationPlan = functools.partial(formation.FormationPlan, level={level})
 """
+
+
+def release(folder: Path, level: int) -> str:
+    """A PYTHONPATH with which the core of a node says that it knows `level`."""
+    folder.mkdir()
+    (folder / "sitecustomize.py").write_text(CORE.format(level=level))
+    return os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))
 
 
 @pytest.fixture
 def older(tmp_path: Path) -> str:
-    """A PYTHONPATH with which the core of a node says that it knows level 1 only."""
-    folder = tmp_path / "older"
-    folder.mkdir()
-    (folder / "sitecustomize.py").write_text(OLDER_CORE)
-    return os.pathsep.join(filter(None, (str(folder), os.environ.get("PYTHONPATH"))))
+    return release(tmp_path / "older", 1)
+
+
+@pytest.fixture
+def newer(tmp_path: Path) -> str:
+    return release(tmp_path / "newer", LEVEL)
 
 
 def levels(demo: Demo, ask: str) -> tuple[int, dict[str, int]]:
@@ -70,11 +82,11 @@ def upgrade(demo: Demo, name: str, **environment: str) -> None:
 
 
 def test_a_rolling_upgrade_takes_new_commands_once_all_nodes_know_them(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, older: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, older: str, newer: str
 ) -> None:
     monkeypatch.setenv("PYTHONPATH", older)
     with Demo(tmp_path / "demo", base_port=free_base_port(4)) as demo:
-        monkeypatch.undo()
+        monkeypatch.setenv("PYTHONPATH", newer)
         work = WorkTree(tmp_path / "work")
         work.commit("first")
         work.git("push", "-q", demo.url("n1", PATH), "main")
@@ -115,12 +127,12 @@ def test_a_rolling_upgrade_takes_new_commands_once_all_nodes_know_them(
 @pytest.mark.slow
 @pytest.mark.parametrize("step", ["before_raise", "after_raise"])
 def test_a_leader_killed_while_the_level_rises(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, older: str, step: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, older: str, newer: str, step: str
 ) -> None:
     """Whoever leads next raises it, or finds it raised."""
     monkeypatch.setenv("PYTHONPATH", older)
     with Demo(tmp_path / "demo") as demo:
-        monkeypatch.undo()
+        monkeypatch.setenv("PYTHONPATH", newer)
         work = WorkTree(tmp_path / "work")
         oid = work.commit("first")
         work.git("push", "-q", demo.url("n1", PATH), "main")

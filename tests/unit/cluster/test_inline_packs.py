@@ -28,7 +28,7 @@ from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, Proposal
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.state.levels import LEVEL, level_of
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints
@@ -376,10 +376,8 @@ async def test_the_gate_lets_it_pass_and_a_replacement_waits_until_it_is_applied
     await gate.close()
 
 
-def test_it_needs_a_level_of_its_own() -> None:
-    assert level_of(command(push(1))) == 3 <= LEVEL
+def test_a_pack_is_needed_as_a_file_only_once_it_is_taken_out() -> None:
     plain, taken = without_bytes(command(push(1)))
-    assert level_of(plain) == 1
     assert pack_needs(command(push(1))) == []
     (need,) = pack_needs(plain)
     assert taken == {need.digest: inline(1).pack + inline(1).index}
@@ -424,7 +422,7 @@ class Ignored:
 
 @pytest.mark.parametrize(
     ("reached", "bytes_max", "stays_inside"),
-    [(LEVEL, 1 << 20, True), (2, 1 << 20, False), (LEVEL, 1000, False)],
+    [(LEVEL, 1 << 20, True), (1, 1 << 20, True), (LEVEL, 1000, False)],
 )
 async def test_a_pack_leaves_a_command_that_must_not_hold_it(
     reached: int, bytes_max: int, stays_inside: bool
@@ -445,8 +443,7 @@ async def test_a_pack_leaves_a_command_that_must_not_hold_it(
 
 async def test_a_pack_that_could_not_be_taken_out_was_certainly_not_applied() -> None:
     host: Any = Host()
-    levels = Levels()
-    driver = ProposalDriver(host, Stager(Unavailable("disk")), "n1@a", Ignored(), levels)
+    driver = ProposalDriver(host, Stager(Unavailable("disk")), "n1@a", Ignored(), Levels(), 1000)
     answer = await driver.propose(GROUP, command(push(1)), 10.0)
     assert (answer.outcome, answer.reason, host.proposed) == (Outcome.NOT_APPLIED, "disk", [])
 

@@ -5,17 +5,30 @@ from __future__ import annotations
 import pytest
 
 from quorepo.cluster.members.member_levels import Levels
-from quorepo.cluster.state.levels import LEVEL, SINCE, level_of, registered_version, told
+from quorepo.cluster.state.levels import LEVEL, SINCE, registered_version, told
 from quorepo.cluster.state.members import Intentions
 from quorepo.internal.v1 import log_pb2
 
 OLD = log_pb2.Command(transaction=log_pb2.Transaction())
 NEW = log_pb2.Command(set_head=log_pb2.SetHead())
+# The kinds that the first release knows. A new kind belongs into SINCE, never here.
+FIRST_RELEASE = (
+    "create_repository", "delete_repository", "transaction", "replace_packs", "prune",
+    "reserve_path", "release_path", "register_node", "set_head", "update_repository",
+    "undelete_repository", "fork_repository", "rename_path", "add_join_token", "use_join_token",
+    "revoke_join_token", "begin_membership_change", "end_membership_change", "set_node_draining",
+    "raise_level", "bury_repository",
+)  # fmt: skip
 
 
-def registered(name: str, level: int | None = LEVEL) -> tuple[str, str, str]:
-    version = "0.1.0" if level is None else registered_version("0.1.0", level)
-    return name, f"{name}@a", version
+@pytest.fixture
+def new_kind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Pretends that NEW came with this program's level."""
+    monkeypatch.setitem(SINCE, "set_head", LEVEL)
+
+
+def registered(name: str, level: int = LEVEL) -> tuple[str, str, str]:
+    return name, f"{name}@a", registered_version("0.1.0", level)
 
 
 def levels(
@@ -32,20 +45,15 @@ def levels(
 
 def test_every_kind_of_command_has_a_level() -> None:
     kinds = [field.name for field in log_pb2.Command.DESCRIPTOR.oneofs_by_name["kind"].fields]
-    assert sorted(SINCE) == sorted(kinds)
-    assert max(SINCE.values()) <= LEVEL
+    assert sorted([*FIRST_RELEASE, *SINCE]) == sorted(kinds)
+    assert all(4 < level <= LEVEL for level in SINCE.values())
 
 
-def test_a_field_that_an_older_program_does_not_read_needs_a_level_too() -> None:
-    at_once = log_pb2.Command(delete_repository=log_pb2.DeleteRepository(repository_id="a"))
-    later = log_pb2.Command(delete_repository=log_pb2.DeleteRepository(retention_ms=1))
-    assert (level_of(at_once), level_of(later)) == (1, 2)
-    imported = log_pb2.Command(transaction=log_pb2.Transaction(must_create=True))
-    assert (level_of(OLD), level_of(imported)) == (1, 2)
-    push = log_pb2.Command(transaction=log_pb2.Transaction(create_if_missing=True))
-    assert level_of(push) == 1
-    for creation in (log_pb2.Transaction(must_create=True), log_pb2.Transaction(head=b"x")):
-        assert level_of(log_pb2.Command(transaction=creation)) == 2
+def test_a_new_cluster_takes_the_commands_of_the_first_release_at_once() -> None:
+    for kind in FIRST_RELEASE:
+        command = log_pb2.Command()
+        getattr(command, kind).SetInParent()
+        assert Levels().held_back(command) is None, kind
 
 
 def test_what_a_node_registers_says_its_level() -> None:
@@ -54,6 +62,7 @@ def test_what_a_node_registers_says_its_level() -> None:
         assert told(text) == (text, 1)
 
 
+@pytest.mark.usefixtures("new_kind")
 def test_nothing_is_held_back_once_the_cluster_is_there() -> None:
     there = levels(registered("n1"), reached=LEVEL, members=("n1", "n2"))
     assert there.held_back(NEW) is None
@@ -62,16 +71,20 @@ def test_nothing_is_held_back_once_the_cluster_is_there() -> None:
     assert there.held_back(NEW) is None
 
 
+@pytest.mark.usefixtures("new_kind")
 def test_an_older_member_holds_back_what_it_does_not_know_and_is_named() -> None:
-    mixed = levels(registered("n1"), registered("n2", None), registered("n3"))
+    mixed = levels(registered("n1"), registered("n2", LEVEL - 1), registered("n3"))
     assert mixed.held_back(OLD) is None
     held = mixed.held_back(NEW)
     assert held is not None
     assert not held.passes
-    assert "needs level 2 of every member, and n2 (0.1.0) run an older quorepo" in held.reason
+    assert (
+        f"needs level {LEVEL} of every member, and n2 (0.1.0) run an older quorepo" in held.reason
+    )
     assert mixed.may_rise_to() == 0
 
 
+@pytest.mark.usefixtures("new_kind")
 def test_members_that_have_not_told_yet_are_waited_for() -> None:
     for found in (levels(registered("n1")), Levels()):
         held = found.held_back(NEW)
@@ -80,6 +93,7 @@ def test_members_that_have_not_told_yet_are_waited_for() -> None:
         assert found.may_rise_to() == 0
 
 
+@pytest.mark.usefixtures("new_kind")
 def test_the_level_rises_once_every_member_has_it() -> None:
     ready = levels(registered("n1"), registered("n2"), registered("n3"))
     assert ready.may_rise_to() == LEVEL
@@ -97,6 +111,7 @@ def test_a_node_that_is_there_under_another_disk_has_not_told_yet() -> None:
 
 
 @pytest.mark.parametrize("kind", [log_pb2.MEMBERSHIP_KIND_REMOVE, log_pb2.MEMBERSHIP_KIND_REPLACE])
+@pytest.mark.usefixtures("new_kind")
 def test_the_node_that_holds_the_level_down_can_be_got_rid_of(
     kind: log_pb2.MembershipKind.ValueType,
 ) -> None:
@@ -104,9 +119,7 @@ def test_the_node_that_holds_the_level_down_can_be_got_rid_of(
     begin = log_pb2.Command(
         begin_membership_change=log_pb2.BeginMembershipChange(kind=kind, node="n3")
     )
-    for third in ((registered("n3", None),), ()):
+    for third in ((registered("n3", LEVEL - 1),), ()):
         found = levels(registered("n1"), registered("n2"), *third)
         assert found.held_back(begin) is None
         assert found.held_back(NEW) is not None
-    other = levels(registered("n1"), registered("n2", None), registered("n3", None))
-    assert other.held_back(begin) is not None

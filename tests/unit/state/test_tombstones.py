@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from support.state_log import REPOSITORY, Machine, result_of, transaction, update
 
-from quorepo.cluster.state.levels import level_of
 from quorepo.internal.v1 import log_pb2
 
 OLD = log_pb2.REJECTION_REASON_TOMBSTONE
@@ -74,11 +73,3 @@ def test_what_is_taken_back_has_one_path() -> None:
         directory.apply(reserve("b", 3))
         paths = directory.connection.execute("SELECT path FROM paths").fetchall()
         assert paths == [("b",)]
-
-
-def test_older_programs_are_not_given_what_they_would_not_compare() -> None:
-    for kind, body in (("reserve_path", reserve), ("release_path", release)):
-        for tombstone, level in ((0, 1), (3, 4)):
-            command = log_pb2.Command(**{kind: body("a", tombstone)})  # type: ignore[arg-type]
-            assert level_of(command) == level
-    assert level_of(log_pb2.Command(bury_repository=BURY)) == 4
