@@ -377,8 +377,3 @@ def _tell(batch: Sequence[Entry], results: Sequence[log_pb2.Result | None]) -> N
                     refused=why,
                 ),
             )
-
-
-def result_or_none(value: Any) -> log_pb2.Result | None:
-    """The sink's result as the typed message it is."""
-    return value if isinstance(value, log_pb2.Result) else None

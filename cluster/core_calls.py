@@ -27,7 +27,7 @@ from typing import Any, Final, NoReturn, cast
 
 import grpc
 import grpc.aio
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from quorepo.internal.v1 import core_pb2
 
@@ -49,7 +49,7 @@ METHODS: Final = (
     ("Propose", core_pb2.ProposeRequest, core_pb2.ProposeResponse),
     ("ProposeMany", core_pb2.ProposeManyRequest, core_pb2.ProposeManyResponse),
 )
-_NUMBERS: Final = {name: number for number, (name, _, _) in enumerate(METHODS)}
+_NUMBERS: Final[dict[type, int]] = {asked: number for number, (_, asked, _) in enumerate(METHODS)}
 
 
 def _path(socket_path: Path | str) -> str:
@@ -90,12 +90,9 @@ class _Frames(asyncio.Protocol):
             self.transport.abort()
             await self._lost.wait()
 
-    def data_received(self, data: bytes) -> None:
+    def frames(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
+        """Yields call, kind and body of each frame that `data` completes. Read it to its end."""
         self._received += data
-        for call, kind, body in self._whole():
-            self.take(call, kind, body)
-
-    def _whole(self) -> Iterator[tuple[int, int, bytes]]:
         received, start = self._received, 0
         while len(received) - start >= _HEADER.size:
             size, call, kind = _HEADER.unpack_from(received, start)
@@ -110,9 +107,6 @@ class _Frames(asyncio.Protocol):
             yield call, kind, bytes(received[start + _HEADER.size : end])
             start = end
         del received[:start]
-
-    def take(self, call: int, kind: int, body: bytes) -> None:
-        raise NotImplementedError
 
     def send(self, call: int, kind: int, body: bytes) -> None:
         """Sends a frame; it is lost when the connection is."""
@@ -146,10 +140,11 @@ class _Session(_Frames):
         self._servicer = servicer
         self._tasks = tasks
 
-    def take(self, call: int, kind: int, body: bytes) -> None:
-        task = asyncio.get_running_loop().create_task(self._answer(call, kind, body))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+    def data_received(self, data: bytes) -> None:
+        for call, kind, body in self.frames(data):
+            task = asyncio.get_running_loop().create_task(self._answer(call, kind, body))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
 
     async def _answer(self, call: int, kind: int, body: bytes) -> None:
         code, answer = 0, b""
@@ -206,10 +201,11 @@ class _Connection(_Frames):
         super().__init__()
         self.waiting: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
 
-    def take(self, call: int, kind: int, body: bytes) -> None:
-        answer = self.waiting.pop(call, None)
-        if answer is not None and not answer.done():
-            answer.set_result((kind, body))
+    def data_received(self, data: bytes) -> None:
+        for call, kind, body in self.frames(data):
+            answer = self.waiting.pop(call, None)
+            if answer is not None and not answer.done():
+                answer.set_result((kind, body))
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
@@ -251,32 +247,12 @@ class CoreCalls:
                 except OSError:
                     await asyncio.sleep(_RECONNECT_S)
 
-    async def ReadIndex(
-        self, request: core_pb2.CoreReadIndexRequest, timeout: float
-    ) -> core_pb2.CoreReadIndexResponse:
-        """See core.proto. Raises AioRpcError, as the stub does."""
-        answer: core_pb2.CoreReadIndexResponse = await self._call("ReadIndex", request, timeout)
-        return answer
-
-    async def Propose(
-        self, request: core_pb2.ProposeRequest, timeout: float
-    ) -> core_pb2.ProposeResponse:
-        """See core.proto. Raises AioRpcError, as the stub does."""
-        answer: core_pb2.ProposeResponse = await self._call("Propose", request, timeout)
-        return answer
-
-    async def ProposeMany(
-        self, request: core_pb2.ProposeManyRequest, timeout: float
-    ) -> core_pb2.ProposeManyResponse:
-        """See core.proto. Raises AioRpcError, as the stub does."""
-        answer: core_pb2.ProposeManyResponse = await self._call("ProposeMany", request, timeout)
-        return answer
-
-    async def _call(self, method: str, request: Any, timeout_s: float) -> Any:
+    async def call(self, request: Message, timeout_s: float) -> Any:
+        """Calls the method that takes `request`. Raises AioRpcError, as gRPC's stub does."""
         connection = self._connection
         if connection is None or connection.is_lost:
             raise _error(grpc.StatusCode.UNAVAILABLE, "no connection to the core")
-        kind = _NUMBERS[method]
+        kind = _NUMBERS[type(request)]
         body = request.SerializeToString()
         if len(body) > MESSAGE_BYTES_MAX:
             raise _error(grpc.StatusCode.RESOURCE_EXHAUSTED, f"a request of {len(body)} bytes")

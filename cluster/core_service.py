@@ -30,7 +30,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome, PackNeed
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.store import StateStore
-from quorepo.internal.v1 import core_pb2, core_pb2_grpc
+from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.errors import (
     CorruptPack,
     InvalidArgument,
@@ -156,21 +156,20 @@ class CoreService(core_pb2_grpc.CoreServicer):
             # Nothing was proposed: the edge may tell its client "certainly not applied".
             return _not_applied(self._not_serving(request.group), _TRY_AGAIN)
         # What is wrong in any state must never get into a log: every replica would end on it.
-        check_command(request.command.SerializeToString(deterministic=True), request.group)
-        if request.command.WhichOneof("kind") == "prune" and (
-            why := await self._why_wrong(request)
-        ):
+        payload = request.encoded_command
+        command = check_command(payload, request.group)
+        if command.HasField("prune") and (why := await self._why_wrong(request.group, command)):
             return _not_applied(why, "", core_pb2.OBSTACLE_NEEDED_AGAIN)
         timeout_s = min(request.timeout_ms / 1000, self._deadline_s_max)
-        return _response(await self._driver.propose(request.group, request.command, timeout_s))
+        return _response(await self._driver.propose(request.group, command, timeout_s, payload))
 
-    async def _why_wrong(self, request: core_pb2.ProposeRequest) -> str:
+    async def _why_wrong(self, group: int, command: log_pb2.Command) -> str:
         """This node's verdict on a prune before it is proposed: the less time there is between
         its revision and its place in the log, the fewer pushes overtake it.
         """
         assert self._checks is not None
         try:
-            await self._checks.check(request.group, request.command.prune)
+            await self._checks.check(group, command.prune)
         except CorruptPack as error:
             return f"{error}; nothing was changed"
         except QuorepoError as error:  # no verdict: the gate of each replica waits for one

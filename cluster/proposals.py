@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from quorepo.cluster.apply import result_or_none
 from quorepo.cluster.asked import asked_as
 from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.packs.gate import pack_header, pack_needs, packs_inside
@@ -99,11 +98,22 @@ class ProposalDriver:
         self._background: set[asyncio.Task[object]] = set()
         self._left: dict[str, set[asyncio.Task[object]]] = {}  # by replica
 
-    async def propose(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
-        """Orders `command`; retries until it is applied, refused for good, or the time is over."""
+    async def propose(
+        self, group: int, command: log_pb2.Command, timeout_s: float, payload: bytes = b""
+    ) -> Answer:
+        """Orders `command`; retries until it is applied, refused for good, or the time is over.
+
+        `payload` is the serialized command, if the caller has it already.
+        """
+        started = time.monotonic()
+        payload = payload or command.SerializeToString(deterministic=True)
         token = work_for(Work(asked_as(command)))
         try:
-            answer = await self._order(group, command, timeout_s)
+            if len(payload) > self._command_bytes_max and packs_inside(command):
+                answer = await self._propose_without_packs(group, command, started + timeout_s)
+            else:
+                answer = await self._propose(group, command, payload, started + timeout_s)
+            self._observer.proposed(group, answer.outcome.value, time.monotonic() - started)
             if log.isEnabledFor(logging.DEBUG):
                 kind, outcome = command.WhichOneof("kind"), answer.outcome.value
                 extra = fields(
@@ -113,19 +123,6 @@ class ProposalDriver:
             return answer
         finally:
             forget_work(token)
-
-    async def _order(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
-        started = time.monotonic()
-        if packs_inside(command) and command.ByteSize() > self._command_bytes_max:
-            try:
-                command = await self._take_packs_out(group, command, started + timeout_s)
-            except QuorepoError as error:
-                answer = Answer(Outcome.NOT_APPLIED, reason=str(error))
-                self._observer.proposed(group, answer.outcome.value, time.monotonic() - started)
-                return answer
-        answer = await self._propose(group, command, started + timeout_s)
-        self._observer.proposed(group, answer.outcome.value, time.monotonic() - started)
-        return answer
 
     async def propose_own(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
         """The same for a command that no client asked for. It is dated by this node's clock; where
@@ -138,19 +135,24 @@ class ProposalDriver:
         command.first_seen_ms = self._log_time_ms(group)
         return await self.propose(group, command, timeout_s)
 
-    async def _take_packs_out(
+    async def _propose_without_packs(
         self, group: int, command: log_pb2.Command, deadline: float
-    ) -> log_pb2.Command:
-        """The same command with its packs beside it, on a majority. Raises QuorepoError."""
+    ) -> Answer:
+        """Takes the packs out of the command, and copies them to a majority first."""
         plain, taken = without_bytes(command)
-        for need in pack_needs(plain):
-            if need.digest in taken:
-                await self._stager.keep(pack_header(group, need), taken[need.digest])
-                await self.replicate_pack(group, need, deadline - time.monotonic())
-        return plain
+        try:
+            for need in pack_needs(plain):
+                if need.digest in taken:
+                    await self._stager.keep(pack_header(group, need), taken[need.digest])
+                    await self.replicate_pack(group, need, deadline - time.monotonic())
+        except QuorepoError as error:
+            return Answer(Outcome.NOT_APPLIED, reason=str(error))
+        payload = plain.SerializeToString(deterministic=True)
+        return await self._propose(group, plain, payload, deadline)
 
-    async def _propose(self, group: int, command: log_pb2.Command, deadline: float) -> Answer:
-        payload = command.SerializeToString(deterministic=True)
+    async def _propose(
+        self, group: int, command: log_pb2.Command, payload: bytes, deadline: float
+    ) -> Answer:
         certainty: Certainty[str] = Certainty()
         held = None
         reason = "no leader"
@@ -166,7 +168,7 @@ class ProposalDriver:
                 self._host.propose(group, payload, min(left, _ATTEMPT_TIMEOUT_S))
             )
             if attempt.outcome is Outcome.APPLIED:
-                return Answer(Outcome.APPLIED, result_or_none(attempt.result), attempt.index)
+                return Answer(Outcome.APPLIED, attempt.result, attempt.index)
             reason = attempt.reason
             if attempt.outcome is Outcome.UNKNOWN:
                 certainty.note_unknown(reason)

@@ -124,8 +124,7 @@ class ReplacementChecks:
         Raises InvalidArgument: it is wrong, or can't be judged here. Unavailable: this node is
         behind, and has no verdict yet.
         """
-        check_command(header.replacement, header.group)
-        command = log_pb2.Command.FromString(header.replacement)
+        command = check_command(header.replacement, header.group)
         body = replacement_of(command)
         named = [] if body is None else [pack.digest for pack in body.added] or body.removed
         if body is None or header.digest not in named:

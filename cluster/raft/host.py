@@ -197,16 +197,11 @@ class RaftHost:
         groups = [group.due_at for group in self._groups.values()]
         return min(*groups, *self._status.wake_at(), at_the_latest)
 
-    def _post(
-        self, action: Callable[..., None], *arguments: Any, waiter: Stoppable | None = None
-    ) -> None:
-        self._inbox.post(action, *arguments, waiter=waiter)
-
     # ---- messages
 
     def deliver(self, from_replica: str, messages: Sequence[peer_pb2.GroupMessage]) -> None:
         """Messages from an authenticated peer, in order. Thread-safe."""
-        self._post(self._receive, from_replica, messages)
+        self._inbox.post(self._receive, from_replica, messages)
 
     def _receive(self, from_replica: str, messages: Sequence[peer_pb2.GroupMessage]) -> None:
         node = Node(from_replica)
@@ -236,11 +231,11 @@ class RaftHost:
 
     def peer_connected(self, replica_id: str) -> None:
         """Messages to this replica will be carried from now on. Thread-safe."""
-        self._post(self._on_connected, replica_id)
+        self._inbox.post(self._on_connected, replica_id)
 
     def peer_disconnected(self, replica_id: str) -> None:
         """The connection is gone, and with it what was in flight on it. Thread-safe."""
-        self._post(self._on_disconnected, replica_id)
+        self._inbox.post(self._on_disconnected, replica_id)
 
     def _on_connected(self, replica_id: str) -> None:
         for number, group in self._groups.items():
@@ -325,7 +320,7 @@ class RaftHost:
             raft.commands.submit(attempt, payload, configuration=configuration)
             self._touched.add(group)
 
-        self._post(submit, waiter=attempt)
+        self._inbox.post(submit, waiter=attempt)
         return attempt.future
 
     def read_index(self, group: int, timeout_s: float) -> Future[int]:
@@ -340,7 +335,7 @@ class RaftHost:
     def read_indexes(self, groups: Sequence[int], timeout_s: float) -> list[Future[int]]:
         """`read_index` of several groups, asked in one message where one node leads them."""
         reads = Reads(groups, self._monotonic() + timeout_s)
-        self._post(self._submit_reads, reads, waiter=reads)
+        self._inbox.post(self._submit_reads, reads, waiter=reads)
         return [read.future for read in reads.by_group.values()]
 
     def _submit_reads(self, reads: Reads) -> None:
@@ -366,7 +361,7 @@ class RaftHost:
             self._touched.add(group)
             action(waiter)
 
-        self._post(run, waiter=waiter)
+        self._inbox.post(run, waiter=waiter)
 
     # ---- reports from apply and from the pack gate
 
@@ -378,7 +373,7 @@ class RaftHost:
             self._touched.add(group)
             self._groups[group].applied(up_to_index, results)
 
-        self._post(run)
+        self._inbox.post(run)
 
     def packs_arrived(self, group: int) -> None:
         """The gate's report: packs that were wanted are here. Thread-safe."""
@@ -387,11 +382,11 @@ class RaftHost:
             self._touched.add(group)
             self._groups[group].appending.look_for_packs(arrived=True)
 
-        self._post(run)
+        self._inbox.post(run)
 
     def space_changed(self) -> None:
         """The disk's report: it has room again, or not any more. Thread-safe."""
-        self._post(lambda: self._touched.update(self._groups))
+        self._inbox.post(lambda: self._touched.update(self._groups))
 
     # ---- upkeep: what must happen on the Raft thread, between two turns
 
@@ -407,7 +402,7 @@ class RaftHost:
             self._touched.add(group)
             errand.future.set_result(action(self._groups[group]))
 
-        self._post(run, waiter=errand)
+        self._inbox.post(run, waiter=errand)
         return errand.future
 
     def extents(self) -> Future[dict[int, LogExtent]]:

@@ -143,14 +143,15 @@ def _repository_id_problem(repository_id: str) -> str | None:
     return None
 
 
-def check_command(data: bytes, group: int) -> None:
-    """For proposers: raises InvalidArgument when `data` must not get into the log of `group`."""
+def check_command(data: bytes, group: int) -> log_pb2.Command:
+    """Parses a proposal. Raises InvalidArgument when it must not get into the log of `group`."""
     try:
-        problem = malformed(decode_command(data), group)
+        command = decode_command(data)
     except FatalError as error:
         raise InvalidArgument(str(error)) from error
-    if problem is not None:
+    if (problem := malformed(command, group)) is not None:
         raise InvalidArgument(problem)
+    return command
 
 
 def rejection(reason: log_pb2.RejectionReason.ValueType, message: str) -> log_pb2.Result:

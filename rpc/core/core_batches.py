@@ -10,10 +10,10 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import Any
 
 import grpc
 
+from quorepo.cluster.core_calls import CoreCalls
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.config.proposals_config import ProposalsSection
 from quorepo.storage.errors import InvalidArgument
@@ -32,21 +32,19 @@ def beside_the_log(packs: Sequence[log_pb2.PackAddition]) -> list[log_pb2.PackAd
 class ProposalBatches:
     """Lives in one event loop."""
 
-    def __init__(self, stub: Any, limits: ProposalsSection) -> None:
-        """`stub` is that of the Core service."""
-        self._stub = stub
+    def __init__(self, calls: CoreCalls, limits: ProposalsSection) -> None:
+        self._calls = calls
         self._limits = limits
         self._waiting: list[_Waiting] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def may_share(self, request: core_pb2.ProposeRequest) -> bool:
+    def may_share(self, command: log_pb2.Command, size_bytes: int) -> bool:
         """Whether a command is small and waits for nothing but the log: one with packs beside it
         may wait for them, and would hold up the others' answers."""
-        command = request.command
         return (
             command.WhichOneof("kind") == "transaction"
             and not beside_the_log(command.transaction.packs_added)
-            and request.ByteSize() <= self._limits.shared_command_bytes_max
+            and size_bytes <= self._limits.shared_command_bytes_max
         )
 
     async def propose(
@@ -71,33 +69,32 @@ class ProposalBatches:
 
     def _send(self) -> None:
         waiting, self._waiting = self._waiting, []
-        batch: list[_Waiting] = []
+        batches: list[list[_Waiting]] = [[]]
         size = 0
         limits = self._limits
         for one in waiting:
-            size += one[0].ByteSize()
-            full = len(batch) == limits.call_commands_max or size > limits.call_bytes_max
-            if batch and full:
-                self._begin(batch)
-                batch, size = [], one[0].ByteSize()
-            batch.append(one)
-        self._begin(batch)
-
-    def _begin(self, batch: list[_Waiting]) -> None:
-        task = asyncio.get_running_loop().create_task(self._call(batch), name="propose")
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+            command_bytes = len(one[0].encoded_command)
+            size += command_bytes
+            full = len(batches[-1]) == limits.call_commands_max or size > limits.call_bytes_max
+            if batches[-1] and full:
+                batches.append([])
+                size = command_bytes
+            batches[-1].append(one)
+        for batch in batches:
+            task = asyncio.get_running_loop().create_task(self._call(batch), name="propose")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
 
     async def _call(self, batch: list[_Waiting]) -> None:
         try:
             # The core ends each at its own deadline; the call waits for the most patient one.
             timeout_s = max(one[1] for one in batch)
             if len(batch) == 1:
-                response = await self._stub.Propose(batch[0][0], timeout=timeout_s)
+                response = await self._calls.call(batch[0][0], timeout_s)
                 _tell(batch[0][2], response)
                 return
             many = core_pb2.ProposeManyRequest(requests=[request for request, _, _ in batch])
-            answers = (await self._stub.ProposeMany(many, timeout=timeout_s)).answers
+            answers = (await self._calls.call(many, timeout_s)).answers
             for (_, _, answer), told in zip(batch, answers, strict=True):
                 _tell(answer, InvalidArgument(told.invalid) if told.invalid else told.response)
         except grpc.aio.AioRpcError as error:

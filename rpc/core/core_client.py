@@ -171,18 +171,19 @@ class CoreClient:
         if change is not None and command.WhichOneof("kind") not in _MERE_STEPS:
             change.is_proposed = True
         deadline = _Deadline(timeout_s)
+        payload = command.SerializeToString(deterministic=True)
+        shares = self._batches.may_share(command, len(payload))
+        send = self._batches.propose if shares else self._calls.call
         certainty: Certainty[str] = Certainty()
         while True:
             response: core_pb2.ProposeResponse | None = None
             if await self._connected(deadline):
                 request = core_pb2.ProposeRequest(
-                    group=group, command=command, timeout_ms=deadline.left_ms()
+                    group=group, encoded_command=payload, timeout_ms=deadline.left_ms()
                 )
                 try:
                     failpoint("edge.propose.before_send")
-                    response = await self._propose_once(
-                        request, deadline.left_s() + _ANSWER_MARGIN_S
-                    )
+                    response = await send(request, deadline.left_s() + _ANSWER_MARGIN_S)
                     failpoint("edge.propose.after_answer")
                 except InvalidArgument:
                     if certainty.is_certain():
@@ -203,14 +204,6 @@ class CoreClient:
                 raise _no_core() if certainty.is_certain() else _unknown(certainty.doubt)
             await asyncio.sleep(_RETRY_PAUSE_S)
 
-    async def _propose_once(
-        self, request: core_pb2.ProposeRequest, timeout_s: float
-    ) -> core_pb2.ProposeResponse:
-        if self._batches.may_share(request):
-            return await self._batches.propose(request, timeout_s)
-        response: core_pb2.ProposeResponse = await self._calls.Propose(request, timeout=timeout_s)
-        return response
-
     async def read_index(self, groups: Sequence[int], timeout_s: float) -> Mapping[int, Position]:
         """Confirms with the leaders how far this node has to be, and waits until it is.
 
@@ -222,9 +215,9 @@ class CoreClient:
         """
 
         async def call(deadline: _Deadline) -> core_pb2.CoreReadIndexResponse:
-            answer: core_pb2.CoreReadIndexResponse = await self._calls.ReadIndex(
+            answer: core_pb2.CoreReadIndexResponse = await self._calls.call(
                 core_pb2.CoreReadIndexRequest(groups=groups, timeout_ms=deadline.left_ms()),
-                timeout=deadline.left_s() + _ANSWER_MARGIN_S,
+                deadline.left_s() + _ANSWER_MARGIN_S,
             )
             return answer
 

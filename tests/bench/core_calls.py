@@ -76,7 +76,7 @@ async def _measure(calls: int) -> None:
             stub: Any = core_pb2_grpc.CoreStub(channel)
             ways: dict[str, Callable[[], Awaitable[Any]]] = {
                 "gRPC": lambda: stub.ReadIndex(_REQUEST, timeout=5),
-                "short": lambda: short.ReadIndex(_REQUEST, timeout=5),
+                "short": lambda: short.call(_REQUEST, 5),
             }
             for name, ask in (*ways.items(), *ways.items()):
                 for _ in range(_WARM_UP_CALLS):

@@ -80,20 +80,26 @@ class ProposeRequest(_message.Message):
     GROUP_FIELD_NUMBER: _builtins.int
     COMMAND_FIELD_NUMBER: _builtins.int
     TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    ENCODED_COMMAND_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     timeout_ms: _builtins.int
+    encoded_command: _builtins.bytes
+    """a Command; these bytes go into the log"""
     @_builtins.property
-    def command(self) -> _log_pb2.Command: ...
+    def command(self) -> _log_pb2.Command:
+        """unused"""
+
     def __init__(
         self,
         *,
         group: _builtins.int = ...,
         command: _log_pb2.Command | None = ...,
         timeout_ms: _builtins.int = ...,
+        encoded_command: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "group", b"group", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "encoded_command", b"encoded_command", "group", b"group", "timeout_ms", b"timeout_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

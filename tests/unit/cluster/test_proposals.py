@@ -9,10 +9,11 @@ from typing import Any
 
 import pytest
 
+from quorepo.cluster.core_service import CoreService
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed, Proposal
-from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.errors import InvalidArgument, Rejected, Unavailable
 
 ME, OTHER, THIRD = "n1@a", "n2@b", "n3@c"
@@ -99,6 +100,22 @@ async def test_request_is_certainly_not_applied_only_if_no_attempt_was_unknown()
     assert (answer.outcome, answer.reason) == (Outcome.NOT_APPLIED, "no-leader")
     answer = await driver(FakeHost(UNKNOWN, NO_LEADER)).propose(1, command(), 0.1)
     assert answer.outcome is Outcome.UNKNOWN
+
+
+async def test_the_bytes_of_the_edge_are_checked_and_go_into_the_log_unchanged() -> None:
+    host = FakeHost(APPLIED)
+    unused: Any = None
+    service = CoreService(unused, unused, unused)
+    service.serve(unused, driver(host), unused, {1: unused}, unused)
+    # The version stands twice; serializing the command again would drop one.
+    payload = command().SerializeToString() + log_pb2.Command(version=1).SerializeToString()
+    requests = [
+        core_pb2.ProposeRequest(group=1, encoded_command=data, timeout_ms=60_000)
+        for data in (b"", b"\xff\xff", payload)
+    ]
+    told = await service.ProposeMany(core_pb2.ProposeManyRequest(requests=requests), unused)
+    assert [bool(answer.invalid) for answer in told.answers] == [True, True, False]
+    assert host.payloads == [payload]
 
 
 async def test_refusal_for_good_is_not_repeated() -> None:

@@ -49,7 +49,7 @@ async def calls(servicer: Servicer | None = None) -> AsyncIterator[tuple[CoreCal
 
 async def test_answers_find_their_questions() -> None:
     async with calls() as (client, _):
-        answers = await asyncio.gather(*(client.ReadIndex(ASKED, 5.0) for _ in range(100)))
+        answers = await asyncio.gather(*(client.call(ASKED, 5.0) for _ in range(100)))
         assert {answer.positions[0].index for answer in answers} == {5}
 
 
@@ -59,16 +59,16 @@ async def test_answers_find_their_questions() -> None:
 async def test_errors_have_the_codes_of_grpc(group: int, code: grpc.StatusCode) -> None:
     async with calls() as (client, _):
         with pytest.raises(grpc.aio.AioRpcError) as raised:
-            await client.ReadIndex(core_pb2.CoreReadIndexRequest(groups=[group]), 5.0)
+            await client.call(core_pb2.CoreReadIndexRequest(groups=[group]), 5.0)
         assert raised.value.code() is code
-        assert (await client.ReadIndex(ASKED, 5.0)).positions  # the connection stands
+        assert (await client.call(ASKED, 5.0)).positions  # the connection stands
 
 
 async def test_a_question_too_large_is_refused_before_it_is_sent() -> None:
     async with calls() as (client, _):
-        command = log_pb2.Command(actor="x" * MESSAGE_BYTES_MAX)
+        command = log_pb2.Command(actor="x" * MESSAGE_BYTES_MAX).SerializeToString()
         with pytest.raises(grpc.aio.AioRpcError) as raised:
-            await client.Propose(core_pb2.ProposeRequest(command=command), 5.0)
+            await client.call(core_pb2.ProposeRequest(encoded_command=command), 5.0)
         assert raised.value.code() is grpc.StatusCode.RESOURCE_EXHAUSTED
 
 
@@ -81,7 +81,7 @@ async def test_what_is_no_frame_ends_its_connection_and_no_other(garbage: bytes)
             with contextlib.suppress(ConnectionResetError):
                 assert await reader.read() == b""
         writer.close()
-        assert (await client.ReadIndex(ASKED, 5.0)).positions
+        assert (await client.call(ASKED, 5.0)).positions
 
 
 async def test_an_unknown_method_or_message_is_an_error() -> None:
@@ -109,10 +109,8 @@ def test_an_edge_that_is_gone_leaves_no_error_behind() -> None:
         )
         servicer = Servicer()
         async with calls(servicer) as (client, _):
-            waits = asyncio.create_task(
-                client.ReadIndex(core_pb2.CoreReadIndexRequest(groups=[7]), 5.0)
-            )
-            assert (await client.ReadIndex(ASKED, 5.0)).positions  # the other question is there too
+            waits = asyncio.create_task(client.call(core_pb2.CoreReadIndexRequest(groups=[7]), 5.0))
+            assert (await client.call(ASKED, 5.0)).positions  # the other question is there too
             await client.close()
             with pytest.raises(grpc.aio.AioRpcError):
                 await waits

@@ -47,11 +47,11 @@ class ScriptedCore(core_pb2_grpc.CoreServicer):
 
     def __init__(self, *script: core_pb2.ProposeResponse | grpc.StatusCode | str) -> None:
         self.script = list(script)
-        self.proposals: list[core_pb2.ProposeRequest] = []
+        self.proposals: list[log_pb2.Command] = []
         self.shared: list[int] = []  # commands of each call that carried several
 
     async def Propose(self, request: core_pb2.ProposeRequest, context: Any) -> Any:
-        self.proposals.append(request)
+        self.proposals.append(log_pb2.Command.FromString(request.encoded_command))
         step = self.script.pop(0) if len(self.script) > 1 else self.script[0]
         if isinstance(step, grpc.StatusCode):
             await context.abort(step, f"aborted with {step.name}")
@@ -63,7 +63,7 @@ class ScriptedCore(core_pb2_grpc.CoreServicer):
         self.shared.append(len(request.requests))
         answers = []
         for one in request.requests:
-            if not one.command.request_id:
+            if not log_pb2.Command.FromString(one.encoded_command).request_id:
                 answers.append(core_pb2.ProposeManyAnswer(invalid="no request id"))
             else:
                 answer = await self.Propose(one, context)
@@ -143,7 +143,7 @@ async def test_an_unknown_outcome_is_asked_again_with_the_same_request(socket_pa
     unknown = core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_UNKNOWN, reason="timeout")
     core, result = await propose(socket_path, unknown, APPLIED)
     assert result.path.path == "a"
-    assert {p.command.request_id for p in core.proposals} == {COMMAND.request_id}
+    assert {p.request_id for p in core.proposals} == {COMMAND.request_id}
 
 
 async def test_after_an_unknown_attempt_nothing_is_certainly_not_applied(
@@ -189,7 +189,7 @@ async def test_a_core_that_restarts_midway_is_asked_again(socket_path: Path) -> 
             await asyncio.sleep(0.01)
     async with serving(second, socket_path):
         assert (await pending).path.path == "a"
-    assert second.proposals[0].command.request_id == COMMAND.request_id
+    assert second.proposals[0].request_id == COMMAND.request_id
     await client.close()
 
 
@@ -308,7 +308,7 @@ async def test_a_broken_call_leaves_each_of_its_commands_in_doubt_until_asked_ag
     results = await propose_together(socket_path, core, [moving(0), moving(1)])
     # What was in doubt is never "certainly not applied": both are asked again until they have it.
     assert [type(result) for result in results] == [log_pb2.Result, log_pb2.Result]
-    asked = {bytes(request.command.request_id) for request in core.proposals}
+    asked = {command.request_id for command in core.proposals}
     assert asked == {moving(0).request_id, moving(1).request_id}
 
 
@@ -320,7 +320,7 @@ async def test_a_command_that_may_wait_for_packs_holds_up_no_other(socket_path: 
     assert core.shared == []
 
 
-SIZE = core_pb2.ProposeRequest(group=1, command=moving(0), timeout_ms=4999).ByteSize()
+SIZE = moving(0).ByteSize()
 
 
 @pytest.mark.parametrize(

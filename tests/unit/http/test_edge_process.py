@@ -22,7 +22,7 @@ from support.git import WorkTree, git
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.cluster.core_service import serve_edge
-from quorepo.internal.v1 import core_pb2, core_pb2_grpc
+from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.errors import Unavailable
 
@@ -36,7 +36,9 @@ class _Service(core_pb2_grpc.CoreServicer):
         self._core = core
 
     async def Propose(self, request: core_pb2.ProposeRequest, context: Any) -> Any:
-        result = self._core.apply(request.group, request.command)
+        result = self._core.apply(
+            request.group, log_pb2.Command.FromString(request.encoded_command)
+        )
         return core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_APPLIED, result=result)
 
     async def ProposeMany(self, request: core_pb2.ProposeManyRequest, context: Any) -> Any:
