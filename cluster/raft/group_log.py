@@ -3,85 +3,26 @@
 Owns the checks that protect committed entries. Must not know of messages, elections or files. Only
 the Raft thread calls it.
 
-The log also implements `pysyncobj.journal.Journal`, which counts by position as a list does. The
-first and last entry are cached, and a slice without an end is a view that reads on demand.
+pysyncobj gets this log as its journal, but uses it only for term and vote. The engine
+overrides or refuses every method by which its tick would read or change entries.
 """
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Iterator, Sequence
-from typing import overload
-
 from quorepo.cluster.raft.journal import Journal, LogEntry
-from quorepo.cluster.raft.pin import PysyncobjJournal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.storage.errors import FatalError
 
-__all__ = ["FOUNDING_ENTRY", "GroupLog", "LogView"]
+__all__ = ["FOUNDING_ENTRY", "GroupLog"]
 
 # What pysyncobj puts into an empty log: its NO_OP command, at index 1, of term 0.
 FOUNDING_ENTRY: LogEntry = (b"\x01", 1, 0)
 
-_VIEW_BYTES = 256 * 1024  # read at a time while a view is walked
 _JOURNAL_LOGS = 8  # the journal is too long with more than so many times what a cut leaves of a log
 
 
-class LogView(Sequence[LogEntry]):
-    """A slice of a log that reads its entries when they are asked for.
-
-    It counts by index: entries that were dropped or truncated since it was made are missing at its
-    ends.
-    """
-
-    def __init__(self, log: GroupLog, start: int, stop: int) -> None:
-        """Entries with indexes from `start` up to, not including, `stop`."""
-        self._log = log
-        self._start = start
-        self._stop = max(start, stop)
-
-    def __len__(self) -> int:
-        return self._stop - self._start
-
-    def __iter__(self) -> Iterator[LogEntry]:
-        index = self._start
-        while index < self._stop:
-            entries = self._log.read(index, self._stop, _VIEW_BYTES)
-            if not entries:
-                return
-            yield from entries
-            index += len(entries)
-
-    @overload
-    def __getitem__(self, item: int) -> LogEntry: ...
-
-    @overload
-    def __getitem__(self, item: slice) -> Sequence[LogEntry]: ...
-
-    def __getitem__(self, item: int | slice) -> LogEntry | Sequence[LogEntry]:
-        if isinstance(item, slice):
-            start, stop, step = item.indices(len(self))
-            if step != 1:
-                raise ValueError(f"a slice of the log cannot have the step {step}")
-            if item.stop is None:
-                return LogView(self._log, self._start + start, self._stop)
-            return self._log.read(self._start + start, self._start + stop, sys.maxsize)
-        position = item + len(self) if item < 0 else item
-        if not 0 <= position < len(self):
-            raise IndexError(f"position {item} of {len(self)} entries")
-        found = self._log.read(self._start + position, self._start + position + 1, 0)
-        if not found:
-            raise IndexError(f"entry {self._start + position} is not in the log any more")
-        return found[0]
-
-
-class GroupLog(PysyncobjJournal):  # type: ignore[misc]
-    """The log and the vote of one group's replica.
-
-    Entries are tuples (data, index, term). Positions (`log[n]`, `deleteEntriesFrom`,
-    `deleteEntriesTo`) count from the first entry that is still there, as in pysyncobj; everything
-    else takes Raft indexes.
-    """
+class GroupLog:
+    """The log and the vote of one group's replica. Entries are tuples (data, index, term)."""
 
     def __init__(self, journal: Journal, group: int, votes: VoteFile) -> None:
         """Opens the log of `group`; a new one gets FOUNDING_ENTRY, durable on return.
@@ -93,9 +34,6 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
         self._journal = journal
         self._group = group
         self._votes = votes
-        self._commit_index = 1
-        self._first: LogEntry | None = None
-        self._last: LogEntry | None = None
         if journal.last_index(group) == 0:
             self.append(*FOUNDING_ENTRY)
             journal.sync()
@@ -117,17 +55,17 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
 
     @property
     def first_index(self) -> int:
-        """The first entry's index; 0 after `clear`."""
+        """The first entry's index."""
         return self._journal.first_index(self._group)
 
     @property
     def last_index(self) -> int:
-        """The last entry's index, synced or not; 0 after `clear`."""
+        """The last entry's index, synced or not."""
         return self._journal.last_index(self._group)
 
     @property
     def last_term(self) -> int:
-        """The last entry's term; 0 after `clear`."""
+        """The last entry's term."""
         return self._journal.term_at(self._group, self.last_index) or 0
 
     @property
@@ -161,9 +99,7 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
 
     def append(self, data: bytes, index: int, term: int) -> None:
         """Adds an entry after the last one. The journal's next sync makes it durable."""
-        entry = (bytes(data), index, term)
-        self._journal.append(self._group, index, term, entry[0])
-        self._last = entry
+        self._journal.append(self._group, index, term, bytes(data))
 
     def truncate_from(self, index: int, commit_index: int) -> None:
         """Removes the entries from `index` on. Raises FatalError when one of them is committed."""
@@ -173,7 +109,6 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
                 f"{commit_index} are committed: two leaders contradict each other, or a replica "
                 "lost what it had acknowledged"
             )
-        self._first = self._last = None
         self._journal.truncate_from(self._group, index)
 
     def drop_prefix(self, index: int, commit_index: int) -> None:
@@ -183,7 +118,6 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
                 f"group {self._group} was asked to cut its log before entry {index}, but only "
                 f"{commit_index} is committed"
             )
-        self._first = None
         self._journal.drop_prefix(self._group, index)
 
     def restart_at(self, index: int, term: int, commit_index: int) -> None:
@@ -193,7 +127,6 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
                 f"group {self._group} was asked to begin its log anew at entry {index}, but "
                 f"{commit_index} is committed"
             )
-        self._first = self._last = None
         self._journal.restart_at(self._group, index, term, FOUNDING_ENTRY[0] + bytes(8))
 
     @property
@@ -220,59 +153,10 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
         """Removes the journal's oldest segment if no group needs it; False when it has to stay."""
         return self._journal.free_segment()
 
-    # pysyncobj's interface: by position. Its methods that remove entries do not know the commit
-    # index, so the engine refuses every path of pysyncobj that leads to them.
-
-    add = append
-
-    def clear(self) -> None:
-        """Removes all entries; whatever index is added next begins the log."""
-        self.truncate_from(self.first_index, commit_index=-1)
-
-    def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Removes the entries from a position on."""
-        if 0 <= entryFrom < len(self):
-            self.truncate_from(self.first_index + entryFrom, commit_index=-1)
-
-    def deleteEntriesTo(self, entryTo: int) -> None:
-        """Removes the entries before a position, which must be there; durable on return."""
-        if entryTo > 0:
-            self.drop_prefix(self.first_index + entryTo, commit_index=self.last_index)
-
-    @overload
-    def __getitem__(self, item: int) -> LogEntry: ...
-
-    @overload
-    def __getitem__(self, item: slice) -> Sequence[LogEntry]: ...
-
-    def __getitem__(self, item: int | slice) -> LogEntry | Sequence[LogEntry]:
-        if item == -1:
-            if self._last is None:
-                self._last = self._view()[-1]
-            return self._last
-        if item == 0:
-            if self._first is None:
-                self._first = self._view()[0]
-            return self._first
-        return self._view()[item]
-
-    def __len__(self) -> int:
-        first_index = self.first_index
-        return self.last_index - first_index + 1 if first_index else 0
-
-    def __iter__(self) -> Iterator[LogEntry]:
-        return iter(self._view())
-
-    def _view(self) -> LogView:
-        first_index = self.first_index
-        return LogView(self, first_index, self.last_index + 1 if first_index else 0)
+    # The methods that pysyncobj calls.
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """In memory only: the commit index need not be durable (Raft paper, figure 2)."""
-        self._commit_index = raftCommitIndex
-
-    def getRaftCommitIndex(self) -> int:
-        return self._commit_index
+        """Does nothing: the commit index need not be durable (Raft paper, figure 2)."""
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
         """Stores term and vote; durable on return."""
@@ -286,8 +170,3 @@ class GroupLog(PysyncobjJournal):  # type: ignore[misc]
 
     def onOneSecondTimer(self) -> None:
         """Does nothing: this log defers no writes to a timer."""
-
-    def _destroy(self) -> None:
-        """Syncs; the journal belongs to the node and stays open."""
-        if self._journal.is_open:
-            self._journal.sync()

@@ -23,7 +23,6 @@ __all__ = [
     "PINNED_SHA256",
     "PINNED_VERSION",
     "Node",
-    "PysyncobjJournal",
     "SyncObj",
     "SyncObjConf",
     "Transport",
@@ -95,7 +94,6 @@ check_installed()
 
 # The one place that imports pysyncobj for the engine: nothing of it runs before the check.
 from pysyncobj.config import SyncObjConf  # noqa: E402
-from pysyncobj.journal import Journal as PysyncobjJournal  # noqa: E402
 from pysyncobj.node import Node  # noqa: E402
 from pysyncobj.syncobj import SyncObj  # noqa: E402
 from pysyncobj.transport import Transport  # noqa: E402

@@ -147,7 +147,3 @@ class Snapshots:
         )
         if engine.leader is not None:
             self._appending.acknowledge_to(engine.leader, index)
-
-    def cancel_install(self) -> None:
-        """Resumes with the old state after an installation that changed nothing."""
-        self._engine.installing = False

@@ -73,7 +73,7 @@ def receiver(tmp_path: Path) -> GroupLayout:
         votes = VoteFile(layout.data_dir / "vote")
         votes.store(2, None)
         log = GroupLog(journal, GROUP, votes)
-        log.add(b"\x00" + bytes(8) + b"old", 2, 1)
+        log.append(b"\x00" + bytes(8) + b"old", 2, 1)
         journal.sync()
     StateStore.open(layout).close()
     return layout

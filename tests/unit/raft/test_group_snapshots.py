@@ -46,7 +46,7 @@ def test_entries_are_not_taken_while_the_state_is_switched() -> None:
     cluster.run(2.0)
     assert follower.group().log.last_index == last_index
     assert cluster.leader() is leader  # it was heard all the time
-    follower.group().snapshots.cancel_install()
+    follower.group().engine.installing = False
     cluster.run(2.0)
     cluster.check_at_rest()
 
@@ -75,7 +75,7 @@ def test_entries_are_not_handed_over_while_the_state_is_switched(
     raft.engine.now += 1.0  # longer than it waits for more
     raft.commands.hand_over()
     assert sink.indexes == []
-    raft.snapshots.cancel_install()
+    raft.engine.installing = False
     raft.commands.hand_over()
     raft.engine.now += 1.0  # nobody waits for it: it may wait for more for a moment
     raft.commands.hand_over()
