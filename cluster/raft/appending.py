@@ -23,7 +23,7 @@ from quorepo.cluster.raft.entries import (
 )
 from quorepo.cluster.raft.interface import PackNeed
 from quorepo.cluster.raft.journal import LogEntry
-from quorepo.cluster.raft.membership import Membership
+from quorepo.cluster.raft.reconfiguration import Membership
 from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint

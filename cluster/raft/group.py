@@ -37,7 +37,6 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from quorepo.cluster.raft.appending import Appending
-from quorepo.cluster.raft.commands import Commands
 from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import CANDIDATE, LEADER, Engine, Hooks, Node
@@ -56,8 +55,9 @@ from quorepo.cluster.raft.interface import (
     SnapshotClient,
 )
 from quorepo.cluster.raft.log_time import LogTime
-from quorepo.cluster.raft.membership import Membership
+from quorepo.cluster.raft.proposing import Commands
 from quorepo.cluster.raft.read_index import ReadIndex
+from quorepo.cluster.raft.reconfiguration import Membership
 from quorepo.cluster.raft.replication import Flow, Replication
 from quorepo.cluster.raft.snapshots import Snapshots
 from quorepo.cluster.raft.wire import Message

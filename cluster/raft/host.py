@@ -21,7 +21,6 @@ from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorepo.cluster.raft.commands import Attempt
 from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.engine import Node
 from quorepo.cluster.raft.group import LeaderWait, RaftGroup, Transfer
@@ -42,6 +41,7 @@ from quorepo.cluster.raft.interface import (
 )
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.poller import Connection, Poller, Stoppable
+from quorepo.cluster.raft.proposing import Attempt
 from quorepo.cluster.raft.read_index import Reads
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.raft.wire import Message, WireError, decode_message, encode_message

@@ -14,13 +14,13 @@ from __future__ import annotations
 import logging
 
 from quorepo.cluster.raft.appending import Appending
-from quorepo.cluster.raft.commands import Commands
 from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.interface import LogExtent, SnapshotClient
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.raft.membership import Membership
+from quorepo.cluster.raft.proposing import Commands
 from quorepo.cluster.raft.read_index import ReadIndex
+from quorepo.cluster.raft.reconfiguration import Membership
 from quorepo.cluster.raft.wire import Message
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError

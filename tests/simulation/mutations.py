@@ -22,14 +22,14 @@ from quorepo.cluster import apply
 from quorepo.cluster.packs import inline_packs
 from quorepo.cluster.raft import (
     appending,
-    commands,
     durable,
     elections,
     engine,
     host,
     journal,
-    membership,
+    proposing,
     read_index,
+    reconfiguration,
     recovery,
     replication,
     segment,
@@ -109,9 +109,9 @@ def _segment_taken_as_it_is() -> None:
     recovery._rewrite = rewrite
 
 
-_Appending, _Commands = appending.Appending, commands.Commands
+_Appending, _Commands = appending.Appending, proposing.Commands
 _ReadIndex, _Elections = read_index.ReadIndex, elections.Elections
-_Journal, _Membership = journal.Journal, membership.Membership
+_Journal, _Membership = journal.Journal, reconfiguration.Membership
 
 MUTATIONS: dict[str, Change] = {
     # durability
@@ -275,7 +275,7 @@ MUTATIONS: dict[str, Change] = {
         "if False:",
     ),
     "configuration from applied entries only (S3)": source(
-        membership.Membership, "_read_unapplied", "if is_configuration(data):", "if False:"
+        reconfiguration.Membership, "_read_unapplied", "if is_configuration(data):", "if False:"
     ),
     "learners are counted": _learners_are_counted,
     # snapshots
@@ -327,7 +327,7 @@ MUTATIONS: dict[str, Change] = {
         _Commands, "forwards_unanswered", "Outcome.UNKNOWN", "Outcome.NOT_APPLIED"
     ),
     "a timeout counts as refused": source(
-        commands.Attempt,
+        proposing.Attempt,
         "expire",
         "Outcome.UNKNOWN if self.sent else Outcome.NOT_APPLIED",
         "Outcome.NOT_APPLIED",

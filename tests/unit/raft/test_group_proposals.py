@@ -6,8 +6,8 @@ import pytest
 from pydantic import ValidationError
 from support.raft_cluster import Cluster, Node
 
-from quorepo.cluster.raft.commands import Attempt
 from quorepo.cluster.raft.interface import Outcome, RaftConfig
+from quorepo.cluster.raft.proposing import Attempt
 
 
 def followers_of(cluster: Cluster, leader: Node) -> list[Node]:

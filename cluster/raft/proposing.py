@@ -34,8 +34,8 @@ from quorepo.cluster.raft.entries import (
 )
 from quorepo.cluster.raft.interface import ApplySink, Outcome, Proposal
 from quorepo.cluster.raft.log_time import LogTime
-from quorepo.cluster.raft.membership import Membership
 from quorepo.cluster.raft.read_index import ReadIndex
+from quorepo.cluster.raft.reconfiguration import Membership
 from quorepo.cluster.raft.replication import Replication
 from quorepo.cluster.raft.wire import Message, Refusal
 from quorepo.storage.errors import FatalError
