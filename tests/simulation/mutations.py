@@ -396,7 +396,11 @@ class Catch:
 
 
 def hunt(name: str, *, first: int, seeds: int, processes: int, seconds: float = 1e9) -> Catch:
-    """Runs schedules against one mutant until one fails."""
+    """Runs schedules against one mutant until a schedule breaks a rule.
+
+    Raises RuntimeError if schedules failed only with other exceptions: a mutant that cannot run
+    says nothing about the rules.
+    """
     from simulation.run import run_in_processes
 
     total = run_in_processes(
@@ -404,8 +408,13 @@ def hunt(name: str, *, first: int, seeds: int, processes: int, seconds: float = 
     )
     if -1 in total.failed:  # no schedule's: the mutation has nothing to change, or Python ended
         raise RuntimeError(f"{name}: {total.failed[-1]}")
-    found = min(total.failed.items(), default=(None, ""))
-    return Catch(name, total.schedules, found[0], found[1], total.seconds)
+    if total.broke_rule:
+        seed = min(total.broke_rule)
+        return Catch(name, total.schedules, seed, total.failed[seed], total.seconds)
+    if total.failed:
+        seed = min(total.failed)
+        raise RuntimeError(f"{name}: seed {seed} broke no rule, but raised {total.failed[seed]}")
+    return Catch(name, total.schedules, None, "", total.seconds)
 
 
 def main() -> int:

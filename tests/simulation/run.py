@@ -38,6 +38,7 @@ class Total:
     schedules: int = 0
     seconds: float = 0.0
     failed: dict[int, str] = dataclasses.field(default_factory=dict)
+    broke_rule: set[int] = dataclasses.field(default_factory=set)  # these of the failed seeds
     sums: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     stories: dict[int, int] = dataclasses.field(default_factory=dict)  # a hash of each, by seed
 
@@ -48,6 +49,8 @@ class Total:
         self.stories[told["seed"]] = zlib.crc32(line.encode())
         if told["violation"]:
             self.failed[told["seed"]] = told["violation"]
+        if told["broke_rule"]:
+            self.broke_rule.add(told["seed"])
         for name in (
             "virtual_s",
             "proposals",
@@ -183,7 +186,7 @@ def _work(seeds: Sequence[int], seconds: float, *, stop_at_violation: bool) -> N
         told = dataclasses.asdict(story)
         del told["trace"]
         print(json.dumps(told), flush=True)
-        if story.violation and stop_at_violation:
+        if story.broke_rule and stop_at_violation:
             return
 
 

@@ -31,6 +31,7 @@ class Story:
 
     seed: int
     violation: str = ""
+    broke_rule: bool = False  # a rule found the violation; otherwise it is some other exception
     virtual_s: float = 0.0
     proposals: int = 0
     faults: int = 0
@@ -56,7 +57,8 @@ def run_schedule(seed: int, *, keep_trace: bool = False) -> Story:
     except Exception as error:  # whatever it is, the seed shows it
         story.violation = f"{type(error).__name__}: {error}"
         events.note(story.violation)
-        if not isinstance(error, Violation):
+        story.broke_rule = isinstance(error, Violation)
+        if not story.broke_rule:
             story.trace.append(traceback.format_exc())
     finally:
         if cluster is not None:

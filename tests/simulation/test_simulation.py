@@ -149,6 +149,20 @@ def test_a_worker_that_ends_is_no_rule_that_was_missed() -> None:
         hunt("no such mutation", first=1, seeds=2, processes=PROCESSES)
 
 
+def test_a_mutant_that_cannot_run_is_not_caught(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "from simulation.mutations import MUTATIONS, host, source\n"
+        "MUTATIONS['typo'] = source(host.RaftHost, 'step', 'self._journal', 'no_such_name')\n"
+    )
+    variables = environment()
+    variables["PYTHONPATH"] += os.pathsep + str(tmp_path)
+    monkeypatch.setattr("simulation.run.environment", lambda: variables)
+    with pytest.raises(RuntimeError, match="broke no rule, but raised NameError"):
+        hunt("typo", first=1, seeds=1, processes=1)
+
+
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 def test_thousands_of_fresh_schedules_break_no_promise() -> None:
