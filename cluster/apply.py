@@ -50,7 +50,7 @@ AppliedCallback = Callable[[int, int, Mapping[int, Any]], None]
 
 
 class ApplyObserver(Protocol):
-    """Where apply reports what it took."""
+    """Receives the measurements of apply."""
 
     def applied(self, group: int, entries: int, seconds: float) -> None: ...
 
@@ -68,16 +68,21 @@ class DiskActions:
         on_placed: Callable[[bytes], None] = lambda digest: None,
         on_lost: Callable[[bytes], bool] = lambda digest: False,
     ) -> None:
-        """`on_stored(pack)` hears of each pack that came in its entry, once it can be read;
-        `on_placed(digest)` of each other one, once both its files are where they belong. A power
-        cut may have left them in two folders, which no look at those takes for a pack.
-        `on_lost(digest)` hears of one that is nowhere on this disk, and tells whether it will be
-        fetched again; if not, that is a failure."""
+        """Takes three callbacks.
+
+        `on_stored(pack)` is called once a pack that came in its entry can be read.
+
+        `on_placed(digest)` is called once both files of any other pack are in place. A power cut
+        may have left them in two folders, where a scan does not recognize them as a pack.
+
+        `on_lost(digest)` is called for a pack that is not on this disk. It returns whether the pack
+        will be fetched again; if not, apply fails.
+        """
         self._layout = layout
         self._on_stored = on_stored
         self._on_placed = on_placed
         self._on_lost = on_lost
-        self.batch: Sequence[Entry] = ()  # that is being applied, for log lines
+        self.batch: Sequence[Entry] = ()  # the entries being applied, for log lines
         self._ensured: set[str] = set()  # repositories whose folder is there, durably
         self._lock = threading.Lock()
         self._unsynced: dict[tuple[str, bytes], None] = {}
@@ -85,8 +90,8 @@ class DiskActions:
         self._failure: OSError | None = None
         self._spares: list[Path] = []  # for the files of the next packs
         self._stores = False
-        # Packs, and the repository that each was brought to last, the oldest first. The same pack
-        # may be pushed to thousands of repositories that are deleted again, and stay in the state.
+        # The repository that last received each pack, oldest first. This saves a search: the state
+        # may name thousands of deleted repositories that held the same pack.
         self._places: dict[bytes, str] = {}
 
     def promote(
@@ -112,15 +117,13 @@ class DiskActions:
         self._on_placed(digest)
 
     def _came_meanwhile(self, repository_id: str, digest: bytes) -> bool:
-        """A second look for a pack that was nowhere, now that `HeldPacks` does not have it: one
-        that was fetched in between is found here, and one that comes later is added there.
+        """Looks again for a missing pack, after it was removed from `HeldPacks`. This finds a pack
+        that was fetched in between; a later fetch adds the pack to `HeldPacks` itself.
 
-        False: the entry is applied without it. The gate let it pass, so this disk had the pack, in
-        another repository or staged for this very entry, and lost it. The majority that committed
-        the entry vouched for the pack; neither can be taken back, and to end here would end every
-        later start at the same entry and bring no byte back. What is missing is this replica's
-        copy. The state names it from now on, so `PackRepair` counts it as missing and fetches it,
-        after a restart too, and whoever reads it here until then is told DAMAGED_PACK.
+        Returns False if the entry has to be applied without the pack. The gate let the entry pass,
+        so this disk had the pack and lost it. The entry is committed, and exiting would only stop
+        every later start at the same entry. The state now names the pack, so `PackRepair` fetches
+        it, also after a restart. Until then, readers on this node get DAMAGED_PACK.
         """
         try:
             promote_pack(self._layout, repository_id, digest)
@@ -149,16 +152,16 @@ class DiskActions:
         self._on_stored(pack)
 
     def prepare(self) -> None:
-        """What `store` may do before anybody waits for it, and does itself where this fails."""
+        """Creates spare files while apply is idle. If this fails, `store` creates its own."""
         with contextlib.suppress(OSError):
             while self._stores and len(self._spares) < _SPARE_FILES:
                 self._spares.append(spare_file(self._layout))
 
     def sync(self) -> None:
-        """Makes durable what was stored until now. Any thread; blocks.
+        """Syncs the packs stored so far. Blocks; any thread may call it.
 
-        Raises OSError, from then on always; the process must end: the pages may be lost, and
-        another sync would say nothing of it.
+        After one OSError, every call raises it and the process must end: the pages may be lost, and
+        another sync would not report that.
         """
         with self._syncing:
             if self._failure is not None:
@@ -173,7 +176,7 @@ class DiskActions:
                 raise
 
     def forget(self) -> None:
-        """Somebody else moves folders of repositories: nothing is known of them any more."""
+        """Forgets which repository folders exist, because other code has moved folders."""
         self._ensured.clear()
 
     def _ensure(self, repository_id: str, object_format: ObjectFormat) -> None:
@@ -192,10 +195,10 @@ class DiskActions:
                 self._on_placed(digest)
 
     def tidy(self, store: StateStore) -> None:
-        """Moves away what the state has no more: a crash between a commit and the move of files
-        ends here, and so does a snapshot that skipped the deletion.
+        """Retires the packs and repositories that the state has removed. They stay behind after a
+        crash between commit and move, or after a snapshot that skipped the deletion.
 
-        Begins with what lies on the disk: a state remembers everything that ever was deleted.
+        The search starts from the disk, because the state remembers every deletion ever made.
         """
         left = store.removed_among(repository_packs(self._layout))
         if left:  # first, or they would come back with their repository
@@ -218,7 +221,7 @@ class ApplyThread:
         observer: ApplyObserver,
         held: HeldPacks,
     ) -> None:
-        self._stores = stores  # whoever exchanges one pauses the group meanwhile
+        self._stores = stores  # a group is paused while its store is exchanged
         self._held = held
         self._actions = {
             group: DiskActions(
@@ -229,12 +232,12 @@ class ApplyThread:
             )
             for group, layout in layouts.items()
         }
-        self._lost = False  # a pack, in the batch in hand
+        self._lost = False  # the current batch found a pack missing
         self._on_fatal = on_fatal
         self._observer = observer
-        # Told of a group and a repository whose state is not that of the node that changes it.
+        # Called with a group and a repository whose state differs from the proposer's.
         self.on_difference: Callable[[int, str], None] = lambda group, repository_id: None
-        # Told that a state has changed, before anybody else hears of it.
+        # Called when a state has changed, before any result is reported.
         self.on_change: Callable[[], None] = lambda: None
         self._on_applied: AppliedCallback | None = None
         self._queues: dict[int, collections.deque[Entry]] = {
@@ -254,7 +257,7 @@ class ApplyThread:
         self._thread.start()
 
     def _tidy(self, group: int) -> None:
-        """Of a state that was just opened."""
+        """Connects a newly opened state, and retires the files that it has removed."""
         store = self._stores[group]
         store.sync_files = self._actions[group].sync
         store.on_difference = functools.partial(self.on_difference, group)
@@ -271,7 +274,7 @@ class ApplyThread:
             self._thread.join()
 
     def pause(self, group: int) -> None:
-        """Forgets what is queued of the group; returns once nothing of it is being applied."""
+        """Drops the group's queued entries, and waits for its current batch."""
         with self._wake:
             self._paused.add(group)
             self._queues[group].clear()
@@ -290,7 +293,7 @@ class ApplyThread:
         return self._lost
 
     def resume(self, group: int) -> None:
-        """Goes on with the store that the group has now."""
+        """Continues with the group's current store."""
         self._tidy(group)
         with self._wake:
             self._paused.discard(group)
@@ -357,13 +360,13 @@ class ApplyThread:
 
 
 def _request_adding(digest: bytes, batch: Sequence[Entry]) -> str:
-    """The request in whose entry a pack is named; empty: in none of these."""
+    """The request whose entry names the pack; empty if the batch has no such entry."""
     named = (entry.data for entry in batch if entry.kind == "command" and digest in entry.data)
     return next(map(request_in, named), "")
 
 
 def _tell(batch: Sequence[Entry], results: Sequence[log_pb2.Result | None]) -> None:
-    """What became of each command."""
+    """Logs the result of each command."""
     for entry, result in zip(batch, results, strict=True):
         if entry.kind == "command":
             rejection = None if result is None else result.rejection

@@ -1,4 +1,4 @@
-"""Which request of a client a command belongs to: log lines of all nodes name it.
+"""Finds the client's request behind a command, so that log lines on all nodes can name it.
 
 Must not know what a command does.
 """
@@ -14,12 +14,12 @@ __all__ = ["asked_as", "request_in"]
 
 
 def asked_as(command: log_pb2.Command) -> bytes:
-    """The client's request; the command's own where that is no step of another."""
+    """The id of the client's request. A command that is a request by itself gives its own id."""
     return command.asked_as or command.request_id
 
 
 def request_in(payload: bytes) -> str:
-    """The same of an encoded command, as lines have it; empty when it does not parse."""
+    """`asked_as` for a serialized command, as text for a log line; empty if it does not parse."""
     try:
         return request_text(asked_as(log_pb2.Command.FromString(payload)))
     except DecodeError:

@@ -13,8 +13,8 @@ __all__ = ["Background"]
 
 
 class Background:
-    """Tasks of one event loop. One that fails is a bug, and ends the process. So is one that was
-    cancelled with something that it waited for: nobody would do its work any more."""
+    """The tasks of one event loop. A task that fails ends the process. So does a task that is
+    cancelled through something it awaited, because its work would silently stop."""
 
     def __init__(self, end_process: Callable[[BaseException], None]) -> None:
         self._end_process = end_process

@@ -71,7 +71,7 @@ GROUP_DIRECTORY = 0
 GROUP_STORAGE = 1
 GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 
-_LOCK_WAIT_S = 5.0  # a node that starts waits this long for the one that is ending
+_LOCK_WAIT_S = 5.0  # a starting node waits this long for the previous process
 _STOP_GRACE_S = 1.0
 _REGISTER_TIMEOUT_S = 10.0
 
@@ -89,7 +89,7 @@ def run(settings: CoreSettings) -> int:
     keep_spare(settings.data_dir)
     try:
         refuse_unfinished(settings.data_dir)
-        settings.on_change()  # whatever the process before this one could not tell any more
+        settings.on_change()  # the previous process may have left a change unannounced
         uvloop.run(_Core(settings).run())
     finally:
         lock.release()
@@ -171,7 +171,7 @@ class _Core:
                 await self._start_groups(stack, peers)
                 stack.push_async_callback(self._background.cancel)
                 await stopping.wait()
-                # Whoever follows leads before this node is gone: no write has to wait for it.
+                # Hand over the leadership before stopping, so that no write waits for an election.
                 await self._members.hand_over_all(2 * settings.raft.election_timeout_s_max)
             log.info("stopping")
 
@@ -235,7 +235,7 @@ class _Core:
         host.start()
         peers.serve(transport, packs, roster, upkeep.source, upkeep.verify)
         self._service.serve(host, driver, packs, disk.stores, checks, self._view.describe_replica)
-        # Taken apart in the reverse order: first what asks, then what answers.
+        # The parts stop in reverse order: callers first, then the parts that they call.
         stack.callback(apply.stop)
         stack.callback(host.stop)
         stack.push_async_callback(packs.close)
@@ -250,7 +250,7 @@ class _Core:
     def _begin_work(
         self, contact: Contact, upkeep: ReplicaUpkeep, host: RaftHost, boot: peer_pb2.BootRecord
     ) -> None:
-        """What runs for as long as the node does."""
+        """Starts the tasks that run as long as the node does."""
         settings, identity = self._settings, self._formation.identity
         me = voter(identity.node, identity.replica_id, settings.formation.peer_address)
         self._background.spawn(
@@ -366,11 +366,11 @@ class _Core:
         log.info("serving", extra=fields(replica=identity.replica_id))
 
     def _pack_sources(self, group: int, from_replica: str) -> Sequence[PeerAddress]:
-        """Where a pack may be fetched: the replica that sent its entry, then the others, those that
-        are heard first.
+        """The peers to ask for a pack: the sender of its entry, then connected peers, then the
+        rest.
 
-        The configuration is that of this log's end. Where a newcomer reads an old log, all of its
-        members may be gone; whoever has the pack now is heard.
+        Connected peers count even if this log's configuration lacks them. When a newcomer reads an
+        old log, all members named there may be gone.
         """
         assert self._host is not None
         assert self._transport is not None
@@ -416,7 +416,7 @@ class _Core:
         if problem := living_twin(self._host, GROUPS, request.node, replica):
             return peer_pb2.RejoinResponse(reason=problem)
         assert self._admission is not None
-        # Its disk was emptied, and the certificate tells who it is; or it came with a token.
+        # The node has an emptied disk and a certificate that names it, or it has a token.
         by_itself = self._membership.expects(request.node)
         by_itself = by_itself or await self._admission.admitted(request.replica_id)
         if not by_itself and not Roster(self._configurations).node_problem(request.node):

@@ -1,17 +1,15 @@
-"""The calls of an edge that its clients wait for: a few methods of the Core service by a shorter
-way than gRPC.
+"""A faster transport than gRPC for the calls from edge to core that clients wait for.
 
-A read index or a proposal crosses the private socket once or twice in every request. By gRPC that
-takes 0.7 to 1.0 ms and 0.9 ms of CPU, by this 0.1 and 0.2 (`bench.core_calls`). Owns the frames and
-both ends of the socket. Requests, answers, servicer and errors are those of the gRPC service:
-neither end's user sees which way a call took. Must not know what is asked.
+Every request needs a read index or a proposal, and gRPC costs several times as much time and CPU
+for each (`bench.core_calls`). Owns the frames and both ends of the socket. It uses the requests,
+answers, servicer and errors of the gRPC service, and must not know what they mean.
 
     frame    bytes that follow u32, number of the call u32, kind u8, body
     kind     of a question: which of METHODS; of an answer: 0, or the gRPC status code of an error,
              whose text is the body
 
-A caller that gives up says nothing: every question carries its own deadline. A connection that
-breaks ends all calls on it with UNAVAILABLE, which says nothing of what became of them.
+Calls are never cancelled on the wire, because every request carries its own deadline. A broken
+connection ends its calls with UNAVAILABLE, and their outcome is unknown.
 """
 
 from __future__ import annotations
@@ -43,7 +41,7 @@ _LENGTH_BYTES: Final = 4
 _RECONNECT_S: Final = 0.05
 _FLUSH_S: Final = 1.0
 _CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
-# The order is the wire's: only add.
+# A method's position is its number on the wire, so only append.
 METHODS: Final = (
     ("ReadIndex", core_pb2.CoreReadIndexRequest, core_pb2.CoreReadIndexResponse),
     ("Propose", core_pb2.ProposeRequest, core_pb2.ProposeResponse),
@@ -68,18 +66,18 @@ class _Frames(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)  # uvloop's own is no subclass
+        self.transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
 
     def connection_lost(self, error: Exception | None) -> None:
         self._lost.set()
 
     @property
     def is_lost(self) -> bool:
-        """Nothing comes or goes any more."""
+        """Whether the connection has ended."""
         return self._lost.is_set()
 
     async def close(self) -> None:
-        """Ends the connection; what was sent before still arrives at who reads it."""
+        """Flushes the frames already sent, and closes the connection."""
         if self.transport is None:
             return
         self.transport.close()
@@ -126,14 +124,14 @@ class _AbortedError(Exception):
 
 
 class _Context:
-    """What the methods of a servicer need of gRPC's context."""
+    """The part of gRPC's context that the servicer uses."""
 
     async def abort(self, code: grpc.StatusCode, details: str = "") -> NoReturn:
         raise _AbortedError(code, details)
 
 
 class _Session(_Frames):
-    """The questions of one edge."""
+    """Answers the calls of one edge."""
 
     def __init__(self, servicer: Any, tasks: set[asyncio.Task[None]]) -> None:
         super().__init__()
@@ -165,8 +163,8 @@ class _Session(_Frames):
 async def serve_calls(
     servicer: Any, socket_path: Path, stack: contextlib.AsyncExitStack, grace_s: float
 ) -> None:
-    """Answers METHODS by `servicer` beside the gRPC service at `socket_path`, until `stack` ends;
-    calls under way get `grace_s` then."""
+    """Serves METHODS on a socket next to `socket_path` until `stack` ends. Running calls then get
+    `grace_s` to finish."""
     tasks: set[asyncio.Task[None]] = set()
     loop = asyncio.get_running_loop()
     sessions: list[_Session] = []
@@ -194,7 +192,7 @@ async def serve_calls(
 
 
 class _Connection(_Frames):
-    # An answer may repeat each name of all the refused commands that were asked about together.
+    # An answer may repeat every ref name of every refused command in the call.
     body_bytes_max = 16 * MESSAGE_BYTES_MAX
 
     def __init__(self) -> None:
@@ -217,7 +215,7 @@ class _Connection(_Frames):
 
 
 class CoreCalls:
-    """Stands for the Core service's stub where METHODS are called; lives in one event loop."""
+    """The edge's client for METHODS; lives in one event loop."""
 
     def __init__(self, socket_path: Path | str) -> None:
         """`socket_path` is that of the gRPC service. Connects in `connected`."""

@@ -110,7 +110,7 @@ class ClusterMetrics:
             "quorepo_join_tokens_total", "Join tokens: created, used, refused.",
             ["outcome"], registry=registry,
         )  # fmt: skip
-        # An alert sees no increase where there was no series before.
+        # Create the series now: an alert cannot see a new series increase.
         self.join_tokens.labels("refused")
         self.wrong_disks_refused = Counter(
             "quorepo_wrong_disk_refusals_total",
@@ -259,7 +259,7 @@ class ClusterMetrics:
         self.disk_full = gauge("disk_full", "1 below half of it: nothing is taken over either.")
 
     def snapshot_made(self, group: int, size_bytes: int, seconds: float) -> None:
-        """This node made a copy of a state for another."""
+        """Counts a snapshot that this node made for a peer."""
         self.snapshots.labels(group, "made", "ok").inc()
         self.snapshot_bytes.labels(group, "made").inc(size_bytes)
         self.snapshot_seconds.labels("made").observe(seconds)
@@ -279,7 +279,7 @@ class ClusterMetrics:
 
     def peer(self, node: str) -> PeerCounters:
         """The counters of one peer; `node` is its name, which survives a new disk."""
-        self.wrong_disks_refused.labels(node)  # an alert sees no increase where there was no series
+        self.wrong_disks_refused.labels(node)  # an alert cannot see a new series increase
         return PeerCounters(
             messages_sent=self.peer_messages.labels(node, "sent"),
             messages_received=self.peer_messages.labels(node, "received"),
@@ -291,7 +291,7 @@ class ClusterMetrics:
         )
 
     def peer_left(self, node: str) -> None:
-        """No connection to `node` is wanted any more: that there is none is no fault."""
+        """Stops reporting `node` as disconnected, because it is no longer a peer."""
         self.peer_connected.remove(node)
         self.peer_direct.remove(node)
 
@@ -336,7 +336,7 @@ class ClusterMetrics:
         for role, votes in (("voter", True), ("learner", False)):
             count = sum(replica.votes is votes for replica in status.replicas)
             self.replicas.labels(group, role).set(count)
-        # Lag is the leader's knowledge: an old leader's last word must not linger.
+        # Only the leader knows the lag, so a former leader must drop its values.
         known = status.replicas if status.role == "leader" else ()
         for node in self._lagging.pop(group, set()) - {replica.node for replica in known}:
             self.raft_replica_lag.remove(group, node)

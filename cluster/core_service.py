@@ -155,7 +155,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         if self._driver is None or request.group not in self._stores:
             # Nothing was proposed: the edge may tell its client "certainly not applied".
             return _not_applied(self._not_serving(request.group), _TRY_AGAIN)
-        # What is wrong in any state must never get into a log: every replica would end on it.
+        # A malformed command must never get into a log: every replica would exit on it.
         payload = request.encoded_command
         command = check_command(payload, request.group)
         if command.HasField("prune") and (why := await self._why_wrong(request.group, command)):
@@ -164,9 +164,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
         return _response(await self._driver.propose(request.group, command, timeout_s, payload))
 
     async def _why_wrong(self, group: int, command: log_pb2.Command) -> str:
-        """This node's verdict on a prune before it is proposed: the less time there is between
-        its revision and its place in the log, the fewer pushes overtake it.
-        """
+        """Checks a prune on this node; returns why it is wrong, or "". The check runs right before
+        the proposal, so that few pushes can overtake the prune."""
         assert self._checks is not None
         try:
             await self._checks.check(group, command.prune)
@@ -191,7 +190,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         return core_pb2.CoreReadIndexResponse(positions=positions)
 
     def _ask_together(self, groups: Sequence[int], timeout_s: float) -> dict[int, Future[int]]:
-        """The first attempt of all groups, in one step of the Raft thread."""
+        """Starts the first attempt for all groups in one step of the Raft thread."""
         wanted = [group for group in dict.fromkeys(groups) if group in self._stores]
         if self._host is None or not wanted:
             return {}
@@ -247,7 +246,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
     async def _replicate_replacement(
         self, request: core_pb2.ReplicatePackRequest, need: PackNeed
     ) -> Sequence[str]:
-        """This node's own verdict first, then the others'. Raises Rejected, Unavailable."""
+        """Checks the replacement here, then on the other replicas. Raises Rejected, Unavailable."""
         assert self._driver is not None
         assert self._checks is not None
         command = request.replacement
@@ -290,7 +289,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
             await _refuse(context, grpc.StatusCode[error.grpc_code], error)
 
     def own_status(self) -> core_pb2.CoreStatus:
-        """This node's own view, without asking anybody."""
+        """This node's own status; it asks no peer."""
         status = self._describe()
         if self._host is not None:
             groups = [self._host.status(group) for group in sorted(self._stores)]

@@ -40,4 +40,4 @@ class CoreSettings:
     retention: Retention
     limits: StorageLimits
     serve_without_majority: bool  # git.serve_without_majority
-    on_change: Callable[[], None] = lambda: None  # something that an edge may read has changed
+    on_change: Callable[[], None] = lambda: None  # announces changes to the edge

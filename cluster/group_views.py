@@ -1,6 +1,6 @@
-"""The engine's picture of a group in the words of the API, and several nodes' pictures as one.
+"""Converts a group's status to API messages, and merges the views of several nodes.
 
-Must not know where the pictures come from.
+Must not know where the views come from.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ def group_status_message(status: GroupStatus, me: str) -> core_pb2.CoreGroupStat
 
 
 def node_view(status: core_pb2.CoreStatus) -> core_pb2.CoreNodeView:
-    """What a node says of itself, without what it says of the others."""
+    """A node's report on itself, without its view of the other nodes."""
     view = core_pb2.CoreNodeView(
         node=status.node,
         replica_id=status.replica_id,
@@ -76,7 +76,7 @@ def node_view(status: core_pb2.CoreStatus) -> core_pb2.CoreNodeView:
 
 
 def merge_peers(status: core_pb2.CoreStatus, peers: Sequence[core_pb2.CoreStatus]) -> None:
-    """Fills in what each replica says of itself, and takes the newest leader's word on the rest."""
+    """Adds each replica's report on itself, and takes the rest from the newest leader."""
     for group in status.groups:
         views = {p.replica_id: g for p in peers for g in p.groups if g.group == group.group}
         newest = max(views.values(), key=lambda view: (view.term, bool(view.leader)), default=group)
@@ -106,8 +106,7 @@ def merge_peers(status: core_pb2.CoreStatus, peers: Sequence[core_pb2.CoreStatus
 def _take_leaders_word(
     group: core_pb2.CoreGroupStatus, views: dict[str, core_pb2.CoreGroupStatus]
 ) -> None:
-    """The members are those that the newest leader's log has: the replica that answers here may
-    have been removed, or be new."""
+    """Takes the members from the newest leader, because this replica may be new or removed."""
     leaders = [view for view in views.values() if view.role == "leader"]
     leader = max(leaders, key=lambda view: view.term, default=None)
     if leader is None or leader.term < group.term or group.role == "leader":

@@ -1,9 +1,8 @@
-"""From one request to one answer: replicate its packs, propose it, ask again until certain.
+"""Turns one request into one answer: copies its packs, proposes it, and retries.
 
-An attempt ends as applied, certainly not applied, or unknown. A request was not applied only if
-every attempt was not; after one unknown attempt only "applied" can still be certain. All attempts
-carry the same request id, so however many of them reach the log, one is applied and the others are
-given its result.
+An attempt ends as applied, certainly not applied, or unknown; `Certainty` says what that means for
+the request. All attempts carry the same request id. If several reach the log, the first is applied
+and the others get its result.
 """
 
 from __future__ import annotations
@@ -35,12 +34,12 @@ log = logging.getLogger(__name__)
 _RETRY_INTERVAL_S = 0.02
 _REPLACEMENT_ATTEMPTS = 4
 _REPLACEMENT_RETRY_S = 0.5
-# One attempt never waits longer than this for a verdict: a lost leader shows much earlier.
+# The longest wait for one attempt. A lost leader is noticed much earlier.
 _ATTEMPT_TIMEOUT_S = 5.0
 # A leader whose disk is full hands over to another, if there is one with room.
 _DISK_FULL_RETRIED_S = 2.0
-# Copies to one replica that go on when nobody waits for them any more: each holds 1 to 2 MiB and
-# two files, for half a minute and longer where the replica stands still.
+# The most copies to one replica that continue after their request has ended. Each holds 1 to 2 MiB
+# and two files, for half a minute or more if the replica hangs.
 _LEFT_COPIES_MAX = 8
 _NOT_RETRIED = frozenset({"too-large", "denied", "stopped"})
 
@@ -83,10 +82,10 @@ class ProposalDriver:
         command_bytes_max: int = sys.maxsize,
         log_time_ms: Callable[[int], int] = lambda group: 0,
     ) -> None:
-        """Without `levels` every command may be proposed at once. `log_time_ms(group)` is that of
+        """Without `levels`, no command is held back. `log_time_ms(group)` gives the log time of
         this node's state.
 
-        Packs leave a command that would be larger than `command_bytes_max` with them.
+        The driver takes the packs out of a command that is larger than `command_bytes_max`.
         """
         self._host = host
         self._stager = stager
@@ -125,8 +124,8 @@ class ProposalDriver:
             forget_work(token)
 
     async def propose_own(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
-        """The same for a command that no client asked for. It is dated by this node's clock; where
-        that is off by hours, by the log's own time, which the refused attempt has brought here."""
+        """Proposes a command of the node itself. If apply refuses it because this node's clock is
+        off by hours, retries with the log time, which the refused entry has updated."""
         answer = await self.propose(group, command, timeout_s)
         rejection = log_pb2.Rejection() if answer.result is None else answer.result.rejection
         if rejection.reason != log_pb2.REJECTION_REASON_REQUEST_EXPIRED:
@@ -205,8 +204,8 @@ class ProposalDriver:
                 self._leave(replica, task)
 
     def _leave(self, replica: str, copy: asyncio.Task[object]) -> None:
-        """Nobody waits for this copy any more. What ends here, the replica fetches by itself when
-        the entry comes (`gate.py`)."""
+        """Lets a copy continue in the background, or cancels it if too many do. The replica then
+        fetches the pack when the entry arrives (cluster/packs/gate.py)."""
         left = self._left.setdefault(replica, set())
         if len(left) >= _LEFT_COPIES_MAX:
             copy.cancel()
@@ -247,8 +246,8 @@ class ProposalDriver:
     async def replicate_replacement(
         self, group: int, need: PackNeed, command: log_pb2.Command, timeout_s: float
     ) -> Sequence[str]:
-        """Copies a pack that is to replace others to every replica that can be reached; each
-        answers once it has checked it, so that `command` holds up nobody's log afterwards.
+        """Copies a replacement pack to every reachable replica. Each replica checks the pack before
+        it answers, so that `command` does not hold up its log later.
 
         Returns the names of the nodes that hold it. Raises Rejected when a replica finds it wrong,
         Unavailable when no majority with the leader has it in `timeout_s` seconds. Either way
@@ -305,7 +304,7 @@ class ProposalDriver:
                 task.add_done_callback(self._finished)
 
     async def _stage_patiently(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
-        """A replica that is a little behind can't judge a replacement yet."""
+        """Retries, because a replica that lags cannot check a replacement yet."""
         for _ in range(_REPLACEMENT_ATTEMPTS - 1):
             try:
                 await self._stager.stage(peer, header)

@@ -1,6 +1,5 @@
-"""What keeps this node's replicas within bounds: log compaction, snapshots both ways, the sweep of
-files that nobody needs, the watch over the disk. Puts these parts together; each is its own module.
-"""
+"""Assembles the upkeep of this node's replicas: log compaction, sending and receiving snapshots,
+the sweep of unused files, and the disk watch. Each part has its own module."""
 
 from __future__ import annotations
 
@@ -35,11 +34,11 @@ __all__ = ["ReplicaUpkeep"]
 log = logging.getLogger(__name__)
 
 _APPLIED_EVERYWHERE_S = 2.0  # after one replica has applied an entry
-_REPAIR_INTERVAL_S = 60.0  # between two looks for packs that the disk lost
+_REPAIR_INTERVAL_S = 60.0  # between searches for packs that the disk lost
 
 
 class ReplicaUpkeep:
-    """Made before the engine, which is told of `receiver`; works once the engine is there."""
+    """Created before the engine, which needs `receiver`; it starts work once the engine exists."""
 
     def __init__(
         self,
@@ -57,8 +56,7 @@ class ReplicaUpkeep:
         on_fatal: Callable[[BaseException], None],
         pack_sources: Callable[[int, str], Sequence[PeerAddress]],
     ) -> None:
-        # Whoever uses a store for longer than a moment holds its group's lock: a snapshot closes
-        # the store and puts another in its place.
+        # A long use of a store must hold the group's lock, because a snapshot replaces the store.
         layouts, stores, space = disk.layouts, disk.stores, disk.space
         self._probe = probe
         self._locks = {group: asyncio.Lock() for group in layouts}
@@ -114,7 +112,7 @@ class ReplicaUpkeep:
             group.catch_up.doing = "disk full"
 
     def work(self, host: RaftHost) -> dict[str, Coroutine[Any, Any, None]]:
-        """What runs for as long as the node does, by name."""
+        """The tasks that run as long as the node does, by name."""
         self.receiver.host = host
         compactor = Compactor(
             host=host,
@@ -164,12 +162,12 @@ class ReplicaUpkeep:
         }
 
     def _note_difference(self, group: int, repository_id: str) -> None:
-        """Apply met a checksum that is not that of the proposer's node. On the apply thread."""
+        """Called on the apply thread when a checksum differs from the proposer's."""
         self._metrics.state_differences.labels(group).inc()
         self._loop.call_soon_threadsafe(self._compare_soon, group, repository_id)
 
     def _compare_soon(self, group: int, repository_id: str) -> None:
-        """A majority decides whose state is wrong, once all are likely to be at one revision."""
+        """Waits until the replicas are likely at one revision, then compares their states."""
         self.compare_now.name((group, repository_id))
         if self._comparing is None or self._comparing.when() < self._loop.time():
             log.error(
@@ -179,22 +177,22 @@ class ReplicaUpkeep:
             self._comparing = self._loop.call_later(_APPLIED_EVERYWHERE_S, self.compare_now.set)
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
-        """Starts a pass over the packs, or tells of it. Raises Unavailable."""
+        """Starts a pass over the packs, or reports its progress. Raises Unavailable."""
         if self._scrub is None:
             raise Unavailable("this node is only starting")
         answer = await self._scrub.verify(request)
         if request.fingerprints:
             found = await asyncio.to_thread(fingerprints, self._layouts, request)
             answer.fingerprints.extend(found)
-        if request.start:  # only now: what this node finds may end it, and it has to answer first
+        if request.start:  # answer first: the comparison may end this node
             self.compare_now.name(*((one.group, one.repository_id) for one in request.repositories))
             self.compare_now.set()
         return answer
 
     def installs_snapshot(self) -> bool:
-        """Whether a group of this node is being brought up by a snapshot."""
+        """Whether a group of this node is catching up from a snapshot."""
         return any(self.receiver.active(group) for group in self._layouts)
 
     async def close(self) -> None:
-        """Ends what is on its way; before the engine stops."""
+        """Ends the running transfers. Call it before the engine stops."""
         await self.receiver.close()

@@ -1,6 +1,6 @@
-"""What a node says of itself: its phase, its replicas' state, its metrics.
+"""A node's report on itself: its phase, the state of its replicas, and its metrics.
 
-Owns the words. Must not know who asks, nor change anything.
+Must not know the caller, and changes nothing.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ __all__ = ["SelfView"]
 
 @dataclasses.dataclass(slots=True, kw_only=True)
 class SelfView:
-    """One node's picture of itself; the parts that come with the groups are None before."""
+    """One node's view of itself. Parts that need the groups are None until the groups run."""
 
     groups: Sequence[int]
     version: str
@@ -65,7 +65,7 @@ class SelfView:
         )
 
     def _serves_without_majority(self) -> bool:
-        """A replica that knows of something it lacks is no copy to show to anybody, however old."""
+        """A replica that is known to be incomplete must not serve even stale reads."""
         if not self.serve_without_majority or self.wrong_disk is not None or self.host is None:
             return False
         if self._is_removed() or not self._votes_everywhere():

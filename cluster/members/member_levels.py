@@ -1,7 +1,7 @@
 """Two versions in one cluster: what may be proposed while some members run the older program.
 
-Owns the comparison of what a command needs with what the members told, and when the cluster's level
-may rise (cluster/state/levels.py has the levels). Must not know how a command is proposed.
+Compares a command's level with the levels that the members registered, and decides when the
+cluster's level may rise (cluster/state/levels.py). Must not know how a command is proposed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Held:
     """Why a command must not be proposed now."""
 
     reason: str
-    passes: bool  # the members are only about to tell what they know
+    passes: bool  # waiting may help: no member is known to be too old
 
 
 class Levels:
@@ -35,10 +35,10 @@ class Levels:
         self._told: dict[str, int] = {}  # of the members that registered
         self._versions: dict[str, str] = {}
         self._silent: list[str] = []  # members that did not
-        self._busy = True  # nothing was read yet, or somebody comes
+        self._busy = True  # nothing was read yet, or a node is joining
 
     def update(self, wanted: Intentions, configurations: Iterable[log_pb2.Configuration]) -> None:
-        """Takes in what this node's directory says, and who the members are."""
+        """Reads the members' levels from the directory's state and the configurations."""
         self.cluster = max(self.cluster, wanted.level)
         members = {r.replica_id: r.node for c in configurations for r in c.replicas}
         rows = {name: version for name, replica, version in wanted.registered if replica in members}
@@ -48,7 +48,7 @@ class Levels:
         self._busy = wanted.running is not None and wanted.running.comes
 
     def may_rise_to(self) -> int:
-        """The level that all members have by now; 0 while it is the cluster's already."""
+        """The level that all members know; 0 if the cluster cannot rise now."""
         if self._silent or self._busy or not self._told:
             return 0
         common = min(self.own, *self._told.values())

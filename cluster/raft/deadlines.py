@@ -1,9 +1,7 @@
-"""Everything in the engine that waits, and when it stops waiting. Knows nothing of what is waited
-for.
+"""The engine's waits and their deadlines. Must not know what a caller waits for.
 
-Owns: what all who wait have in common, and the waits of one group by deadline. Defect of pysyncobj:
-290 of 20,263 callbacks were never called under connection resets; here every wait ends by its
-deadline at the latest.
+Every wait ends by its deadline at the latest. pysyncobj, in contrast, never calls some callbacks
+when a connection is reset.
 """
 
 from __future__ import annotations
@@ -24,7 +22,7 @@ _COMPACT_ABOVE = 1024  # entries in the heap below which dead ones may stay
 
 
 class Wait(Generic[T]):
-    """Somebody on another thread waits for `future`, and cannot cancel it."""
+    """A caller on another thread waits for `future`, and cannot cancel it."""
 
     late = "the node did not answer in time"
 
@@ -69,7 +67,7 @@ class Deadlines:
             self._compact_at = max(_COMPACT_ABOVE, 2 * len(self._heap))
 
     def next(self) -> float:
-        """The earliest deadline of anybody who still waits; infinite when nobody does."""
+        """The earliest deadline of an open wait; infinite if no wait is open."""
         while self._heap and self._heap[0][2].done:
             heapq.heappop(self._heap)
         return self._heap[0][0] if self._heap else math.inf

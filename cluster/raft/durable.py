@@ -129,7 +129,7 @@ class DirectoryLock:
         """Takes the lock, waiting up to `wait_s` seconds for another holder to go.
 
         Raises:
-            Unavailable: somebody else holds it still; their process id is in the message.
+            Unavailable: another process still holds it; its id is in the message.
             FatalError: the lock file cannot be opened.
         """
         self._path = path

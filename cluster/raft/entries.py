@@ -73,7 +73,7 @@ def is_command(data: bytes) -> bool:
 
 
 def is_configuration(data: bytes) -> bool:
-    """Whether the entry changes who the replicas are."""
+    """Whether the entry changes the set of replicas."""
     return data[0] == CONFIGURATION
 
 
@@ -83,8 +83,7 @@ def payload_of(data: bytes) -> bytes:
 
 
 def decode_configuration(data: bytes) -> log_pb2.Configuration:
-    """The configuration in an entry. Raises ValueError when it does not parse or nobody would
-    vote."""
+    """The configuration in an entry. Raises ValueError if it does not parse or has no voter."""
     try:
         configuration = log_pb2.Configuration.FromString(payload_of(data))
     except DecodeError as error:

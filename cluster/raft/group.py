@@ -19,6 +19,8 @@ of its constructor, so it can call only parts that stand above it in this table.
     snapshots    cutting the log, installing a snapshot     elections, membership, appending,
                                                             reads, commands
 
+`commands` is in cluster/raft/proposing.py, and `membership` in cluster/raft/reconfiguration.py.
+
 The five `Hooks` are the only calls in the other direction. pysyncobj makes them during its tick and
 when the role changes; `elections` also calls `become_leader` when it has counted a majority.
 

@@ -291,8 +291,8 @@ class Journal:
     def restart_at(self, group: int, index: int, term: int, data: bytes) -> None:
         """Removes all entries of `group` and begins anew with one; durable on return.
 
-        A crash leaves the old log, an empty one, or the new one: whoever calls this has a record of
-        its own by which it calls it again.
+        A crash leaves the old log, an empty log, or the new log. The caller must keep its own
+        record, so that it can repeat the call.
         """
         self._check_usable()
         log = self._log(group)

@@ -262,7 +262,7 @@ def _apply(log: LogIndex, record: Record, segment: int) -> str:
 
 
 def _check_complete(segments: dict[int, Segment], logs: dict[int, LogIndex]) -> None:
-    """Every entry must be in a segment that is there; somebody may have removed old ones."""
+    """Checks that every entry's segment exists; an operator may have removed old segments."""
     for group, log in sorted(logs.items()):
         if not log.is_complete:
             first = min(segments)

@@ -1,10 +1,9 @@
-"""When a call is tried again, and what it means when it is not: no network in here.
+"""Decides when a call is retried, and which error it ends with. Uses no network.
 
-A call that changes something carries one request id in all its attempts, so a repeat is harmless.
-Once an attempt may have happened, only an answer to a repeat that knows of the first can settle it:
-success, or a refusal that is found after the request id was looked up. A node that is too busy or
-has no leader says nothing of the first, nor does "no such repository": it may have been deleted
-since.
+A write carries one request id in all its attempts, so a repeat is harmless. After an attempt with
+an unknown outcome, only two answers are certain: success, and a refusal found after the request id
+was looked up. "Busy" and "no leader" say nothing about the earlier attempt. Neither does "no such
+repository", because the repository may have been deleted since.
 """
 
 from __future__ import annotations
@@ -48,7 +47,7 @@ _SETTLES_A_DOUBT = (
 _TRANSPORT_CODES = frozenset(
     {"UNAVAILABLE", "DEADLINE_EXCEEDED", "UNKNOWN", "INTERNAL", "CANCELLED", "RESOURCE_EXHAUSTED"}
 )
-# What is wrong with one node's disk is no matter of the others.
+# These reasons concern one node's disk, so another node may succeed.
 _OF_ONE_DISK = frozenset({"DAMAGED_PACK", "STORAGE_FULL"})
 # Reasons that may lie in the node that was asked.
 OF_ONE_NODE = _OF_ONE_DISK | {"TRANSPORT", "UNAVAILABLE"}
@@ -60,8 +59,8 @@ class Attempts:
     def __init__(
         self, timeout_s: float, attempt_timeout_s: float, nodes: int, request_id: str = ""
     ) -> None:
-        """`nodes`: how many endpoints there are; the first round over them is quick.
-        `request_id`: of a call that changes something."""
+        """`nodes` is the number of endpoints; the first round over them is quick. Only a write has
+        a `request_id`."""
         self._deadline = time.monotonic() + timeout_s
         self._attempt_timeout_s = attempt_timeout_s
         self._nodes = nodes
@@ -79,7 +78,7 @@ class Attempts:
         return max(0.001, min(self.time_left_s(), self._attempt_timeout_s))
 
     def failed(self, error: ApiError) -> float:
-        """An attempt failed: the seconds to wait before the next one.
+        """Records a failed attempt; returns the seconds to wait before the next attempt.
 
         Raises:
             ApiError: there is no next one.
@@ -121,10 +120,10 @@ class Attempts:
         return unknown
 
     def of_one(self, request_id: str, refusal: ApiError | None = None) -> ApiError:
-        """What became of one of several requests that the call carried.
+        """The error for one of several requests that the call carried.
 
         Args:
-            refusal: the last answer's, of this request; None: the call ended as OutcomeUnknown.
+            refusal: this request's last refusal; None if the call ended as OutcomeUnknown.
         """
         if refusal is not None and not self._leaves_a_doubt(refusal):
             return refusal
@@ -146,7 +145,7 @@ class Attempts:
         )
 
     def _may_be_repeated(self, error: ApiError) -> bool:
-        """Of an error after which nothing is in doubt."""
+        """Whether an attempt that certainly changed nothing is worth repeating."""
         if error.reason in _OF_ONE_DISK:
             return self._bad_disks < self._nodes
         if isinstance(error, Unavailable):

@@ -1,9 +1,8 @@
 """Proposals that an edge makes in the same moment travel to the core in one call.
 
-Owns which commands may share a call, and how large one gets. Each keeps its own answer: whoever
-proposes sees no difference to a call of its own. A call that breaks breaks for all commands in it,
-and each of its proposers draws the conclusion that it would draw alone. Must not know what may be
-concluded.
+Owns which commands may share a call, and the size of a call. Each command gets its own answer. If a
+call breaks, every proposer in it gets the error, as if it had called alone. Must not know what a
+proposer concludes from that.
 """
 
 from __future__ import annotations
@@ -30,7 +29,7 @@ def beside_the_log(packs: Sequence[log_pb2.PackAddition]) -> list[log_pb2.PackAd
 
 
 class ProposalBatches:
-    """Lives in one event loop."""
+    """Collects proposals and sends them together; lives in one event loop."""
 
     def __init__(self, calls: CoreCalls, limits: ProposalsSection) -> None:
         self._calls = calls
@@ -39,8 +38,8 @@ class ProposalBatches:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def may_share(self, command: log_pb2.Command, size_bytes: int) -> bool:
-        """Whether a command is small and waits for nothing but the log: one with packs beside it
-        may wait for them, and would hold up the others' answers."""
+        """Whether a command is small and waits only for the log. A command with separate packs may
+        wait for them, and would delay the other answers."""
         return (
             command.WhichOneof("kind") == "transaction"
             and not beside_the_log(command.transaction.packs_added)
@@ -50,7 +49,7 @@ class ProposalBatches:
     async def propose(
         self, request: core_pb2.ProposeRequest, timeout_s: float
     ) -> core_pb2.ProposeResponse:
-        """The answer to one command, which `may_share` a call.
+        """Sends a command that `may_share` a call, and returns its answer.
 
         Raises:
             InvalidArgument: it must not get into a log.
@@ -62,7 +61,7 @@ class ProposalBatches:
             loop.call_soon(self._send)  # behind everything that is ready to run now
         self._waiting.append((request, timeout_s, answer))
         try:
-            async with asyncio.timeout(timeout_s):  # others of the call may have more patience
+            async with asyncio.timeout(timeout_s):  # the shared call may have a later deadline
                 return await answer
         except TimeoutError:
             return core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_UNKNOWN, reason="timeout")
@@ -87,7 +86,7 @@ class ProposalBatches:
 
     async def _call(self, batch: list[_Waiting]) -> None:
         try:
-            # The core ends each at its own deadline; the call waits for the most patient one.
+            # The core ends each command at its own deadline; the call waits for the latest.
             timeout_s = max(one[1] for one in batch)
             if len(batch) == 1:
                 response = await self._calls.call(batch[0][0], timeout_s)
@@ -107,7 +106,7 @@ class ProposalBatches:
 
 
 def _tell(answer: _Answer, told: core_pb2.ProposeResponse | Exception) -> None:
-    """Whoever asked may have gone."""
+    """Sets the answer, unless its caller has stopped waiting."""
     if answer.done():
         return
     if isinstance(told, Exception):

@@ -62,9 +62,9 @@ __all__ = [
 PROPOSE_TIMEOUT_S = 10.0  # for a command to be applied, where the caller has no deadline
 _RETRY_PAUSE_S = 0.05
 _REPLACEMENT_PAUSE_S = 2.0
-_ANSWER_MARGIN_S = 0.5  # the core is given its deadline, and this much more to say how it ended
+_ANSWER_MARGIN_S = 0.5  # extra time for the core's answer after its deadline
 
-# Steps between the two groups: what a request wants was not done by one of them.
+# These commands only keep the two groups in step; none of them is the change that a client wants.
 _MERE_STEPS = ("reserve_path", "release_path", "bury_repository")
 
 _Response = TypeVar("_Response")
@@ -113,7 +113,7 @@ class Core(Protocol):
     async def identify_node(
         self, node: str, peer_address: str, timeout_s: float
     ) -> core_pb2.IdentifyNodeResponse:
-        """Who waits at an address of the peer network; see `CoreClient.identify_node`."""
+        """Asks which node listens at a peer address; see `CoreClient.identify_node`."""
 
     async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
         """Every node's pass over its packs; see `CoreClient.verify`."""
@@ -131,8 +131,8 @@ class CoreClient:
     """A `Core` reached over the node's private unix socket; survives restarts of the core."""
 
     def __init__(self, socket_path: Path | str, proposals: ProposalsSection | None = None) -> None:
-        """Connects lazily. `socket_path` must fit in 107 bytes, as Linux has it. `proposals`:
-        what may share a call; the defaults where it is None."""
+        """Connects lazily. Linux limits `socket_path` to 107 bytes. `proposals` limits shared
+        calls; None means the defaults."""
         self._socket_path = str(socket_path)
         self._channel = grpc.aio.insecure_channel(
             f"unix:{self._socket_path}",
@@ -237,8 +237,8 @@ class CoreClient:
     ) -> Sequence[str]:
         """Copies a pack from this node's quarantine to a majority, the leader included.
 
-        With `replacement`, the command by which it will replace others: to all replicas that can
-        be reached, and each of them checks it against those others first.
+        `replacement` is the command by which the pack will replace other packs. With it, the pack
+        goes to every reachable replica, and each replica checks it against those packs.
 
         Returns:
             The names of the nodes that hold it durably.
@@ -262,7 +262,7 @@ class CoreClient:
             )
             return answer
 
-        # Every replica reads the whole pack: that is not asked for again and again.
+        # Every replica reads the whole replacement, so retry it less often.
         pause_s = _RETRY_PAUSE_S if replacement is None else _REPLACEMENT_PAUSE_S
         response = await self._until_answered(call, timeout_s, pause_s)
         return tuple(response.replicas)
@@ -270,9 +270,9 @@ class CoreClient:
     async def status(
         self, timeout_s: float = 5.0, *, this_node_only: bool = False
     ) -> core_pb2.CoreStatus:
-        """What the core says of itself and of every group.
+        """Returns the status of the core and of every group.
 
-        `this_node_only` spares the other nodes, whose own views are asked for otherwise.
+        The core also asks the other nodes for their views, unless `this_node_only` is set.
 
         Raises:
             Unavailable: no core within `timeout_s`.
@@ -290,7 +290,7 @@ class CoreClient:
     async def create_join_token(
         self, node: str, lifetime_s: float, actor: str, timeout_s: float
     ) -> core_pb2.CoreJoinTokenResponse:
-        """A token with which one node may join. One that is made and not told is never used.
+        """Creates a token for one node to join. A retry is harmless: a lost token is never used.
 
         Raises:
             InvalidArgument, Rejected: not with this name or time, or not on this node.
@@ -330,7 +330,7 @@ class CoreClient:
     async def identify_node(
         self, node: str, peer_address: str, timeout_s: float
     ) -> core_pb2.IdentifyNodeResponse:
-        """Who waits at an address of the peer network; `problem` says when nobody does.
+        """Asks which node listens at a peer address; `problem` is set if no node answers.
 
         Raises:
             Unavailable: no core within `timeout_s`.
@@ -348,7 +348,7 @@ class CoreClient:
         return await self._until_answered(call, timeout_s)
 
     async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
-        """Starts every node's pass over its packs, or tells of it. Raises Unavailable."""
+        """Starts or reports every node's pass over its packs. Raises Unavailable."""
 
         async def call(deadline: _Deadline) -> core_pb2.CoreVerifyResponse:
             answer: core_pb2.CoreVerifyResponse = await self._stub.Verify(
@@ -381,7 +381,7 @@ class CoreClient:
         return await self._until_answered(call, timeout_s)
 
     async def _connected(self, deadline: _Deadline) -> bool:
-        """Waits for the core. False at the deadline: then nothing was sent, which is certain."""
+        """Waits for the core. Returns False at the deadline; nothing was sent then."""
         if self._calls.is_connected:
             return True
         try:
@@ -414,7 +414,7 @@ class CoreClient:
 
 
 def _asked_as() -> bytes:
-    """The request that this task works for: the lines of other processes and nodes name it."""
+    """The id of this task's request, for the log lines of other processes and nodes."""
     work = current_work()
     return b"" if work is None else work.request_id
 

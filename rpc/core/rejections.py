@@ -1,4 +1,4 @@
-"""What a rejection of the log is called towards clients: an error of the tree for each reason."""
+"""Maps each reason for which apply rejects a command to the error that a client gets."""
 
 from __future__ import annotations
 
@@ -36,9 +36,10 @@ class Reverify(Rejected):
 
 
 class RequestExpired(OutcomeUnknown):
-    """By its id the request was made before, or after, the time in which requests are remembered.
+    """The time in the request's id is outside the window in which requests are remembered.
 
-    It repeats an old one, or a clock is off; whoever made the id just now knows which."""
+    Either the request repeats an old request, or a clock is off. Only the client knows which.
+    """
 
     def __init__(self, message: str) -> None:
         super().__init__(
@@ -61,7 +62,7 @@ class PacksChanged(Rejected):
 
 
 class NeededAgain(Rejected):
-    """A push since needs what a prune would drop: look again, build again."""
+    """A later push needs objects that the prune would drop: compute the prune again."""
 
     reason = "NEEDED_AGAIN"
 
@@ -91,7 +92,7 @@ class RetentionOver(Rejected):
 
 
 class Overtaken(Rejected):
-    """Somebody else buried the repository since: look again."""
+    """Another request has buried the repository since: read its state again."""
 
 
 class MembersTooOld(Rejected):

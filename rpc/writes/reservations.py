@@ -7,12 +7,12 @@ between two of them is repaired by the next request for the same path:
     create     reserve the path, create the repository   the reservation alone means nothing
     delete     delete the repository, release the path   the tombstone means "not found"
     rename     one path for another, in one entry
-    free       bury the repository, release the path     done by whoever wants a path that was left
+    free       bury the repository, release the path     done by the next request for that path
     take back  bury it, reserve a path, undelete it      as after a creation
 
-Others may be at the same repository meanwhile: a slow deletion still has to release the path that
-it was just taken back to. So each of them goes by the revision of the tombstone that it has seen
-or, burying the repository, made: both groups refuse an older one (`Overtaken`).
+Requests may race: a slow deletion may be about to release the path of a repository that was just
+restored. So each step carries the revision of the tombstone that its request saw or made, and both
+groups refuse an older revision (`Overtaken`).
 """
 
 from __future__ import annotations
@@ -57,17 +57,17 @@ class Reservation:
 
 
 class Reservations:
-    """Gives paths to repositories that come, and takes them from those that went."""
+    """Gives paths to new repositories, and frees the paths of deleted repositories."""
 
     def __init__(self, core: Core, holder: Callable[[str], Awaitable[Reservation | None]]) -> None:
-        """`holder` tells, after the read index, what a path names."""
+        """`holder(path)` returns the path's reservation from a linearizable read."""
         self._core = core
         self._holder = holder
 
     async def reserve(
         self, path: str, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
     ) -> Reservation:
-        """Makes a normalized path name a repository id; gives the id that it names already.
+        """Reserves a normalized path for a new repository id, or returns its existing reservation.
 
         Raises:
             Unavailable: not reserved, or not known to be: either way nothing exists because of it.
@@ -83,8 +83,8 @@ class Reservations:
         command_for: Callable[[str, int], log_pb2.Command],
         timeout_s: float = PROPOSE_TIMEOUT_S,
     ) -> log_pb2.Result:
-        """Reserves the path and proposes what makes the repository: `command_for(id, attempt)`, a
-        request of its own in every attempt.
+        """Reserves the path and proposes `command_for(id, attempt)`, which creates the repository.
+        Each attempt must be a separate request.
 
         Raises:
             AlreadyExists: the path names a repository, made by another request.
@@ -107,8 +107,8 @@ class Reservations:
     async def free(
         self, place: Reservation, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
     ) -> bool:
-        """Releases the path of a repository that is gone, or never came to be. False: it lives
-        there.
+        """Releases the path of a repository that was deleted or never created. Returns False if the
+        repository exists at that path.
 
         Raises:
             Unavailable: not freed, or not known to be; asking again is harmless.
@@ -142,9 +142,9 @@ class Reservations:
         tombstone = result.repository.revision.counter
         try:
             await self._release(place, tombstone, origin.step("release"), timeout_s)
-        except QuorepoError as error:  # it is gone all the same
+        except QuorepoError as error:  # the repository is deleted anyway
             log.warning(
-                "path not released, whoever wants it will",
+                "path not released; the next request for it will release it",
                 extra=fields(path=place.path, error=str(error)),
             )
 
@@ -156,7 +156,7 @@ class Reservations:
         origin: Origin,
         timeout_s: float = PROPOSE_TIMEOUT_S,
     ) -> log_pb2.Result:
-        """Gives the repository another path. It was seen living at revision `counter`.
+        """Gives the repository another path. The caller saw it exist at revision `counter`.
 
         Raises:
             NotFound: the path does not name the repository, or it was deleted since.
@@ -228,7 +228,7 @@ class Reservations:
     async def _reserve(
         self, place: Reservation, tombstone: int, origin: Origin, timeout_s: float
     ) -> Reservation:
-        """Gives the place as it is then, of another repository maybe."""
+        """Returns the path's reservation, which may belong to another repository."""
         command = origin.command()
         command.reserve_path.path = place.path
         command.reserve_path.repository_id = place.repository_id
@@ -240,7 +240,7 @@ class Reservations:
     async def _release(
         self, place: Reservation, tombstone: int, origin: Origin, timeout_s: float
     ) -> None:
-        """Frees the path, if it still names that repository, and by no newer tombstone."""
+        """Frees the path, unless it now names another repository or has a newer tombstone."""
         command = origin.command()
         command.release_path.path = place.path
         command.release_path.repository_id = place.repository_id
@@ -253,7 +253,7 @@ class Reservations:
     async def _settle(
         self, group: int, command: log_pb2.Command, timeout_s: float
     ) -> log_pb2.Result:
-        """One of the steps that mean nothing to readers: whether it was taken need not be known."""
+        """Proposes a step that readers cannot see, so an unknown outcome counts as Unavailable."""
         try:
             return await self._core.propose(group, command, timeout_s)
         except OutcomeUnknown as error:
@@ -264,9 +264,9 @@ class Reservations:
 
 
 async def _attempts(timeout_s: float) -> AsyncIterator[tuple[int, float]]:
-    """Counts from 0 until the time is over, and tells what is left of it, in seconds.
+    """Yields each attempt's number and the seconds left, until the time is over.
 
-    The pauses grow, by chance: else two who take the same path from each other might never end.
+    The pauses are random and grow, or two requests could take a path from each other for ever.
     """
     ends = time.monotonic() + timeout_s
     for attempt in itertools.count():
@@ -279,7 +279,7 @@ async def _attempts(timeout_s: float) -> AsyncIterator[tuple[int, float]]:
 
 
 def _busy(path: str) -> Unavailable:
-    """What to tell after the last attempt."""
+    """The error after the last attempt."""
     return Unavailable(
         f"others create, delete or take back what is at {path!r} at the same time",
         next_step="try again",

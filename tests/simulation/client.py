@@ -250,7 +250,7 @@ class Clients:
         self.attempt(request, node)
 
     def node_ended(self, node: Node) -> None:
-        """Nobody on this node is told anything any more: unknown."""
+        """Ends this node's open attempts as unknown."""
         for attempt in [attempt for attempt in self._open if attempt.node is node]:
             del self._open[attempt]
             attempt.request.open -= 1
@@ -261,7 +261,7 @@ class Clients:
     # ---- the end
 
     def settle(self) -> None:
-        """From here on everybody insists on an answer."""
+        """From now on every client retries until it has an answer."""
         self.settling = True
         for request in self.requests:
             if request.needs_answer and not request.open:
@@ -283,7 +283,7 @@ class Clients:
                 raise Violation(f"deadlines: {attempt} at {node} never got a verdict")
 
     def check_answers(self) -> None:
-        """Acknowledged is in the log and applied; a request that nobody may have applied is not."""
+        """Checks that acknowledged requests were applied, and certainly refused requests were not."""
         rules = self._cluster.rules
         for request in self.requests:
             key = (request.group, request.id)

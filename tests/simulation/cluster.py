@@ -1,7 +1,7 @@
 """The cluster of one schedule: nodes, network, clients, rules, put together by a Setting.
 
-Owns: who there is, and the end of a schedule: everything works again, and has to, in bounded
-time. What goes wrong before is faults.py's.
+Owns the set of nodes, and the end of a schedule: the faults stop, and the cluster must recover in
+bounded time. tests/simulation/faults.py owns the faults.
 """
 
 from __future__ import annotations
@@ -73,7 +73,7 @@ class Cluster:
         return self._scratch
 
     def new_file(self) -> Path:
-        """A path that nobody has used."""
+        """An unused path."""
         self._files += 1
         return self.scratch() / str(self._files)
 
@@ -143,7 +143,7 @@ class Cluster:
     # ---- the end
 
     def heal(self) -> None:
-        """Nothing goes wrong from here on; who is down is started."""
+        """Stops the faults, and starts the nodes that are down."""
         self.healed = True
         self.network.heal()
         self.network.delay_s = (0.0002, 0.002)
@@ -169,7 +169,7 @@ class Cluster:
             raise Violation(f"{violation}: {where}") from None
 
     def _settle(self) -> None:
-        """After `heal`: a leader, a write, everybody has it, everybody has an answer."""
+        """After `heal`: waits for a leader, a write on all replicas, and all answers."""
         run_until = self.events.run_until
         for group in self.groups:
             ready = functools.partial(self._leads, group)
@@ -187,8 +187,8 @@ class Cluster:
         self._check_at_rest()
 
     def _come_to_rest(self) -> None:
-        """A write that was refused is asked for again too, until it is applied; whoever fetches its
-        pack has as long for it as for every other entry (1795544476306)."""
+        """Repeats a write, even a refused write, until it is applied. A replica gets as long to
+        fetch its pack as for any other entry (seed 1795544476306)."""
         unsettled, run_until = self.clients.unsettled, self.events.run_until
         run_until(lambda: not unsettled(), 15.0, "every request that is asked again is applied")
         for group in self.groups:

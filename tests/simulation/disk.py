@@ -40,7 +40,7 @@ class Inode:
     """One file: what reads see, and how much of it is on the disk."""
 
     data: bytearray
-    durable_bytes: int = 0  # from the beginning: what an fsync covered and nobody wrote over
+    durable_bytes: int = 0  # length of the synced prefix that was not overwritten
     disk_bytes: int = 0  # its length on the disk; zeros, behind what is durable
     lost: bool = False  # an fsync failed: what it should have written never will be
 
@@ -133,7 +133,7 @@ class VirtualDisk:
         self.space_bytes: int | None = None  # left; None: enough
         self.fail_syncs = False  # every fsync fails
         self.sync_s = 0.0  # virtual seconds that an fsync takes, at most
-        self.spent_s = 0.0  # virtual seconds spent in fsyncs; whoever drives the node takes them
+        self.spent_s = 0.0  # virtual seconds spent in fsyncs; the node collects them
         self.syncs = 0
         self._crash_at = 0  # operations until a crash; 0: none
         self._crash_after = False
@@ -164,7 +164,7 @@ class VirtualDisk:
 
     @contextlib.contextmanager
     def beside(self) -> Iterator[None]:
-        """What another thread does: whoever drives the node does not wait for its fsyncs."""
+        """Work of another thread: the node does not wait for its fsyncs."""
         spent_s = self.spent_s
         try:
             yield
@@ -270,7 +270,7 @@ class VirtualDisk:
         self._done(crash)
 
     def put(self, name: str, data: bytes) -> None:
-        """A file that somebody made durable, without a fault on the way."""
+        """Creates a durable file, without any fault."""
         inode = Inode(bytearray(data), len(data), len(data))
         self.names[name] = self._durable_names[name] = inode
 

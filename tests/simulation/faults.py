@@ -39,7 +39,7 @@ class Faults:
             self.cluster.events.note(f"fault {name}")
 
     def _victim(self) -> Node | None:
-        """The leader more often than not; or whoever pulls a snapshot, or its source."""
+        """Picks a node: usually the leader, or the receiver or source of a snapshot."""
         cluster = self.cluster
         catching_up = [
             node

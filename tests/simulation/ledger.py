@@ -81,7 +81,7 @@ class Ledger:
         self._unsynced.clear()
 
     def note_recovered(self) -> None:
-        """After a start: what the journal found must be what somebody had appended."""
+        """Checks after a start that every entry in the journal was really appended."""
         for group, index, term in self._unsynced:
             if term < 0:  # a removal that was not synced may have survived, or not
                 for gone in [other for other in self.durable[group] if other >= index]:

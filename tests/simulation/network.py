@@ -24,7 +24,7 @@ class Endpoint(Protocol):
     life: int  # of its process; 0 while it is down
 
     @property
-    def known(self) -> Sequence[str]: ...  # whom it wants streams to
+    def known(self) -> Sequence[str]: ...  # the peers that it connects to
 
     def deliver(self, from_replica: str, frame: Any) -> None: ...
     def stream_up(self, to_replica: str) -> None: ...
@@ -93,7 +93,7 @@ class Network:
         self._open(sender, receiver, link)
 
     def _wanted(self, sender: Endpoint, link: tuple[str, str]) -> bool:
-        """A node keeps streams to its members, and back to guests: whoever has one to it."""
+        """A node keeps streams to its members, and to every node that has a stream to it."""
         guest = self._incoming.get((link[1], link[0]))
         here = guest is not None and not guest.broken and guest.to_life == sender.life
         return link[1] in sender.known or here
@@ -153,7 +153,7 @@ class Network:
     # ---- partitions
 
     def block(self, link: tuple[str, str]) -> None:
-        """Nothing travels in this direction; nobody is told."""
+        """Silently blocks this direction."""
         if link in self.blocked:
             return
         self.blocked.add(link)

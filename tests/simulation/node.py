@@ -104,7 +104,7 @@ class Node(Ledger):
         return True
 
     def ended(self, error: SimulatedCrash | FatalError) -> None:
-        """The process is gone. After an I/O error somebody looks after the disk."""
+        """The process has ended. After an I/O error an operator repairs the disk."""
         power = self.rng.random() < 0.5
         if isinstance(error, SimulatedCrash):
             power = error.power
@@ -368,8 +368,8 @@ class Node(Ledger):
     # ---- compaction
 
     def compact(self, group: int) -> None:
-        """Cuts the journal, as compaction.py does: as far as the state is durable, and nobody
-        who pulls a snapshot of it needs the rest."""
+        """Cuts the journal as cluster/disk/compaction.py does: only entries that are durable in the
+        state and that no snapshot's receiver needs."""
         if self.host is None or self.snapshots is None or self.events.now < self.busy_until:
             return
         self.work_beside(functools.partial(self._compact, group, self.snapshots))

@@ -1,7 +1,7 @@
-"""Whoever changes the members: learners come, are promoted, leave; a disk is lost and replaced.
+"""Changes the members: adds, promotes and removes learners, and replaces lost disks.
 
-Owns: which changes are asked for. A change that the engine refuses is nothing wrong; one that it
-takes and should not is found by the rules.
+Owns which changes are requested. The engine may refuse any change; the rules find a change that it
+wrongly accepts.
 """
 
 from __future__ import annotations
@@ -86,7 +86,7 @@ class Operator:
         self._propose(node, group, current, replicas)
 
     def _remove(self, node: Node, group: int, current: log_pb2.Configuration) -> None:
-        """Whose disk is lost first, and nobody else while it is counted."""
+        """A replica with a lost disk goes first; no other goes while that replica is a member."""
         replicas = list(current.replicas)
         gone = next((r for r in replicas if r.replica_id == self._lost), None)
         if gone is None and self._lost is not None:

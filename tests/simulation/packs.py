@@ -33,7 +33,7 @@ _INDEX_BYTES_MIN = 1100  # a real one begins with 256 numbers
 
 
 def make_pack(number: int, rng: random.Random) -> log_pb2.PackAddition:
-    """A pack that nobody has yet, with its bytes."""
+    """A new pack, with its bytes."""
     data = b"pack %d " % number + rng.randbytes(rng.choice((0, 300, 1500)))
     index = b"index %d " % number + bytes(_INDEX_BYTES_MIN)
     return log_pb2.PackAddition(
@@ -124,7 +124,7 @@ class PackFiles:
         self.check(group)
 
     def stage(self, group: int, digest: bytes) -> None:
-        """Somebody copied the pack to this node, where it is durable now."""
+        """Stores a pack durably, as a copy from a peer does."""
         if not self.held.has(group, digest):
             paths = self.layouts[group].quarantine_paths(digest)
             for path, data in zip(paths, self._contents[digest], strict=True):

@@ -1,8 +1,8 @@
 """What must never happen, checked while it happens, from outside the engine wherever possible.
 
-Owns: everything that is known of the whole cluster: every entry ever appended, what is committed,
-who was told what. Each check names the promise. A broken one raises Violation; inside callbacks of
-futures, where exceptions are swallowed, it is kept in `broken` and raised at the next step.
+Owns the record of the whole cluster: every entry appended, every commit, and every answer. Each
+check names its promise and raises Violation. Callbacks of futures swallow exceptions, so there the
+violation is kept in `broken` and raised at the next step.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class Rules:
         self.votes: dict[tuple[int, int, str], str] = {}
         self.electors: dict[tuple[int, int], frozenset[str]] = {}  # the voters when a term began
         self.commits: dict[tuple[int, str], tuple[int, int, frozenset[str]]] = {}
-        self.acknowledged = dict.fromkeys(groups, 0)  # highest index that somebody was told of
+        self.acknowledged = dict.fromkeys(groups, 0)  # highest index that a client was told
         self.seen = dict.fromkeys(groups, 0)  # highest applied index that a read was served from
         self._known_voters: dict[int, tuple[log_pb2.Configuration, frozenset[str]]] = {}
         self.reads = 0
@@ -76,9 +76,9 @@ class Rules:
             raise Violation(f"packs: {node} has entry {index} without {len(missing)} packs")
 
     def _check_time(self, node: Node, led: tuple[int, int], index: int, data: bytes) -> None:
-        """A leader's entry is of no later time than the clocks of a majority have ever shown: they
-        go with virtual time, plus the furthest step that each took. Of those who elected it, or of
-        the voters by now: it may not have heard of these yet."""
+        """Checks that an entry's time is not later than a majority's clocks have ever shown:
+        virtual time plus each clock's largest step. The majority may be of the current voters or of
+        the leader's electors, since it may not have heard the current voters yet."""
         if led not in self.electors:  # its first entry comes with the term
             self.electors[led] = voters_of(node.raft(led[0]).engine.history.current)
         ahead_ms = int.from_bytes(data[1:9], "big") - node.true_ms() - _CLOCKS_AGREE_MS
@@ -94,8 +94,8 @@ class Rules:
         return steps[len(steps) // 2]
 
     def check_truncate(self, node: Node, group: int, index: int) -> None:
-        """What is committed anywhere stays in every log, whatever a leader says who has to have it:
-        one of an older term than the commit's may be heard late (453327890061)."""
+        """Checks that no leader removes a committed entry that it must have. A leader of a term
+        before the commit is exempt, since its messages may arrive late (seed 453327890061)."""
         entry = self.committed.get((group, index))
         has_to = node.raft(group).engine.current_term >= self.commit_terms.get((group, index), 0)
         if entry is not None and has_to and node.journal.term_at(group, index) == entry.term:

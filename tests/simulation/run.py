@@ -77,11 +77,11 @@ class Total:
         return "\n".join(lines)
 
     def stories_hash(self) -> str:
-        """Equal in two runs of the same seeds that saw the same events, whoever ran them."""
+        """Equal for two runs of the same seeds that saw the same events."""
         return f"{zlib.crc32(json.dumps(sorted(self.stories.items())).encode()):08x}"
 
     def summary(self, base: int, wanted: int) -> str:
-        """One line for whoever reads the end of a log."""
+        """One line for the end of a log."""
         short = f", {wanted - self.schedules} not begun in time" if self.schedules < wanted else ""
         return (
             f"simulation: {self.schedules} schedules{short}, {self.sums['faults']} faults, "

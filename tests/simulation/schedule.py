@@ -110,7 +110,7 @@ def _plan(cluster: Cluster, faults: Faults, operator: Operator) -> None:
 def _burst(cluster: Cluster, size: int = 20) -> None:
     """Requests that arrive together, on one node or on all."""
     if cluster.healed:
-        return  # whoever waited for a node to run has given up
+        return  # the client gave up waiting for a running node
     one = cluster.some_node() if cluster.rng.random() < 0.5 else None
     for _ in range(size):
         node = one or cluster.some_node()

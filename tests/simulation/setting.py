@@ -56,7 +56,7 @@ class Setting:
     compacting_nodes: int  # the first so many by name
     snapshot_chunks: int
     snapshot_s: float  # a chunk takes this long, at most
-    snapshot_kept_s: float  # how long a source keeps a copy, and its log, that nobody uses
+    snapshot_kept_s: float  # how long a source keeps an unused copy and its log
     snapshot_crash_odds: float  # that a node ends in a step of catching up
     packs: bool
     inline_odds: float  # that a pack travels in its entry

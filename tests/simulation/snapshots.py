@@ -130,7 +130,7 @@ class Snapshots:
 
     @property
     def pulling_from(self) -> Mapping[int, Node]:
-        """Who is asked for a snapshot, by group."""
+        """The source of each group's snapshot."""
         return {group: pull.source for group, pull in self._running.items()}
 
     def pinned_index(self, group: int) -> int | None:

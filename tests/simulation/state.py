@@ -279,7 +279,7 @@ class FileState:
         old, old_home = self.store, self._home
         wal, durable = self.store.wal, self._durable_bytes
         self._life += 1
-        # The index of the log (-shm) is rebuilt, as by whoever opens it first after a crash.
+        # The index of the log (-shm) is rebuilt, as at the first open after a crash.
         shutil.copytree(old_home, self._home, ignore=shutil.ignore_patterns("*-shm"))
         if power:
             _damage_part(GroupLayout(self._home, self._group).state_dir, self._rng)

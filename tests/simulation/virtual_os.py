@@ -150,7 +150,7 @@ class _File:
 
 
 class _AtOnce:
-    """In place of a pool of threads, whose order nobody could repeat."""
+    """Replaces a pool of threads, whose order could not be repeated."""
 
     def submit(self, function: Callable[..., None], *arguments: Any) -> Future[None]:
         future: Future[None] = Future()

@@ -1,7 +1,7 @@
-"""The product's journal and host with a witness: what they do is told to the rules.
+"""The product's journal and host, which here report their actions to the rules.
 
-Owns nothing but the telling, and what costs time and shows nothing here: messages need not be
-encoded (`lean`) in most schedules, the inbox needs no lock, nobody looks at the published status.
+They also skip work that costs time and tests nothing here: encoding messages in most schedules
+(`lean`), locking the inbox, and publishing the status.
 """
 
 from __future__ import annotations

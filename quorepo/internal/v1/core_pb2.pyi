@@ -810,9 +810,9 @@ class CoreTransferResponse(_message.Message):
     TO_NODE_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
     from_node: _builtins.str
-    """who led"""
+    """the previous leader"""
     to_node: _builtins.str
-    """who leads now"""
+    """the new leader"""
     problem: _builtins.str
     """why it did not work; empty: it did"""
     def __init__(

@@ -97,8 +97,8 @@ class CoreServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ProposeMany(self, request, context):
-        """The same for many commands at once, each with an answer of its own; answered when all are. For
-        commands that have to wait for nothing but the log.
+        """Orders many commands, and returns when each has its answer. Meant for commands that wait only
+        for the log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -132,7 +132,7 @@ class CoreServicer:
         raise NotImplementedError('Method not implemented!')
 
     def IdentifyNode(self, request, context):
-        """Who waits at an address of the peer network. The node there proves its name by its certificate.
+        """Asks which node listens at a peer address. The node there proves its name by its certificate.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -146,7 +146,7 @@ class CoreServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Verify(self, request, context):
-        """Starts, or tells of, the pass over the stored packs; of the other nodes too.
+        """Starts or reports every node's pass over its stored packs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -34,8 +34,8 @@ class CoreStub:
     Propose: _grpc.UnaryUnaryMultiCallable[_core_pb2.ProposeRequest, _core_pb2.ProposeResponse]
     """Orders one command. Retries inside its deadline, always with the same request id."""
     ProposeMany: _grpc.UnaryUnaryMultiCallable[_core_pb2.ProposeManyRequest, _core_pb2.ProposeManyResponse]
-    """The same for many commands at once, each with an answer of its own; answered when all are. For
-    commands that have to wait for nothing but the log.
+    """Orders many commands, and returns when each has its answer. Meant for commands that wait only
+    for the log.
     """
     ReadIndex: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreReadIndexRequest, _core_pb2.CoreReadIndexResponse]
     """Confirms with the leaders of the groups how far this node has to be, and waits until it is."""
@@ -45,11 +45,11 @@ class CoreStub:
     CreateJoinToken: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreJoinTokenRequest, _core_pb2.CoreJoinTokenResponse]
     """Makes a token with which one node may join, and records it in the directory."""
     IdentifyNode: _grpc.UnaryUnaryMultiCallable[_core_pb2.IdentifyNodeRequest, _core_pb2.IdentifyNodeResponse]
-    """Who waits at an address of the peer network. The node there proves its name by its certificate."""
+    """Asks which node listens at a peer address. The node there proves its name by its certificate."""
     TransferLeader: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreTransferRequest, _core_pb2.CoreTransferResponse]
     """Hands one group's leadership over, through whichever node leads."""
     Verify: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreVerifyRequest, _core_pb2.CoreVerifyResponse]
-    """Starts, or tells of, the pass over the stored packs; of the other nodes too."""
+    """Starts or reports every node's pass over its stored packs."""
     GetMetrics: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreMetricsRequest, _core_pb2.CoreMetrics]
     """Prometheus text of the core process."""
 
@@ -59,8 +59,8 @@ class CoreAsyncStub(CoreStub):
     Propose: _aio.UnaryUnaryMultiCallable[_core_pb2.ProposeRequest, _core_pb2.ProposeResponse]  # type: ignore[assignment]
     """Orders one command. Retries inside its deadline, always with the same request id."""
     ProposeMany: _aio.UnaryUnaryMultiCallable[_core_pb2.ProposeManyRequest, _core_pb2.ProposeManyResponse]  # type: ignore[assignment]
-    """The same for many commands at once, each with an answer of its own; answered when all are. For
-    commands that have to wait for nothing but the log.
+    """Orders many commands, and returns when each has its answer. Meant for commands that wait only
+    for the log.
     """
     ReadIndex: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreReadIndexRequest, _core_pb2.CoreReadIndexResponse]  # type: ignore[assignment]
     """Confirms with the leaders of the groups how far this node has to be, and waits until it is."""
@@ -70,11 +70,11 @@ class CoreAsyncStub(CoreStub):
     CreateJoinToken: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreJoinTokenRequest, _core_pb2.CoreJoinTokenResponse]  # type: ignore[assignment]
     """Makes a token with which one node may join, and records it in the directory."""
     IdentifyNode: _aio.UnaryUnaryMultiCallable[_core_pb2.IdentifyNodeRequest, _core_pb2.IdentifyNodeResponse]  # type: ignore[assignment]
-    """Who waits at an address of the peer network. The node there proves its name by its certificate."""
+    """Asks which node listens at a peer address. The node there proves its name by its certificate."""
     TransferLeader: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreTransferRequest, _core_pb2.CoreTransferResponse]  # type: ignore[assignment]
     """Hands one group's leadership over, through whichever node leads."""
     Verify: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreVerifyRequest, _core_pb2.CoreVerifyResponse]  # type: ignore[assignment]
-    """Starts, or tells of, the pass over the stored packs; of the other nodes too."""
+    """Starts or reports every node's pass over its stored packs."""
     GetMetrics: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreMetricsRequest, _core_pb2.CoreMetrics]  # type: ignore[assignment]
     """Prometheus text of the core process."""
 
@@ -93,8 +93,8 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         request: _core_pb2.ProposeManyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.ProposeManyResponse, _abc.Awaitable[_core_pb2.ProposeManyResponse]]:
-        """The same for many commands at once, each with an answer of its own; answered when all are. For
-        commands that have to wait for nothing but the log.
+        """Orders many commands, and returns when each has its answer. Meant for commands that wait only
+        for the log.
         """
 
     @_abc_1.abstractmethod
@@ -134,7 +134,7 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         request: _core_pb2.IdentifyNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.IdentifyNodeResponse, _abc.Awaitable[_core_pb2.IdentifyNodeResponse]]:
-        """Who waits at an address of the peer network. The node there proves its name by its certificate."""
+        """Asks which node listens at a peer address. The node there proves its name by its certificate."""
 
     @_abc_1.abstractmethod
     def TransferLeader(
@@ -150,7 +150,7 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         request: _core_pb2.CoreVerifyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.CoreVerifyResponse, _abc.Awaitable[_core_pb2.CoreVerifyResponse]]:
-        """Starts, or tells of, the pass over the stored packs; of the other nodes too."""
+        """Starts or reports every node's pass over its stored packs."""
 
     @_abc_1.abstractmethod
     def GetMetrics(
