@@ -283,7 +283,7 @@ class Clients:
                 raise Violation(f"deadlines: {attempt} at {node} never got a verdict")
 
     def check_answers(self) -> None:
-        """Checks that acknowledged requests were applied, and certainly refused requests were not."""
+        """Checks that acknowledged requests were applied, and refused requests were not."""
         rules = self._cluster.rules
         for request in self.requests:
             key = (request.group, request.id)

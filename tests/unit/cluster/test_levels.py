@@ -73,7 +73,9 @@ def test_nothing_is_held_back_once_the_cluster_is_there() -> None:
 
 @pytest.mark.usefixtures("new_kind")
 def test_an_older_member_holds_back_what_it_does_not_know_and_is_named() -> None:
-    mixed = levels(registered("n1"), registered("n2", LEVEL - 1), registered("n3"))
+    mixed = levels(
+        registered("n1"), registered("n2", LEVEL - 1), registered("n3"), reached=LEVEL - 1
+    )
     assert mixed.held_back(OLD) is None
     held = mixed.held_back(NEW)
     assert held is not None
