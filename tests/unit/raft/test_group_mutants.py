@@ -18,11 +18,11 @@ from support.raft_schedule import run_schedule
 
 from quorepo.cluster.raft import (
     appending,
-    commands,
     elections,
     engine,
-    membership,
+    proposing,
     read_index,
+    reconfiguration,
 )
 from quorepo.storage.errors import FatalError
 
@@ -64,7 +64,7 @@ def learners_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(engine.Engine, "set_peers", set_peers)
 
 
-APPENDING, COMMANDS = appending.Appending, commands.Commands
+APPENDING, COMMANDS = appending.Appending, proposing.Commands
 
 MUTANTS: dict[str, Patch] = {
     "acknowledges before the sync": source(
@@ -127,19 +127,19 @@ MUTANTS: dict[str, Patch] = {
         "self._questions, {engine.me, *engine.other_voters}",
     ),
     "two changes of members at once (S3)": source(
-        membership.Membership,
+        reconfiguration.Membership,
         "why_denied",
         "if engine.history.current_index > engine.commit_index:",
         "if False:",
     ),
     "changes members before its no-op is committed": source(
-        membership.Membership,
+        reconfiguration.Membership,
         "why_denied",
         "if engine.no_op_index is None or engine.commit_index < engine.no_op_index:",
         "if False:",
     ),
     "configuration from applied entries only (S3)": source(
-        membership.Membership, "_read_unapplied", "if is_configuration(data):", "if False:"
+        reconfiguration.Membership, "_read_unapplied", "if is_configuration(data):", "if False:"
     ),
     "learners are counted": learners_are_counted,
     "an unanswered forward counts as refused": source(
