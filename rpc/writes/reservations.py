@@ -7,12 +7,12 @@ between two of them is repaired by the next request for the same path:
     create     reserve the path, create the repository   the reservation alone means nothing
     delete     delete the repository, release the path   the tombstone means "not found"
     rename     one path for another, in one entry
-    free       bury the repository, release the path     done by whoever wants a path that was left
+    free       bury the repository, release the path     done by the next request for that path
     take back  bury it, reserve a path, undelete it      as after a creation
 
-Others may be at the same repository meanwhile: a slow deletion still has to release the path that
-it was just taken back to. So each of them goes by the revision of the tombstone that it has seen
-or, burying the repository, made: both groups refuse an older one (`Overtaken`).
+Requests may race: a slow deletion may be about to release the path of a repository that was just
+restored. So each step carries the revision of the tombstone that its request saw or made, and both
+groups refuse an older revision (`Overtaken`).
 """
 
 from __future__ import annotations
@@ -26,8 +26,8 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Core, RepositoryDeleted, check_result
-from quorepo.rpc.core.rejections import MembersTooOld, NotDeleted, Overtaken, RetentionOver
+from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Core, RepositoryDeleted
+from quorepo.rpc.core.rejections import NotDeleted, Overtaken, RetentionOver
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.writes.origin import Origin
 from quorepo.storage.disk.layout import new_repository_id
@@ -57,17 +57,17 @@ class Reservation:
 
 
 class Reservations:
-    """Gives paths to repositories that come, and takes them from those that went."""
+    """Gives paths to new repositories, and frees the paths of deleted repositories."""
 
     def __init__(self, core: Core, holder: Callable[[str], Awaitable[Reservation | None]]) -> None:
-        """`holder` tells, after the read index, what a path names."""
+        """`holder(path)` returns the path's reservation from a linearizable read."""
         self._core = core
         self._holder = holder
 
     async def reserve(
         self, path: str, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
     ) -> Reservation:
-        """Makes a normalized path name a repository id; gives the id that it names already.
+        """Reserves a normalized path for a new repository id, or returns its existing reservation.
 
         Raises:
             Unavailable: not reserved, or not known to be: either way nothing exists because of it.
@@ -83,8 +83,8 @@ class Reservations:
         command_for: Callable[[str, int], log_pb2.Command],
         timeout_s: float = PROPOSE_TIMEOUT_S,
     ) -> log_pb2.Result:
-        """Reserves the path and proposes what makes the repository: `command_for(id, attempt)`, a
-        request of its own in every attempt.
+        """Reserves the path and proposes `command_for(id, attempt)`, which creates the repository.
+        Each attempt must be a separate request.
 
         Raises:
             AlreadyExists: the path names a repository, made by another request.
@@ -95,7 +95,7 @@ class Reservations:
             place = await self.reserve(path, origin.step(f"reserve {attempt}"), left_s)
             command = command_for(place.repository_id, attempt)
             try:
-                return check_result(await self._core.propose(place.group, command, left_s))
+                return await self._core.propose(place.group, command, left_s)
             except AlreadyExists:
                 # It may have been taken back meanwhile, to another path.
                 if await self._holder(path) == place:
@@ -107,8 +107,8 @@ class Reservations:
     async def free(
         self, place: Reservation, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
     ) -> bool:
-        """Releases the path of a repository that is gone, or never came to be. False: it lives
-        there.
+        """Releases the path of a repository that was deleted or never created. Returns False if the
+        repository exists at that path.
 
         Raises:
             Unavailable: not freed, or not known to be; asking again is harmless.
@@ -138,13 +138,13 @@ class Reservations:
         command.delete_repository.repository_id = place.repository_id
         command.delete_repository.path = place.path
         command.delete_repository.retention_ms = retention_ms
-        result = check_result(await self._core.propose(place.group, command, timeout_s))
+        result = await self._core.propose(place.group, command, timeout_s)
         tombstone = result.repository.revision.counter
         try:
             await self._release(place, tombstone, origin.step("release"), timeout_s)
-        except QuorepoError as error:  # it is gone all the same
+        except QuorepoError as error:  # the repository is deleted anyway
             log.warning(
-                "path not released, whoever wants it will",
+                "path not released; the next request for it will release it",
                 extra=fields(path=place.path, error=str(error)),
             )
 
@@ -156,7 +156,7 @@ class Reservations:
         origin: Origin,
         timeout_s: float = PROPOSE_TIMEOUT_S,
     ) -> log_pb2.Result:
-        """Gives the repository another path. It was seen living at revision `counter`.
+        """Gives the repository another path. The caller saw it exist at revision `counter`.
 
         Raises:
             NotFound: the path does not name the repository, or it was deleted since.
@@ -171,7 +171,7 @@ class Reservations:
             command.rename_path.repository_id = place.repository_id
             command.rename_path.tombstone = counter + 1
             try:
-                return await self._in_directory(command, left_s)
+                return await self._core.propose(GROUP_DIRECTORY, command, left_s)
             except Overtaken as error:
                 raise NotFound(error.message) from None
             except AlreadyExists:
@@ -210,7 +210,7 @@ class Reservations:
                 command = origin.command()
                 command.undelete_repository.repository_id = place.repository_id
                 command.undelete_repository.tombstone = tombstone
-                return check_result(await self._core.propose(place.group, command, left_s))
+                return await self._core.propose(place.group, command, left_s)
             except Overtaken:
                 continue
             except (NotDeleted, RetentionOver):
@@ -228,7 +228,7 @@ class Reservations:
     async def _reserve(
         self, place: Reservation, tombstone: int, origin: Origin, timeout_s: float
     ) -> Reservation:
-        """Gives the place as it is then, of another repository maybe."""
+        """Returns the path's reservation, which may belong to another repository."""
         command = origin.command()
         command.reserve_path.path = place.path
         command.reserve_path.repository_id = place.repository_id
@@ -240,7 +240,7 @@ class Reservations:
     async def _release(
         self, place: Reservation, tombstone: int, origin: Origin, timeout_s: float
     ) -> None:
-        """Frees the path, if it still names that repository, and by no newer tombstone."""
+        """Frees the path, unless it now names another repository or has a newer tombstone."""
         command = origin.command()
         command.release_path.path = place.path
         command.release_path.repository_id = place.repository_id
@@ -253,30 +253,20 @@ class Reservations:
     async def _settle(
         self, group: int, command: log_pb2.Command, timeout_s: float
     ) -> log_pb2.Result:
-        """One of the steps that mean nothing to readers: whether it was taken need not be known."""
+        """Proposes a step that readers cannot see, so an unknown outcome counts as Unavailable."""
         try:
-            if group == GROUP_DIRECTORY:
-                return await self._in_directory(command, timeout_s)
-            return check_result(await self._core.propose(group, command, timeout_s))
+            return await self._core.propose(group, command, timeout_s)
         except OutcomeUnknown as error:
             kind = str(command.WhichOneof("kind")).replace("_", " ")
             raise Unavailable(
                 f"could not {kind} ({error.message})", next_step="try again"
             ) from error
 
-    async def _in_directory(self, command: log_pb2.Command, timeout_s: float) -> log_pb2.Result:
-        """Without the tombstone where a member runs an older quorepo: it would not compare it."""
-        try:
-            return check_result(await self._core.propose(GROUP_DIRECTORY, command, timeout_s))
-        except MembersTooOld:
-            getattr(command, str(command.WhichOneof("kind"))).tombstone = 0
-            return check_result(await self._core.propose(GROUP_DIRECTORY, command, timeout_s))
-
 
 async def _attempts(timeout_s: float) -> AsyncIterator[tuple[int, float]]:
-    """Counts from 0 until the time is over, and tells what is left of it, in seconds.
+    """Yields each attempt's number and the seconds left, until the time is over.
 
-    The pauses grow, by chance: else two who take the same path from each other might never end.
+    The pauses are random and grow, or two requests could take a path from each other for ever.
     """
     ends = time.monotonic() + timeout_s
     for attempt in itertools.count():
@@ -289,7 +279,7 @@ async def _attempts(timeout_s: float) -> AsyncIterator[tuple[int, float]]:
 
 
 def _busy(path: str) -> Unavailable:
-    """What to tell after the last attempt."""
+    """The error after the last attempt."""
     return Unavailable(
         f"others create, delete or take back what is at {path!r} at the same time",
         next_step="try again",

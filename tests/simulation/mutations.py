@@ -22,14 +22,14 @@ from quorepo.cluster import apply
 from quorepo.cluster.packs import inline_packs
 from quorepo.cluster.raft import (
     appending,
-    commands,
     durable,
     elections,
     engine,
     host,
     journal,
-    membership,
+    proposing,
     read_index,
+    reconfiguration,
     recovery,
     replication,
     segment,
@@ -109,9 +109,9 @@ def _segment_taken_as_it_is() -> None:
     recovery._rewrite = rewrite
 
 
-_Appending, _Commands = appending.Appending, commands.Commands
+_Appending, _Commands = appending.Appending, proposing.Commands
 _ReadIndex, _Elections = read_index.ReadIndex, elections.Elections
-_Journal, _Membership = journal.Journal, membership.Membership
+_Journal, _Membership = journal.Journal, reconfiguration.Membership
 
 MUTATIONS: dict[str, Change] = {
     # durability
@@ -275,7 +275,7 @@ MUTATIONS: dict[str, Change] = {
         "if False:",
     ),
     "configuration from applied entries only (S3)": source(
-        membership.Membership, "_read_unapplied", "if is_configuration(data):", "if False:"
+        reconfiguration.Membership, "_read_unapplied", "if is_configuration(data):", "if False:"
     ),
     "learners are counted": _learners_are_counted,
     # snapshots
@@ -327,7 +327,7 @@ MUTATIONS: dict[str, Change] = {
         _Commands, "forwards_unanswered", "Outcome.UNKNOWN", "Outcome.NOT_APPLIED"
     ),
     "a timeout counts as refused": source(
-        commands.Attempt,
+        proposing.Attempt,
         "expire",
         "Outcome.UNKNOWN if self.sent else Outcome.NOT_APPLIED",
         "Outcome.NOT_APPLIED",
@@ -396,7 +396,11 @@ class Catch:
 
 
 def hunt(name: str, *, first: int, seeds: int, processes: int, seconds: float = 1e9) -> Catch:
-    """Runs schedules against one mutant until one fails."""
+    """Runs schedules against one mutant until a schedule breaks a rule.
+
+    Raises RuntimeError if schedules failed only with other exceptions: a mutant that cannot run
+    says nothing about the rules.
+    """
     from simulation.run import run_in_processes
 
     total = run_in_processes(
@@ -404,8 +408,13 @@ def hunt(name: str, *, first: int, seeds: int, processes: int, seconds: float = 
     )
     if -1 in total.failed:  # no schedule's: the mutation has nothing to change, or Python ended
         raise RuntimeError(f"{name}: {total.failed[-1]}")
-    found = min(total.failed.items(), default=(None, ""))
-    return Catch(name, total.schedules, found[0], found[1], total.seconds)
+    if total.broke_rule:
+        seed = min(total.broke_rule)
+        return Catch(name, total.schedules, seed, total.failed[seed], total.seconds)
+    if total.failed:
+        seed = min(total.failed)
+        raise RuntimeError(f"{name}: seed {seed} broke no rule, but raised {total.failed[seed]}")
+    return Catch(name, total.schedules, None, "", total.seconds)
 
 
 def main() -> int:

@@ -38,6 +38,7 @@ class Total:
     schedules: int = 0
     seconds: float = 0.0
     failed: dict[int, str] = dataclasses.field(default_factory=dict)
+    broke_rule: set[int] = dataclasses.field(default_factory=set)  # these of the failed seeds
     sums: collections.Counter[str] = dataclasses.field(default_factory=collections.Counter)
     stories: dict[int, int] = dataclasses.field(default_factory=dict)  # a hash of each, by seed
 
@@ -48,6 +49,8 @@ class Total:
         self.stories[told["seed"]] = zlib.crc32(line.encode())
         if told["violation"]:
             self.failed[told["seed"]] = told["violation"]
+        if told["broke_rule"]:
+            self.broke_rule.add(told["seed"])
         for name in (
             "virtual_s",
             "proposals",
@@ -74,11 +77,11 @@ class Total:
         return "\n".join(lines)
 
     def stories_hash(self) -> str:
-        """Equal in two runs of the same seeds that saw the same events, whoever ran them."""
+        """Equal for two runs of the same seeds that saw the same events."""
         return f"{zlib.crc32(json.dumps(sorted(self.stories.items())).encode()):08x}"
 
     def summary(self, base: int, wanted: int) -> str:
-        """One line for whoever reads the end of a log."""
+        """One line for the end of a log."""
         short = f", {wanted - self.schedules} not begun in time" if self.schedules < wanted else ""
         return (
             f"simulation: {self.schedules} schedules{short}, {self.sums['faults']} faults, "
@@ -183,7 +186,7 @@ def _work(seeds: Sequence[int], seconds: float, *, stop_at_violation: bool) -> N
         told = dataclasses.asdict(story)
         del told["trace"]
         print(json.dumps(told), flush=True)
-        if story.violation and stop_at_violation:
+        if story.broke_rule and stop_at_violation:
             return
 
 
