@@ -17,7 +17,7 @@ from quorepo.rpc.cli.failures import (
     Failure,
     where_to_look,
 )
-from quorepo.rpc.cli.options import Settings
+from quorepo.rpc.cli.shared_options import Settings
 
 if TYPE_CHECKING:
     from quorepo import Client

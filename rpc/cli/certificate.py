@@ -10,7 +10,7 @@ import click
 
 from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_USAGE, Failure
 from quorepo.rpc.cli.groups import CommandGroup
-from quorepo.rpc.cli.options import config_option, output_option
+from quorepo.rpc.cli.shared_options import config_option, output_option
 
 __all__ = ["command"]
 

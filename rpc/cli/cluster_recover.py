@@ -13,7 +13,7 @@ import click
 
 from quorepo.rpc.cli.confirm import confirm_by_name
 from quorepo.rpc.cli.failures import EXIT_REFUSED, Failure
-from quorepo.rpc.cli.options import config_option, output_option
+from quorepo.rpc.cli.shared_options import config_option, output_option
 
 if TYPE_CHECKING:
     from quorepo.cluster.members.lost_majority import GroupLook, Survivor

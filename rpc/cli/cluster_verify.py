@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_UNAVAILABLE
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["verify"]
 
@@ -37,7 +37,7 @@ def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: b
       quorepo cluster verify
       quorepo cluster verify --show -o json
     """
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit, print_table, say
     from quorepo.rpc.cli.progress import progress
     from quorepo.v1 import cluster_pb2

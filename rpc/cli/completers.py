@@ -64,8 +64,8 @@ def complete_node(
 
 
 def _ask(context: click.Context, question: Callable[[Any], list[str]]) -> list[str]:
-    from quorepo.rpc.cli.client import connected
-    from quorepo.rpc.cli.options import resolve_settings
+    from quorepo.rpc.cli.node_connection import connected
+    from quorepo.rpc.cli.shared_options import resolve_settings
 
     given = {**context.find_root().params}
     given.update({key: value for key, value in context.params.items() if value})

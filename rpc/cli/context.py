@@ -9,7 +9,7 @@ import click
 from quorepo.rpc.cli.completers import complete_context
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.groups import CommandGroup
-from quorepo.rpc.cli.options import addresses, output_option
+from quorepo.rpc.cli.shared_options import addresses, output_option
 
 __all__ = ["command"]
 

@@ -27,7 +27,7 @@ import click
 
 from quorepo.rpc.access.loopback import is_loopback, stays_here
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.options import Settings, common_options, config_option
+from quorepo.rpc.cli.shared_options import Settings, common_options, config_option
 
 __all__ = ["Scrubber", "debug_bundle"]
 
@@ -167,7 +167,7 @@ class _Bundle:
 def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
     from google.protobuf.json_format import MessageToDict
 
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.status import ask_status, status_document
     from quorepo.rpc.health.judgement import judge
     from quorepo.v1 import cluster_pb2

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.completers import complete_repository
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["command"]
 

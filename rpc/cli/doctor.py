@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.failures import EXIT_FOUND
-from quorepo.rpc.cli.options import config_option, output_option, resolve_settings
+from quorepo.rpc.cli.shared_options import config_option, output_option, resolve_settings
 
 if TYPE_CHECKING:
     from quorepo.rpc.doctor.findings import Finding

@@ -13,7 +13,7 @@ import click
 from quorepo import __version__
 from quorepo.rpc.cli.failures import EXIT_CODES, EXIT_INTERRUPTED
 from quorepo.rpc.cli.groups import LazyGroup
-from quorepo.rpc.cli.options import OUTPUT_FORMATS
+from quorepo.rpc.cli.shared_options import OUTPUT_FORMATS
 
 __all__ = ["main", "root"]
 
@@ -38,8 +38,8 @@ Results go to standard output, progress and messages to standard error.
 
 _COMMANDS = {
     "demo": ("quorepo.rpc.cli.demo", "Three nodes on localhost to try things with."),
-    "init": ("quorepo.rpc.cli.init", "Write the configuration and the secrets of a node."),
-    "serve": ("quorepo.rpc.cli.serve", "Run one node in the foreground."),
+    "init": ("quorepo.rpc.cli.init_command", "Write the configuration and the secrets of a node."),
+    "serve": ("quorepo.rpc.cli.serve_command", "Run one node in the foreground."),
     "status": ("quorepo.rpc.cli.status", "Nodes, groups, leaders and how far each replica is."),
     "certificate": ("quorepo.rpc.cli.certificate", "Certificates of a node: show, renew, issue."),
     "node": ("quorepo.rpc.cli.node", "The nodes of the cluster, and new ones."),
@@ -49,7 +49,7 @@ _COMMANDS = {
     "log": ("quorepo.rpc.cli.log", "The history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "What changed between two revisions."),
     "transfer": ("quorepo.rpc.cli.transfer", "git through the API, as git's core.sshCommand."),
-    "cluster": ("quorepo.rpc.cli.cluster", "The cluster as a whole: is it well?"),
+    "cluster": ("quorepo.rpc.cli.cluster_command", "The cluster as a whole: is it well?"),
     "doctor": ("quorepo.rpc.cli.doctor", "Is this machine fit, and do the nodes hear each other?"),
     "config": ("quorepo.rpc.cli.config", "Show, check and describe a node's configuration."),
     "context": ("quorepo.rpc.cli.context", "Which cluster commands talk to, by name."),

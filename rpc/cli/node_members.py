@@ -12,7 +12,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.failures import EXIT_UNAVAILABLE, Failure
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["CLUSTER_COMMANDS", "NODE_COMMANDS"]
 
@@ -40,8 +40,8 @@ def node_list(settings: Settings) -> None:
     Example:
       quorepo node list
     """
-    from quorepo.rpc.cli.client import connected
-    from quorepo.rpc.cli.membership import change_document
+    from quorepo.rpc.cli.change_dialog import change_document
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit, print_table
     from quorepo.v1 import cluster_pb2
 
@@ -160,7 +160,7 @@ def _member(node: dict[str, Any]) -> str:
 
 
 def _run(settings: Settings, method: str, request: Any, **how: Any) -> None:
-    from quorepo.rpc.cli.membership import carry_out, request_words
+    from quorepo.rpc.cli.change_dialog import carry_out, request_words
     from quorepo.rpc.cli.output import emit_done
 
     document = carry_out(settings, method, request, **how)
@@ -259,8 +259,8 @@ def cancel(settings: Settings, request_id: uuid.UUID | None) -> None:
     Example:
       quorepo node cancel
     """
-    from quorepo.rpc.cli.client import connected
-    from quorepo.rpc.cli.membership import change_document, is_learner
+    from quorepo.rpc.cli.change_dialog import change_document, is_learner
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit_done
     from quorepo.rpc.request_ids import new_request_uuid
     from quorepo.v1 import cluster_pb2
@@ -292,7 +292,7 @@ def _drain(
     back: bool = False,
 ) -> None:
     from quorepo.rpc.cli.api import api_client
-    from quorepo.rpc.cli.membership import plan_document, refuse_impossible, show_plan
+    from quorepo.rpc.cli.change_dialog import plan_document, refuse_impossible, show_plan
     from quorepo.rpc.cli.output import emit_done
 
     with api_client(settings) as client:
@@ -350,7 +350,7 @@ def transfer_leader(settings: Settings, group: int | None, to_node: str, dry_run
       quorepo cluster transfer-leader --to n2
     """
     from quorepo.rpc.cli.api import api_client
-    from quorepo.rpc.cli.membership import refuse_impossible, show_plan
+    from quorepo.rpc.cli.change_dialog import refuse_impossible, show_plan
     from quorepo.rpc.cli.output import emit
 
     with api_client(settings) as client:
@@ -387,8 +387,8 @@ def history(settings: Settings, limit: int) -> None:
     Example:
       quorepo cluster history
     """
-    from quorepo.rpc.cli.client import connected
-    from quorepo.rpc.cli.membership import change_document
+    from quorepo.rpc.cli.change_dialog import change_document
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit, print_table
     from quorepo.v1 import cluster_pb2
 

@@ -12,7 +12,7 @@ import click
 
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.groups import CommandGroup
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["token"]
 
@@ -54,7 +54,7 @@ def token(
 
 
 def _make(node: str, ttl: str, path: Path | None, settings: Settings) -> None:
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit, note
     from quorepo.v1 import cluster_pb2
 
@@ -113,7 +113,7 @@ def list_tokens(settings: Settings) -> None:
     Example:
       quorepo node token list
     """
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit, print_table
     from quorepo.v1 import cluster_pb2
 
@@ -146,7 +146,7 @@ def revoke(settings: Settings, token_id: str, request_id: uuid.UUID | None) -> N
     Example:
       quorepo node token revoke 3f0c9a1be2d47788
     """
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit_done
     from quorepo.rpc.request_ids import new_request_uuid
     from quorepo.v1 import cluster_pb2

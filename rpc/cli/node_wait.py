@@ -9,7 +9,7 @@ import click
 
 from quorepo.rpc.cli.completers import complete_node
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, Failure
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["wait"]
 

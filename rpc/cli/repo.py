@@ -9,7 +9,6 @@ import click
 
 from quorepo.rpc.cli.completers import complete_repository
 from quorepo.rpc.cli.groups import CommandGroup
-from quorepo.rpc.cli.options import Settings, common_options
 from quorepo.rpc.cli.repo_branch import default_branch
 from quorepo.rpc.cli.repo_moves import deleted, fork, rename, undelete
 from quorepo.rpc.cli.repo_transfer import (
@@ -21,6 +20,7 @@ from quorepo.rpc.cli.repo_transfer import (
     unbundle,
 )
 from quorepo.rpc.cli.repo_upkeep import optimize, prune
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
     from quorepo.types import ObjectFormat, Repository

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from quorepo.rpc.cli.completers import complete_repository
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["default_branch"]
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.completers import complete_repository
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
     from quorepo import Client

@@ -17,7 +17,7 @@ import click
 
 from quorepo.rpc.cli.completers import complete_repository
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNKNOWN, EXIT_USAGE, Failure
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
     from quorepo import Client

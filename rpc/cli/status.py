@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.failures import Failure
-from quorepo.rpc.cli.options import OUTPUT_FORMATS, Settings, common_options
+from quorepo.rpc.cli.shared_options import OUTPUT_FORMATS, Settings, common_options
 
 __all__ = ["ask_status", "command", "node_state", "status_document"]
 
@@ -57,7 +57,7 @@ def command(watch: bool, interval_s: float, settings: Settings) -> None:
 
 def ask_status(settings: Settings) -> Any:
     """A node's GetStatusResponse. Raises Failure."""
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
     with connected(settings) as client:

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNKNOWN, EXIT_USAGE, Failure
-from quorepo.rpc.cli.options import resolve_settings
+from quorepo.rpc.cli.shared_options import resolve_settings
 
 __all__ = ["command"]
 
@@ -57,7 +57,7 @@ def command(
     import grpc
 
     from quorepo.rpc.cli import git_bridge
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.storage.errors import InvalidArgument
     from quorepo.v1 import transfer_pb2_grpc
 

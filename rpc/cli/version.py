@@ -7,7 +7,7 @@ import platform
 import click
 
 from quorepo import __version__
-from quorepo.rpc.cli.options import output_option
+from quorepo.rpc.cli.shared_options import output_option
 
 __all__ = ["command"]
 

@@ -21,7 +21,7 @@ from support.peer_certificates import authority, now
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.rpc.cli import debug_bundle, status
 from quorepo.rpc.cli.debug_bundle import Scrubber
-from quorepo.rpc.cli.options import Settings
+from quorepo.rpc.cli.shared_options import Settings
 
 KEY = (
     "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMBMGByqGSM49\nsecretsecretsecret\n"

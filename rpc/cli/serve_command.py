@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from quorepo.rpc.cli.options import config_option
+from quorepo.rpc.cli.shared_options import config_option
 
 __all__ = ["command"]
 

@@ -26,7 +26,7 @@ from quorepo.rpc.cli.failures import (
     Failure,
     where_to_look,
 )
-from quorepo.rpc.cli.options import Settings
+from quorepo.rpc.cli.shared_options import Settings
 from quorepo.rpc.endpoints import wrong_port
 from quorepo.v1 import cluster_pb2_grpc, repository_pb2_grpc
 

@@ -15,7 +15,7 @@ import click
 
 from quorepo.rpc.cli.confirm import confirm, confirm_by_name
 from quorepo.rpc.cli.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
-from quorepo.rpc.cli.options import Settings
+from quorepo.rpc.cli.shared_options import Settings
 from quorepo.rpc.request_ids import new_request_uuid
 
 __all__ = ["carry_out", "change_document", "is_learner", "plan_document", "refuse_impossible",
@@ -102,7 +102,7 @@ def carry_out(
     Raises:
         Failure
     """
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
     again = shlex.join(["quorepo", "node", request_words(method), request.node])
@@ -217,7 +217,7 @@ def _goes_on(change: Any, why: str) -> Failure:
 
 def _ask(settings: Settings, client: Any, change: Any) -> Any:
     """The change as it is now; None: nobody answers."""
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
     request = cluster_pb2.GetMembershipChangeRequest(change_id=change.change_id)

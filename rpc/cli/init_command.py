@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.options import output_option
+from quorepo.rpc.cli.shared_options import output_option
 from quorepo.rpc.node.places import DEFAULT_FOLDER
 
 __all__ = ["command"]
