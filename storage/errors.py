@@ -104,7 +104,7 @@ class RepositoryNotFound(NotFound):
     """No repository has this path."""
 
     def __init__(self, path: str) -> None:
-        super().__init__(f"repository {path!r} does not exist")
+        super().__init__(f"repository {path!r} does not exist", missing="repository")
 
 
 class AlreadyExists(Rejected):

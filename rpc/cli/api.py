@@ -14,8 +14,9 @@ from quorepo.rpc.cli.failures import (
     EXIT_UNAVAILABLE,
     EXIT_UNKNOWN,
     EXIT_USAGE,
+    CallFailure,
     Failure,
-    where_to_look,
+    listing_command,
 )
 from quorepo.rpc.cli.shared_options import Settings
 
@@ -62,18 +63,16 @@ def _failure(error: Exception) -> Failure:
             next_step=f"repeat the same command with --request-id {error.request_id} (harmless)",
             exit_code=EXIT_UNKNOWN,
         )
-    if "nothing was" not in message:
-        message += "; nothing was changed"
     if not error.was_sent:
-        return Failure(message, next_step=next_step, exit_code=EXIT_USAGE)
+        return CallFailure(message, next_step=next_step, exit_code=EXIT_USAGE)
     if isinstance(error, errors.Unavailable):
         step = next_step or "try another node with --endpoint HOST:PORT, or look at the nodes' logs"
-        return Failure(message, next_step=step, exit_code=EXIT_UNAVAILABLE)
+        return CallFailure(message, next_step=step, exit_code=EXIT_UNAVAILABLE)
     if isinstance(error, errors.Unauthenticated):
         next_step = "export QUOREPO_TOKEN=… or pass --token-file FILE with a token of the node"
     if isinstance(error, errors.NotFound):
-        next_step = next_step or where_to_look(message)
-    return Failure(message, next_step=next_step, exit_code=EXIT_FAILED)
+        next_step = next_step or listing_command(error.metadata, message)
+    return CallFailure(message, next_step=next_step, exit_code=EXIT_FAILED)
 
 
 def moment(value: datetime) -> str:

@@ -73,10 +73,10 @@ def refuse_impossible(plan: Any) -> None:
     """Raises Failure for what can't be done, not even with --force. Comes before the plan is shown:
     there is none for a name that is wrong."""
     if plan.impossible:
-        without = any("no majority" in reason for reason in plan.impossible)
+        no_majority = any(group.before.tolerates < 0 for group in plan.groups)
         raise Failure(
             f"{'; '.join(plan.impossible)}; nothing was changed",
-            next_step="quorepo cluster health" if without else "",
+            next_step="quorepo cluster health" if no_majority else "",
             exit_code=EXIT_REFUSED,
         )
 

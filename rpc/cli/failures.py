@@ -7,6 +7,7 @@ list what there is.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import IO, Any
 
 import click
@@ -22,8 +23,9 @@ __all__ = [
     "EXIT_UNAVAILABLE",
     "EXIT_UNKNOWN",
     "EXIT_USAGE",
+    "CallFailure",
     "Failure",
-    "where_to_look",
+    "listing_command",
 ]
 
 EXIT_FAILED = 1
@@ -65,8 +67,21 @@ class Failure(click.ClickException):
             click.echo(visible(f"next: {self.next_step}"), file=file, err=True)
 
 
-def where_to_look(message: str) -> str:
-    """The command that lists what there is, for a message that says what there is not."""
-    if message.startswith(("ref ", "branch ", "tag ")):
+class CallFailure(Failure):
+    """A call to a node failed and changed nothing. `cause` is the message without that ending."""
+
+    def __init__(self, message: str, *, next_step: str = "", exit_code: int = EXIT_FAILED) -> None:
+        ending = "; nothing was changed"
+        self.cause = message.removesuffix(ending)
+        if "nothing was" not in message:  # many messages say it already
+            message += ending
+        super().__init__(message, next_step=next_step, exit_code=exit_code)
+
+
+def listing_command(metadata: Mapping[str, str], message: str) -> str:
+    """The command that lists the kind of thing that a NOT_FOUND error missed; may be empty."""
+    # Older nodes send no "missing". Their messages begin with the kind.
+    missing = metadata.get("missing") or message.partition(" ")[0]
+    if missing in ("ref", "branch"):
         return "quorepo ref list PATH"
-    return "quorepo repo list" if message.startswith("repository ") else ""
+    return "quorepo repo list" if missing == "repository" else ""

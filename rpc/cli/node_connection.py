@@ -23,8 +23,9 @@ from quorepo.rpc.cli.failures import (
     EXIT_UNAVAILABLE,
     EXIT_UNKNOWN,
     EXIT_USAGE,
+    CallFailure,
     Failure,
-    where_to_look,
+    listing_command,
 )
 from quorepo.rpc.cli.shared_options import Settings
 from quorepo.rpc.endpoints import wrong_port
@@ -183,13 +184,13 @@ def _nobody(settings: Settings, wrong: tuple[str, str] | None) -> Failure:
     """`wrong`: what `wrong_port` said of an endpoint."""
     if wrong is not None:
         message, next_step = wrong
-        return Failure(message, next_step=next_step, exit_code=EXIT_UNAVAILABLE)
+        return CallFailure(message, next_step=next_step, exit_code=EXIT_UNAVAILABLE)
     tls = " (over TLS)" if settings.ca_file else ""
     steps = "try another node with --endpoint HOST:PORT, or look at the node's log"
     if settings.ca_file:
         steps += "; if it runs, is the CA file that of its certificate?"
-    return Failure(
-        f"no node answers at {settings.endpoint}{tls}; nothing was changed",
+    return CallFailure(
+        f"no node answers at {settings.endpoint}{tls}",
         next_step=steps,
         exit_code=EXIT_UNAVAILABLE,
     )
@@ -205,20 +206,17 @@ def _failure(error: grpc.RpcError, endpoint: str, request_id: str) -> Failure:
         if info.metadata.get("conclusion") == "unknown" and request_id:
             return _unknown(message, request_id)
         if code == grpc.StatusCode.UNAVAILABLE:
-            return Failure(
-                f"{message}; nothing was changed", next_step=next_step, exit_code=EXIT_UNAVAILABLE
-            )
+            return CallFailure(message, next_step=next_step, exit_code=EXIT_UNAVAILABLE)
         if code == grpc.StatusCode.UNAUTHENTICATED:
             next_step = "export QUOREPO_TOKEN=… or pass --token-file FILE with a token of the node"
         if code == grpc.StatusCode.NOT_FOUND and not next_step:
-            next_step = where_to_look(message)
-        changed = "" if "nothing was changed" in message else "; nothing was changed"
-        return Failure(f"{message}{changed}", next_step=next_step, exit_code=EXIT_FAILED)
+            next_step = listing_command(info.metadata, message)
+        return CallFailure(message, next_step=next_step, exit_code=EXIT_FAILED)
     message = f"{endpoint} broke off ({code.name}: {text})"
     if request_id:
         return _unknown(message, request_id)
-    return Failure(
-        f"{message}; nothing was changed",
+    return CallFailure(
+        message,
         next_step="try again, or another node with --endpoint HOST:PORT",
         exit_code=EXIT_UNAVAILABLE,
     )

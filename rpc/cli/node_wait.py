@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.completers import complete_node
-from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, Failure
+from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, CallFailure, Failure
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["wait"]
@@ -79,10 +79,10 @@ def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:
 
     try:
         status = ask_status(settings)
-    except Failure as failure:
-        if failure.exit_code in (EXIT_USAGE, EXIT_FAILED):  # no token, or a wrong one
+    except CallFailure as failure:
+        if failure.exit_code == EXIT_FAILED:  # a wrong token, for example
             raise
-        return None, failure.message.removesuffix("; nothing was changed"), False
+        return None, failure.cause, False
     found = next((one for one in status.nodes if one.name == node), None)
     if found is None:
         return None, "the cluster does not know it yet", True

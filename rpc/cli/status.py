@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import textwrap
 import threading
 from typing import Any
@@ -17,6 +18,8 @@ __all__ = ["ask_status", "command", "node_state", "status_document"]
 _INTERVAL_S = 2.0
 _WIDE = "wide"  # the table, with addresses
 _COLUMNS = 80  # of the narrowest terminal that people have
+_COMMAND = re.compile(r"quorepo( [^\s,;:()]+){1,6}")
+_GLUE = "\N{NO-BREAK SPACE}"
 
 
 @click.command("status")
@@ -256,8 +259,18 @@ def _warnings(status: Any) -> list[str]:
     lines = []
     for problem in judge(status).problems:
         if problem.severity != "info":
-            lines += [f"{problem.severity}: {problem.what}", f"  next: {problem.next_step}"]
+            lines += _wrapped(f"{problem.severity}: {problem.what}")
+            lines += _wrapped(f"  next: {problem.next_step}")
     return lines
+
+
+def _wrapped(text: str) -> list[str]:
+    """Breaks a hint into lines. A command stays on one line, so that it can be copied."""
+    glued = _COMMAND.sub(lambda command: command[0].replace(" ", _GLUE), text)
+    lines = textwrap.wrap(
+        glued, _COLUMNS, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False
+    )
+    return [line.replace(_GLUE, " ") for line in lines]
 
 
 def _watch(settings: Settings, interval_s: float) -> None:

@@ -29,7 +29,7 @@ from quorepo.rpc.node.pid_file import RunningNode, find_running
 from quorepo.storage.errors import ConfigError, Unavailable
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
 
-__all__ = ["READY_WAIT_S", "check_startable", "run_demo"]
+__all__ = ["READY_WAIT_S", "check_ports_free", "run_demo"]
 
 READY_WAIT_S = 60.0  # a bound for loaded machines; a few seconds are normal
 _STOP_WAIT_S = 40.0  # two processes of a node may take 15 s each
@@ -58,7 +58,7 @@ def run_demo(layout: DemoLayout, say: Say) -> int:
         _refuse_running(layout.nodes)  # before the `try`: running nodes must keep their files
         layout.json_path.unlink(missing_ok=True)
         try:
-            check_startable(layout.nodes)
+            check_ports_free(layout.nodes)
             asyncio.run(_Demo(layout, say).run())
         finally:
             layout.json_path.unlink(missing_ok=True)  # its process ids mean nothing any more
@@ -67,13 +67,12 @@ def run_demo(layout: DemoLayout, say: Say) -> int:
     return 0
 
 
-def check_startable(nodes: Sequence[DemoNode]) -> None:
-    """Refuses to start beside a running node of this demo, or on a taken port.
+def check_ports_free(nodes: Sequence[DemoNode]) -> None:
+    """Refuses to start on a taken port.
 
     Raises:
         ConfigError
     """
-    _refuse_running(nodes)
     taken = [
         f"{address} ({what} of {node.name})"
         for node in nodes

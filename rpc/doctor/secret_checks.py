@@ -21,6 +21,7 @@ __all__ = ["check_listener_certificates", "check_peer_certificate", "check_secre
 def check_secret_files(machine: Machine) -> Iterator[Finding]:
     """Each is as private as the node wants it."""
     seen = 0
+    exposed: set[Path] = set()
     for key, path in _secret_files(machine):
         try:
             status = path.stat()
@@ -37,17 +38,18 @@ def check_secret_files(machine: Machine) -> Iterator[Finding]:
             continue
         seen += 1
         if (step := way_to_privacy(path, status)) is not None:
+            exposed.add(path)
             mode = stat.S_IMODE(status.st_mode)
             yield Finding(
                 6,
                 "error",
                 f"{key} {path} is open to other users (mode {mode:04o})",
-                f"{step}; who could read it may have: consider a new secret",
+                f"{step}; others may have read it: consider a new secret",
             )
     try:
         users = len(load_tokens(machine.config.auth.tokens_file))
     except ConfigError as error:
-        if "is open to other users" not in error.message:
+        if machine.config.auth.tokens_file not in exposed:  # else it was reported above
             yield Finding(6, "error", error.message, error.next_step or "correct the file")
         return
     yield Finding(6, "ok", f"{seen} secret files read, tokens of {users} user(s)")

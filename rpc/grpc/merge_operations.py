@@ -191,7 +191,9 @@ class MergeOperations:
     ) -> Built:  # fmt: skip
         ours = view.refs.get(branch)
         if ours is None:
-            raise NotFound(f"branch {branch.decode(errors='backslashreplace')!r} does not exist")
+            raise NotFound(
+                f"branch {branch.decode(errors='backslashreplace')!r} does not exist", missing="ref"
+            )
         wanted = expected_value(view, branch, ours, expected)
         spec["ours"] = ours.hex()
         new, answer, packs = await self._operations.make(view, branch, kind, spec)

@@ -277,7 +277,7 @@ def _message(message: bytes) -> bytes:
 def _deletion(view: RepositoryView, ref: bytes, expected: PB.BranchExpectation) -> Built:
     actual = view.refs.get(ref)
     if actual is None:
-        raise NotFound(f"ref {_text(ref)!r} of {view.path!r} does not exist")
+        raise NotFound(f"ref {_text(ref)!r} of {view.path!r} does not exist", missing="ref")
     return Built(None, expected_value(view, ref, actual, expected), {"oid": actual.hex()})
 
 

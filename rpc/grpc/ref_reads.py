@@ -147,7 +147,9 @@ class RefReadMethods:
         else:
             row = await self._edge.reads.in_thread(lambda: view.refs_view().table.find(name))
         if row is None:
-            raise NotFound(f"ref {shown(request.name)} of {view.path!r} does not exist")
+            raise NotFound(
+                f"ref {shown(request.name)} of {view.path!r} does not exist", missing="ref"
+            )
         ref = _ref_message(*row)
         if is_head:
             ref.name, ref.symbolic_target = b"HEAD", name

@@ -177,7 +177,9 @@ class RepositoryReadMethods:
             names = list(dict.fromkeys(request.refs)) or list(refs)
             for name in names:
                 if name not in refs:
-                    raise NotFound(f"ref {shown(name)} of {view.path!r} does not exist")
+                    raise NotFound(
+                        f"ref {shown(name)} of {view.path!r} does not exist", missing="ref"
+                    )
             exclusions = [commit_named(history, view, name) for name in request.exclusions]
             return {
                 "refs": [[name.hex(), refs[name].hex()] for name in names],

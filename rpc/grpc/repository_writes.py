@@ -113,7 +113,9 @@ class RepositoryWrites:
             renamed = result.path.repository_id  # of a repeat maybe not what is at `path` by now
             row = await self._edge.reads.in_thread(lambda: self._storage.repository(renamed))
             if row is None:
-                raise NotFound(f"repository {renamed!r} does not exist any more")
+                raise NotFound(
+                    f"repository {renamed!r} does not exist any more", missing="repository"
+                )
         return repository_pb2.RenameRepositoryResponse(
             repository_id=renamed,
             path=new_path,

@@ -129,8 +129,8 @@ def _fetch(request: dict[str, Any], send: Callable[[dict[str, Any]], None]) -> i
     except NotGitRepository:
         raise _Failed("SourceFailed", f"{host} has no git repository there (404)") from None
     except HTTPUnauthorized:
-        given = "refuses the authorization" if request["authorization"] else "asks for one"
-        raise _Failed("SourceFailed", f"{host} {given} (401)") from None
+        verb = "refuses the" if request["authorization"] else "asks for an"
+        raise _Failed("SourceFailed", f"{host} {verb} authorization (401)") from None
     except (GitProtocolError, HTTPError) as error:
         raise _reason(error, str(host), request["idle_timeout_s"]) from None
     except (HangupException, OSError, ValueError, AssertionError, KeyError, IndexError) as error:

@@ -168,7 +168,7 @@ class Pruning:
         before_ms = await asyncio.to_thread(self._storage.log_time_ms) - int(grace_s * 1000)
         roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
         if roots is None or roots.deleted:
-            raise NotFound(f"repository {view.path!r} does not exist")
+            raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
         old = [row for row in roots.packs if row.arrived_ms < before_ms]
         if not old:
             return None
@@ -232,7 +232,7 @@ class Pruning:
         for _ in range(attempts_max):
             row = await asyncio.to_thread(self._storage.repository, view.repository_id)
             if row is None or row.deleted:
-                raise NotFound(f"repository {view.path!r} does not exist")
+                raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
             command = self._command(view, built, origin, row.counter)
             try:
                 applied = check_result(

@@ -88,7 +88,7 @@ def test_an_import_is_waited_for_or_not(
     source.authorization = SECRET
     refused = run("repo", "import", path, source.url("app.git"))
     assert refused.exit_code == 1
-    assert "asks for one" in refused.stderr
+    assert "asks for an authorization (401)" in refused.stderr
     assert "nothing was made" in refused.stderr
     header = tmp_path / "header"
     header.write_text(f"{SECRET}\n")

@@ -12,6 +12,8 @@ import pytest
 from support.cli import TOKEN, Run, Stub
 
 from quorepo.rpc.cli import main as cli_main
+from quorepo.rpc.cli.change_dialog import refuse_impossible
+from quorepo.rpc.cli.failures import Failure
 from quorepo.storage.errors import (
     AlreadyExists,
     NotFound,
@@ -20,6 +22,7 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
+from quorepo.v1 import cluster_pb2
 
 
 def test_status_as_json_has_nodes_and_groups_with_leaders_by_name(run: Run) -> None:
@@ -45,6 +48,39 @@ def test_status_as_a_table_names_what_is_wrong(run: Run) -> None:
     assert "not reachable" in result.stdout
     assert "leader" in result.stdout
     assert "group 2: no leader" in result.stderr
+
+
+def test_hints_of_status_fit_80_columns_and_keep_commands_whole(run: Run) -> None:
+    hints = run("status").stderr
+    assert "\n    " in hints
+    assert max(map(len, hints.splitlines())) <= 80
+    assert "quorepo node replace n2" in hints
+
+
+@pytest.mark.parametrize("command", [("repo", "info", "x"), ("status",)])
+@pytest.mark.parametrize(
+    ("error", "ending"),
+    [
+        (NotFound("no x", missing="repository"), "next: quorepo repo list"),
+        (NotFound("repository x lacks y", missing="ref"), "next: quorepo ref list PATH"),
+        (NotFound("repository 'x' does not exist"), "next: quorepo repo list"),  # an older node
+        (NotFound("no x; nothing was changed"), "quorepo: no x; nothing was changed"),
+    ],
+)
+def test_the_kind_of_a_missing_thing_chooses_the_hint(
+    run: Run, stub: Stub, command: tuple[str, ...], error: NotFound, ending: str
+) -> None:
+    stub.error = error
+    assert run(*command).stderr.splitlines()[-1] == ending
+
+
+def test_the_numbers_of_a_plan_choose_the_hint() -> None:
+    plan = cluster_pb2.MembershipPlan(impossible=["any words"])
+    for tolerates, hint in (0, ""), (-1, "quorepo cluster health"):
+        plan.groups.add().before.tolerates = tolerates
+        with pytest.raises(Failure) as refused:
+            refuse_impossible(plan)
+        assert refused.value.next_step == hint
 
 
 @pytest.mark.parametrize("position", ["before", "after"])

@@ -27,7 +27,7 @@ from quorepo.rpc.demo import run_demo as demo_run
 from quorepo.rpc.demo.demo_certificates import provide_certificates
 from quorepo.rpc.demo.demo_folder import DemoLayout, DemoNode, prepare
 from quorepo.rpc.demo.guide import guide
-from quorepo.rpc.demo.run_demo import check_startable, run_demo
+from quorepo.rpc.demo.run_demo import check_ports_free, run_demo
 from quorepo.rpc.ssh.credentials import load_ssh_credentials
 from quorepo.storage.errors import ConfigError, Unavailable
 
@@ -194,12 +194,12 @@ def test_demo_json_is_private_and_says_how_to_start_each_node_again(tmp_path: Pa
 
 def test_a_taken_port_is_named_before_anything_starts(tmp_path: Path) -> None:
     layout = prepare(tmp_path / "d", 1, free_base_port(1))
-    check_startable(layout.nodes)
+    check_ports_free(layout.nodes)
     with (
         socket.create_server(("127.0.0.1", layout.nodes[0].first_port + 1)),
         pytest.raises(ConfigError, match=r"grpc of n1.*nothing was started"),
     ):
-        check_startable(layout.nodes)
+        check_ports_free(layout.nodes)
 
 
 @pytest.mark.parametrize(

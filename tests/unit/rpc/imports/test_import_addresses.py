@@ -163,7 +163,7 @@ def test_the_authorization_reaches_its_origin_only_and_no_log(
     caplog.set_level(logging.DEBUG)
     source.authorization = SECRET
     operation = failed(api, path, source.url("app.git"))
-    assert "asks for one" in operation.error_message
+    assert "asks for an authorization (401)" in operation.error_message
     wrong = failed(api, path, source.url("app.git"), authorization="Basic d3Jvbmc6d3Jvbmc=")
     assert "refuses the authorization" in wrong.error_message
     with backend(tmp_path / "served") as elsewhere:
