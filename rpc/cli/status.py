@@ -18,26 +18,26 @@ __all__ = ["ask_status", "command", "node_state", "status_document"]
 _INTERVAL_S = 2.0
 _WIDE = "wide"  # the table, with addresses
 _COLUMNS = 80  # of the narrowest terminal that people have
-_COMMAND = re.compile(r"quorepo( [^\s,;:()]+){1,6}")
+_COMMAND = re.compile(r"(quorepo|systemctl)( [^\s,;:()]+){1,6}")
 _GLUE = "\N{NO-BREAK SPACE}"
 
 
 @click.command("status")
-@click.option("-W", "--watch", is_flag=True, help="Draw it again and again until Ctrl-C.")
+@click.option("-W", "--watch", is_flag=True, help="Refresh until Ctrl-C.")
 @click.option(
     "--interval",
     "interval_s",
     type=click.FloatRange(min=0.1),
     default=_INTERVAL_S,
     show_default=True,
-    help="With --watch: seconds between two looks.",
+    help="With --watch: seconds between refreshes.",
 )
 @functools.partial(common_options, formats=(*OUTPUT_FORMATS, _WIDE))
 def command(watch: bool, interval_s: float, settings: Settings) -> None:
-    """Nodes, groups, leaders and how far each replica is; with -o wide the nodes' addresses too.
+    """Shows nodes, groups, leaders and each replica's progress; -o wide adds the addresses.
 
-    Works without a leader. A node that does not answer is shown as not reachable. What is wrong is
-    said on standard error, each with what to do; `quorepo cluster health` has an exit code for it.
+    Works without a leader. A node that does not answer is shown as not reachable. Problems go to
+    standard error, each with what to do; `quorepo cluster health` reports them in its exit code.
 
     \b
     Examples:

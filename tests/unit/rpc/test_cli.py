@@ -54,7 +54,7 @@ def test_hints_of_status_fit_80_columns_and_keep_commands_whole(run: Run) -> Non
     hints = run("status").stderr
     assert "\n    " in hints
     assert max(map(len, hints.splitlines())) <= 80
-    assert "quorepo node replace n2" in hints
+    assert "systemctl start quorepo" in hints
 
 
 @pytest.mark.parametrize("command", [("repo", "info", "x"), ("status",)])
