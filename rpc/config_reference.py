@@ -29,13 +29,13 @@ otherwise. Relative paths are relative to the file.
 Unknown sections and keys are refused, with the nearest known name. The parts are checked against
 each other before anything starts; a mistake ends the node with exit code 78.
 
-Files with secrets have mode 0600, or 0440 where root owns them: so Kubernetes (`defaultMode: 0440`
+Files with secrets have mode 0600, or 0440 where root owns them, as Kubernetes (`defaultMode: 0440`
 with `fsGroup`) and systemd (`LoadCredential`) hand them out.
 
 A running node looks at the file every five seconds and takes `[git.fsck]` from it, for the pushes
-that come then. Everything else holds from the next start on; the log line `configuration file
-changed` names it as `needs_restart`. A file that the node would not start with is told in the log
-and by the alert `QuorepoConfigurationWrong`, and what was in force stays.
+that follow. Other changes take effect at the next start; the log line `configuration file
+changed` names it as `needs_restart`. If the file is invalid, the node keeps its settings, logs the
+problem and raises the alert `QuorepoConfigurationWrong`.
 
 An environment variable overrides the file: `QUOREPO_STORAGE__RESERVE_BYTES=0` is `reserve_bytes` of
 `[storage]`, `QUOREPO_CLUSTER__TLS__CA_FILE=/etc/quorepo/ca.pem` is `ca_file` of `[cluster.tls]`.

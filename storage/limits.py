@@ -29,9 +29,9 @@ class StorageLimits(BaseModel):
         128 * KIB,
         ge=0,
         le=1 * MIB,
-        description="A pack that is no larger, its index counted, travels in the log entry that "
-        "adds it: one sync on each node makes both durable. A larger one is copied to a majority "
-        "first. 0: every pack is.",
+        description="A pack up to this size, including its index, travels in the log entry that "
+        "adds it: one sync on each node makes both durable. A larger pack is copied to a majority "
+        "first. 0: every pack is copied first.",
     )
     push_objects_max: int = Field(
         5_000_000,
@@ -64,9 +64,9 @@ class StorageLimits(BaseModel):
         10_000,
         ge=1,
         le=50_000,
-        description="Most ref updates in one transaction, which is one entry of the log and has at "
-        "most raft.command_bytes_max bytes: of the API, and of `git push --atomic`. Other pushes "
-        "with more are cut into several.",
+        description="Most ref updates in one transaction of the API or of `git push --atomic`. A "
+        "transaction is one log entry of at most raft.command_bytes_max bytes. Other pushes with "
+        "more updates are split into several transactions.",
     )
     batch_requests_max: int = Field(
         256, ge=1, le=4096, description="Most transactions in one BatchUpdateRefs call."
@@ -83,34 +83,34 @@ class StorageLimits(BaseModel):
         16,
         ge=1,
         le=256,
-        description="Most filters that one partial clone may combine, nested ones counted, so "
-        "that this is the deepest nesting too.",
+        description="Most filters that one partial clone may combine. Nested filters count, so "
+        "this also limits the nesting.",
     )
     negotiation_lines_max: int = Field(
         200_000,
         ge=100,
         description="Most want, have and shallow lines in one fetch request. Each round of a "
-        "negotiation repeats what was found in the ones before, so this bounds the rounds too.",
+        "negotiation repeats what earlier rounds found, so this bounds the rounds too.",
     )
     session_commands_max: int = Field(
         1000,
         ge=1,
         description="Most requests on one HTTP connection of a git client, each of which is one "
-        "command; the last one's answer closes the connection, and a client opens another.",
+        "command; the last answer closes the connection, and a client opens another.",
     )
     request_idle_s: float = Field(
         120.0,
         gt=0,
-        description="How long a client may send nothing in the middle of a request, or take "
-        "nothing of an answer over HTTP, in seconds; then the request is given up, and with it "
-        "what it holds.",
+        description="How long a client may send nothing in the middle of a request, or read "
+        "nothing of an answer over HTTP, in seconds. The node then aborts the request and frees "
+        "its resources.",
     )
     request_bytes_per_s_min: int = Field(
         1 * KIB,
         ge=0,
-        description="Least bytes per second that a push or a fetch request may arrive with, on "
-        "average over each request_idle_s after the first; a slower one is refused, and its place "
-        "is free for others. 0: no minimum.",
+        description="Lowest rate, in bytes per second, at which a push or a fetch request may "
+        "arrive. The node checks the average over each request_idle_s except the first, and "
+        "refuses a slower request to free its slot. 0: no minimum.",
     )
     fetch_request_bytes_max: int = Field(
         32 * MIB, ge=4 * KIB, description="Largest body of a fetch request, inflated, in bytes."
@@ -118,14 +118,14 @@ class StorageLimits(BaseModel):
     fetch_cache_bytes_max: int = Field(
         1 * GIB,
         ge=0,
-        description="Files of finished answers to fetches that are kept for the next client who "
-        "asks for the same, in bytes; they lie under data_dir/tmp.",
+        description="Most bytes of finished fetch answers that are cached under data_dir/tmp for "
+        "later clients with the same request.",
     )
     fetch_replies_bytes_max: int = Field(
         32 * MIB,
         ge=0,
-        description="Small finished answers to fetches that are kept in memory for whoever sends "
-        "the same request, in bytes.",
+        description="Most bytes of small finished fetch answers that are cached in memory for "
+        "later clients with the same request.",
     )
     bundle_url_s: float = Field(
         3600.0,
@@ -150,8 +150,8 @@ class StorageLimits(BaseModel):
     open_packs_max: int = Field(
         512,
         ge=8,
-        description="Packs that one process keeps open while nobody reads them. For repositories "
-        "that were read lately the serving process keeps four times as many.",
+        description="Idle packs that one process keeps open. For repositories that were read "
+        "lately the serving process keeps four times as many.",
     )
 
 

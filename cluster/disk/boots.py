@@ -2,10 +2,10 @@
 
 Each start adds a nonce, durably, before the node says anything. Peers remember the last start that
 they heard of (`peer/known.py`): a disk that was restored from a copy, or runs twice, has another
-history, or an older one. Owns the file; must not know who compares.
+history, or an older history. Owns the file; must not know how records are compared.
 
-A file of its own beside `node.json`: a program from before it leaves it alone, so going back a
-version and forth again is no wrong disk.
+The file is separate from `node.json`, so older programs leave it alone. A downgrade followed by an
+upgrade therefore does not look like a wrong disk.
 """
 
 from __future__ import annotations
@@ -45,8 +45,8 @@ def begin_boot(data_dir: Path, replica_id: str, *, new: bool = False) -> Boot:
     """Records one more start of this disk; durable on return. `new`: its first, whatever a disk
     that was emptied but for this file says.
 
-    A process that dies before that leaves the record of the start before, one that dies behind it
-    a start that nobody heard of; the next one names both.
+    A process that dies before that leaves the record of the previous start. A process that dies
+    after it leaves a start that no peer heard of. The next start names both.
 
     Raises FatalError (EXIT_CONFIG) when the file is damaged, of another replica or newer.
     """

@@ -1,9 +1,9 @@
 """Cuts the logs of this node's groups, as far as the states hold them durably.
 
-Each replica cuts its own log by its own size, leader and followers alike, and one that keeps the
-journal of all groups too long. Owns when; how much is the engine's (raft/snapshots.py). The state
-is synced on a thread of the pool; the cut itself is a short errand of the Raft thread, and so is
-the removal of each segment that nobody needs then.
+Each replica cuts its own log by its own size, leader and followers alike. It also cuts a log that
+keeps the journal of all groups too long. This module decides when to cut; the engine decides how
+much (raft/snapshots.py). The state is synced on a thread of the pool; the cut itself is a short
+task on the Raft thread, and so is the removal of each segment that is no longer needed.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Compactor:
         metrics: ClusterMetrics,
         interval_s: float = _LOOK_INTERVAL_S,
     ) -> None:
-        """`pinned_index(group)` is the oldest entry that somebody else still needs here."""
+        """`pinned_index(group)` is the oldest entry that another replica still needs here."""
         self._host = host
         self._layouts = layouts
         self._stores = stores

@@ -1,7 +1,7 @@
-"""The first contact: how this node's disk is shown to its peers, and theirs judged here.
+"""The first contact: this node presents its disk to its peers, and checks their disks.
 
-Puts `boots.py`, `peer/known.py` and the Raft engine together. Owns what happens when a peer refuses
-this disk: it is written down, durably, and the process ends, so that nothing is voted, acknowledged
+Connects `boots.py`, `peer/known.py` and the Raft engine. Owns what happens when a peer refuses this
+disk: the refusal is recorded durably and the process ends, so that nothing is voted, acknowledged
 or served any more; the next start finds the record. Must not know how a disk is judged.
 """
 

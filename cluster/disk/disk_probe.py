@@ -1,7 +1,7 @@
-"""Whether the disk takes writes at all: a hung one reports free space, and answers nothing.
+"""Checks that the disk takes writes at all. A hung disk still reports free space.
 
-A write that hangs holds up the Raft thread, which then can't say so. So this writes and syncs a
-block of its own every few seconds, on a thread that may be held up. Must not know who asks.
+A write that hangs blocks the Raft thread, which then can't say so. So this module writes and syncs
+a block of its own every few seconds, on a thread that may block. Must not know its callers.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Watches this node's disk: tells of the room on it, hands over what the node leads when it is low
-or the disk hangs, and allocates the spare room again once there is enough.
+"""Watches this node's disk: reports its free space, hands over what the node leads when space is
+low or the disk hangs, and allocates the spare room again once there is enough.
 
-The refusals themselves are where something new begins: the engine (proposals, entries), the pack
-exchange, snapshots, the edge's uploads; all of them ask the same `DiskReserve`.
+Work is refused where it begins: the engine (proposals, entries), the pack exchange, snapshots, the
+edge's uploads; all of them ask the same `DiskReserve`.
 """
 
 from __future__ import annotations
@@ -25,7 +25,8 @@ log = logging.getLogger(__name__)
 
 _LOOK_INTERVAL_S = 0.5
 _HAND_OVER_INTERVAL_S = 5.0  # between attempts: where to is known from the followers' answers
-_SPARE_INTERVAL_S = 5.0  # between attempts: whoever fills the disk must not be fed with each look
+# between attempts, so that a process that fills the disk does not get new room at each check
+_SPARE_INTERVAL_S = 5.0
 
 
 class DiskWatch:

@@ -1,12 +1,12 @@
-"""A replica whose state is not that of the others, found by comparing repositories by revision.
+"""Finds a replica whose state differs from the others, by comparing repositories by revision.
 
 Every replica applies the same log, so a repository at one revision has one rolling checksum and one
-table of refs everywhere. Where a majority of the members agrees on another one than this node has,
-its state was changed by something else than the log: it goes out of service like a wrong disk
-(`wrong_disk.py`), since what it would answer is wrong, and as a leader it would tell wrong results.
-Whoever is not at that revision now is not judged, and nobody is judged by less than a majority.
+table of refs everywhere. If a majority of the members agrees on a value that this node does not
+have, something other than the log changed this node's state. The node goes out of service like a
+wrong disk (`wrong_disk.py`), since its answers, and its results as a leader, would be wrong. Only
+replicas at that revision are judged, and only a majority can judge a replica.
 
-Owns the comparison; must not know who asks for it or how answers travel.
+Owns the comparison; must not know its callers or how answers travel.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Opens what a node has on its disk, in the order in which a crash is repaired.
 
-Owns the order: leftovers go, states open, packs that came in entries are whole again, packs are
-counted, an interrupted switch to a snapshot ends. Must not know what is done with it afterwards.
+Owns the order: remove leftovers, open the states, restore packs that came in entries, count the
+packs, finish an interrupted switch to a snapshot. Must not know what is done with it afterwards.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """How much this node stores: repositories, packs, and the files of its states.
 
-Read from the states, not from the folders, which may have a million files; and every now and then
-on a thread, so that a scrape of the metrics costs nothing. Must not know who looks at them.
+The sizes come from the states, because the folders may have a million files. A thread reads them
+periodically, so that a scrape of the metrics costs nothing. Must not know how they are used.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """A disk that must not take part any more: the file `wrong-disk` in the data directory.
 
-Written once a peer has recognised that this disk is not the one that the cluster counts on: an old
-copy, a second copy, one that lost what it had acknowledged. From then on the node starts without
-its groups: it votes, acknowledges and serves nothing, and says so. The file stays until the data
-directory is emptied. Owns the file and its words; must not know how a disk is recognised.
+The file is written once a peer has recognised that this disk is not the disk that the cluster
+counts on: an old copy, a second copy, or a disk that lost what it had acknowledged. From then on
+the node starts without its groups: it votes, acknowledges and serves nothing, and says so. The file
+stays until the data directory is emptied. Owns the file and its words; must not know how a disk is
+recognised.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""A node that comes back at another address: the configurations of its groups follow.
+"""Updates the configurations of the groups when a node comes back at another address.
 
-Others reach it meanwhile by the address that its own streams tell (`peer/link.py`). Where all moved
-at once nobody hears anybody: they are looked for where this node's configuration says. Owns the
-change of an address, on the node that moved and on the leader that it asks, and the look for a node
-that is there already. Must not know why it moved.
+Others reach it meanwhile by the address that its own streams announce (`peer/link.py`). If all
+nodes moved at once, none reaches another, so this node tries the addresses in its own
+configuration. Owns the change of an address, on the node that moved and on the leader that it asks,
+and the search for a node that is there already. Must not know why it moved.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""What a member does for nodes that want to join: tokens, certificates, who was let in.
+"""What a member does for nodes that want to join: tokens, certificates, the record of admissions.
 
 Owns the order: the directory records the use of a token first, then a certificate is signed, so no
-token lets two nodes in, whichever member is asked and whoever dies. Must not know how a newcomer
-becomes a replica (`membership.py`).
+token lets two nodes in, whichever member is asked and whichever process dies. Must not know how a
+newcomer becomes a replica (`membership.py`).
 """
 
 from __future__ import annotations

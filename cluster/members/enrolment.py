@@ -1,8 +1,9 @@
-"""How a node comes to its certificate: it makes the CA, derives it from a shared secret, or renews.
+"""How a node gets its certificate: it makes the CA, derives it from a shared secret, or renews the
+certificate.
 
-Owns the files of [cluster.tls], and that a death in between leaves something to go on from: the
-certificate is written last, and whatever was written before is used again. A node without any that
-has a join token asks a member (`joining.py`). Must not know who is a member.
+Owns the files of [cluster.tls]. A crash at any step can be resumed: the certificate is written
+last, and whatever was written before is used again. A node that has no certificate but a join token
+asks a member (`joining.py`). Must not know the members.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ def enrol_with_secret(files: TlsFiles, secret_file: Path, now: datetime.datetime
 
 
 def _refuse_foreign_ca(files: TlsFiles) -> None:
-    """Somebody's CA lies there, without its key: it is not for us to replace it."""
+    """Refuses to replace an existing CA certificate whose key is not here."""
     assert files.ca_key is not None
     if files.ca.exists() and not files.ca_key.exists():
         raise ConfigError(

@@ -1,19 +1,19 @@
 """Forming a cluster exactly once, joining one, and coming back with an empty disk.
 
-The founding members are listed in every node's configuration, by name (`peers`) or as so many
+The founding members are listed in every node's configuration, by name (`peers`) or as a number of
 addresses (`expect`). The first of them by name is the founder: once it has heard from *all* others
 that they belong to no cluster yet, it writes the founding configuration (the replica ids that it
-heard) and everyone else adopts it. A node whose disk was emptied afterwards has a replica id that
-stands in no configuration; it asks the members to be taken in under the new id, as a learner, and
+heard) and the others adopt it. A node whose disk was emptied afterwards has a replica id that
+appears in no configuration; it asks the members to be taken in under the new id, as a learner, and
 the old id is removed for good, so a vote cast before the loss can never be cast twice. Without
-`rejoin_empty` it waits until somebody asks for it (`quorepo node replace`). A node that joins asks
-the same. A node that bootstraps is its own founder.
+`rejoin_empty` it waits until an operator asks for it (`quorepo node replace`). A node that joins
+asks the same. A node that bootstraps is its own founder.
 
-A file beside the certificates remembers the cluster: where nobody is left who stands for it,
-emptied disks are told from a first start, and no second cluster is begun over them.
+A file beside the certificates remembers the cluster. If no member with data is left, that file
+distinguishes emptied disks from a first start, so that no second cluster is founded over them.
 
-Why the founder waits for all: one member that already belongs to a cluster is enough to know that
-this is no first start, and a member that can't be asked might be that one.
+The founder waits for all, because a single member that already belongs to a cluster proves that
+this is not a first start, and a silent member might be that member.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class FormationPlan:
 
     @property
     def digest(self) -> bytes:
-        """Equal on nodes that expect the same; empty when nobody is expected."""
+        """Equal on nodes that expect the same members; empty when no node is expected."""
         if not self.expect:
             return b""
         text = "\n".join([str(self.expect), *sorted(self.contacts)])
@@ -188,7 +188,8 @@ class Formation:
             log.log(level, message, extra=fields(**details))
 
     def _refuse_to_begin_anew(self, answers: Iterable[peer_pb2.IdentifyResponse]) -> None:
-        """Nobody stands for the cluster that these nodes belonged to: that is a loss, no start."""
+        """Refuses to found a cluster when no node represents the former cluster: that is a loss,
+        not a first start."""
         for answer in answers:
             if answer.former_cluster_id:
                 raise FatalError(
@@ -206,7 +207,7 @@ class Formation:
         if plan.peers:
             own = self.identity.node
             return [PeerAddress(n, a) for n, a in sorted(plan.peers.items()) if n != own]
-        # Who listens there is not known yet: any member of the cluster will do.
+        # The node that listens there is not known yet: any member of the cluster will do.
         return [PeerAddress("", a) for a in plan.contacts if a != plan.peer_address]
 
     async def _ask(
@@ -283,7 +284,8 @@ class Formation:
         await self._ask_to_be_taken_in(await self._with_those_they_know(members))
 
     def _asked_for_by(self, members: Iterable[peer_pb2.IdentifyResponse]) -> set[str]:
-        """The ids of the clusters that have this replica already: somebody asked for it there."""
+        """The ids of the clusters that have this replica already: an operator asked for it
+        there."""
         own = self.identity.replica_id
         return {m.cluster_id for m in members if any(r.replica_id == own for r in m.members)}
 
@@ -321,7 +323,7 @@ class Formation:
     async def _with_those_they_know(
         self, members: Mapping[PeerAddress, peer_pb2.IdentifyResponse]
     ) -> dict[PeerAddress, peer_pb2.IdentifyResponse]:
-        """Whom to ask: whoever is configured, and whom one of those knows at present."""
+        """The nodes to ask: the configured nodes, and the nodes that they currently know."""
         listed = {peer.address for peer in self.places()}
         known = []
         for member in members.values():

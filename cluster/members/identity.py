@@ -1,4 +1,4 @@
-"""Who this node is: `node.json`.
+"""This node's identity: `node.json`.
 
 A disk has an id of its own, made when the data directory is first used; `<node>@<disk id>` is the
 replica id that stands in the Raft configurations. A node that lost its disk therefore never votes

@@ -1,7 +1,7 @@
 """Reads what the members are to be, and what they are, from this node's own committed states.
 
-In threads, so that SQLite never holds up the event loop; through readers, which follow a state to
-its next generation when a snapshot is installed.
+It reads in threads, so that SQLite never blocks the event loop, and through readers, which follow a
+state to its next generation when a snapshot is installed.
 """
 
 from __future__ import annotations

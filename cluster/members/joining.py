@@ -1,8 +1,8 @@
-"""A node with a join token asks the members for its certificate, until one gives it.
+"""A node with a join token asks the members for its certificate, until a member issues it.
 
-Owns what the newcomer does before it is anybody: its key stays on its disk, the token's CA is the
-only one it believes. It may die at any step and start again: the token is used by this replica and
-this key, so asking again is the same use. Must not know what members decide by (`admission.py`).
+Owns what the newcomer does before it has an identity: its key stays on its disk, and it trusts only
+the token's CA. It may die at any step and start again: the token is used by this replica and this
+key, so asking again is the same use. Must not know how members decide (`admission.py`).
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
-"""Which learners have caught up: by rounds, as Ongaro's dissertation (4.2.1) has it.
+"""Decides by rounds which learners have caught up, as in Ongaro's dissertation (4.2.1).
 
 How many entries a learner lacks says nothing of the packs that they name: one entry may stand for
-gigabytes. A round is what the log held at its beginning; the learner has caught up once it took a
-round in little time. Owns the rounds of this leader; must not know what is done with the answer.
+gigabytes. A round is what the log held at its beginning; the learner has caught up once it
+completes a round quickly. Owns the rounds of this leader; must not know what is done with the
+answer.
 """
 
 from __future__ import annotations

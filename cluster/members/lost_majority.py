@@ -1,15 +1,15 @@
 """A majority that is lost for good: one survivor becomes the first node of a new cluster.
 
 Works on the data directory of a stopped node. Owns what a survivor knows and cannot know, and the
-steps that make it a cluster of one; must not know who asks or how it is shown.
+steps that make it a cluster of one; must not know its callers or how results are shown.
 
 The new cluster has another id, and every other replica is on record as removed: should the old
 majority come back, neither side talks to the other. Each group's log gets one entry, in a term
 above every term that this disk has seen, with this replica as the only voter; the start after that
-commits it with everything before it, so what stands in the log, acknowledged or not, is kept.
+commits it with everything before it, so everything in the log, acknowledged or not, is kept.
 
-Crashes: `recovering` is written first and removed last, and no node starts over it. Run again, each
-step finds what is done.
+Crashes: `recovering` is written first and removed last, and no node starts while it exists. In a
+second run, each step detects what is already done.
 """
 
 from __future__ import annotations

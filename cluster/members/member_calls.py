@@ -1,5 +1,5 @@
-"""What the edge and other nodes ask about the members: everybody's own view, who waits at an
-address, a leadership to hand over.
+"""Answers the edge and other nodes about the members: each node's own view, the identity of a node
+that waits at an address, and leader transfers.
 
 Owns the calls to other nodes that this takes. Must not know what a change of the members is.
 """
@@ -51,7 +51,8 @@ class MemberCalls:
         self._callers: dict[str, str] = {}
         self._replica_id = ""
         self.verify_here: VerifyHere | None = None  # once there is something to verify
-        # By the last comparison that was asked for: what is wrong, and who was not looked at.
+        # The result of the last requested comparison: the differences, and the nodes that were left
+        # out.
         self._diverged: dict[str, list[core_pb2.CorePackFault]] = {}
         self._missed: set[str] = set()
         self._starting: asyncio.Task[None] | None = None
@@ -67,7 +68,7 @@ class MemberCalls:
         while len(self._callers) > _CALLERS_MAX:
             del self._callers[next(iter(self._callers))]
 
-    # ---- who there is
+    # ---- the members
 
     def others(self) -> list[PeerAddress]:
         """The other members, learners too, as this node's configurations have them."""
@@ -101,7 +102,7 @@ class MemberCalls:
     async def identify(
         self, request: core_pb2.IdentifyNodeRequest
     ) -> core_pb2.IdentifyNodeResponse:
-        """Who waits at an address; its certificate proves the name."""
+        """The node that waits at an address; its certificate proves the name."""
         address = request.peer_address or self._callers.get(request.node, "")
         answer = core_pb2.IdentifyNodeResponse(node=request.node, peer_address=address)
         if not address:
@@ -181,8 +182,8 @@ class MemberCalls:
     async def _compare(
         self, places: Collection[Place] = ()
     ) -> tuple[dict[str, list[core_pb2.CorePackFault]], set[str]]:
-        """(what nodes have otherwise than a majority, who did not answer to the end), page by page
-        of what this node has. Raises Unavailable."""
+        """Compares this node's repositories page by page. Returns (differences from a majority,
+        nodes that did not answer to the end). Raises Unavailable."""
         assert self.verify_here is not None
         others = self.others()
         members = len(others) + 1
@@ -225,7 +226,7 @@ class MemberCalls:
                 raise its
         return answer
 
-    # ---- who leads
+    # ---- leadership
 
     async def transfer(
         self, request: core_pb2.CoreTransferRequest
@@ -257,7 +258,8 @@ class MemberCalls:
     async def transfer_here(
         self, request: core_pb2.CoreTransferRequest
     ) -> core_pb2.CoreTransferResponse:
-        """Hands over what this node leads; names nobody as the former leader when it does not."""
+        """Hands over what this node leads. The former leader is empty if this node does not
+        lead."""
         status = self._status(request.group)
         if self._host is None or status is None or status.role != "leader":
             return core_pb2.CoreTransferResponse(problem=f"node {self._node!r} does not lead")
@@ -278,7 +280,7 @@ class MemberCalls:
         return answer
 
     async def hand_over_all(self, timeout_s: float) -> None:
-        """Before this node stops: somebody else leads, so that no write has to wait for an
+        """Hands over all leaderships before this node stops, so that no write waits for an
         election."""
         if self._host is None:
             return

@@ -1,8 +1,9 @@
-"""Membership work of a leader: carries what the directory wants to the groups that this node leads.
+"""Membership work of a leader: applies the directory's intentions to the groups that this node
+leads.
 
 The intention (a change of the members, a drained node) is a replicated record; every node looks at
-it, and whoever leads a group does that group's next step (membership_steps.py). So nothing depends
-on the node that was asked, and a leader that dies in the middle of a step is replaced by one that
+it, and each group's leader does that group's next step (membership_steps.py). So nothing depends on
+the node that was asked, and a leader that dies in the middle of a step is replaced by a leader that
 finds the old configuration or the new one and goes on from there.
 """
 
@@ -107,7 +108,7 @@ class Membership:
                 await self._advance(group)
         if running is not None and self._leads(DIRECTORY_GROUP):
             await self._end(running)
-        async with self._changing:  # nobody is taken in meanwhile
+        async with self._changing:  # no replica is admitted meanwhile
             await self._raise_level()
 
     async def _read(self) -> None:
@@ -304,9 +305,9 @@ class Membership:
     ) -> peer_pb2.RejoinResponse:
         """Whether the replica that asks stands in the configuration of every group.
 
-        With `by_itself` a replica that does not is taken in, in place of the node's old one, in
+        With `by_itself` a replica that does not is taken in, in place of the node's old replica, in
         every group that this node leads; the caller asks the other members too, since the groups
-        may have different leaders. Otherwise somebody has to ask for it: `quorepo node add`.
+        may have different leaders. Otherwise an operator has to ask for it: `quorepo node add`.
         """
         missing = [
             group

@@ -1,7 +1,7 @@
 """What a group's leader has to do next for the members that the directory wants. Pure.
 
 Every step changes one replica or hands the leadership over, so that a leader killed between two of
-them leaves a configuration that is good by itself; the next leader begins here again. Owns that
+them leaves a configuration that is valid by itself; the next leader begins here again. Owns that
 order. Must not know how steps are carried out, nor where the intentions come from.
 """
 
@@ -97,8 +97,8 @@ def next_step(
     """What the leader `me` of a group does next; None when everything is as it should be.
 
     Args:
-        others_done: every other group is through with the running change. The directory lets a
-            replica go as the last group: whoever leads another group learns there what to do.
+        others_done: every other group has finished the running change. The directory is the last
+            group to remove a replica, because the leader of another group learns there what to do.
         caught_up: the learners that took all that the log held a moment ago, with its packs.
     """
     step = _wanted_step(status, wanted, me, others_done, caught_up)
@@ -107,8 +107,9 @@ def next_step(
     own = replica_of(step.configuration, me)
     if own is None or own.may_lead:
         return step
-    # A drained replica leads when nobody else could, and the engine takes no configuration in which
-    # the leader may not lead. So that comes first; it hands over once somebody can take over.
+    # A drained replica leads when no other replica could, and the engine takes no configuration in
+    # which the leader may not lead. So that comes first; it hands over once another replica can
+    # take over.
     return _mark(status, own, may_lead=True)
 
 
@@ -213,7 +214,7 @@ def _promote(
 def _mark_drained(status: GroupStatus, wanted: Intentions, me: str) -> Step | None:
     """A drained replica must not be elected; one that is not drained any more may be again.
 
-    A drained leader hands over. While nobody can take over, the others are marked all the same: one
+    A drained leader hands over. While no replica can take over, the others are marked anyway: one
     of them may be able to then.
     """
     waits = None

@@ -1,7 +1,7 @@
 """A pack on its way in: chunks are collected into batches, which threads write.
 
-Owns the order of the writes and that one runs while the next chunks come in. Must not know where
-the chunks come from.
+Owns the order of the writes and runs a write while the next chunks come in. Must not know where the
+chunks come from.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Derived files travel behind their pack, so that no other node has to derive them again.
 
-Owns which files are sent and how their chunks are collected. A transfer never fails for their
-sake: a node derives what it lacks. Must not know what the files hold.
+Owns which files are sent and how their chunks are collected. A transfer never fails because of
+them: a node derives what it lacks. Must not know what the files hold.
 """
 
 from __future__ import annotations

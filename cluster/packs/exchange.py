@@ -316,7 +316,7 @@ class PackExchange:
             await self._files.write(derived.stage, self._layout(header.group), header.digest)
 
     async def _has(self, layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
-        """Whether bytes that are offered may be thrown away: somebody will count on this copy."""
+        """Whether offered bytes may be discarded. The sender will rely on the copy that is here."""
         held = self._held.has(header.group, header.digest)
         return held and await self._files.read(is_on_disk, layout, header)
 

@@ -107,7 +107,8 @@ class StagedPackGate:
 
         Without `checks`, no entry that replaces packs passes.
 
-        `packs_arrived` is set by whoever makes the engine, which needs the gate to be made.
+        The code that creates the engine sets `packs_arrived` later, because the engine needs the
+        gate first.
         """
         self._held = held
         self._fetcher = fetcher

@@ -1,4 +1,4 @@
-"""Which packs this node holds durably, in memory: what the gate in front of the journal asks.
+"""An in-memory table of the packs that this node holds durably. The journal's gate consults it.
 
 A pack counts once both its files are fsynced under their digest, in quarantine or in any repository
 of the group (apply links it from there when the same bytes were pushed to two repositories), or
@@ -31,7 +31,8 @@ class HeldPacks:
         self._lock = threading.Lock()
         self._digests: dict[int, set[bytes]] = {}
         self._coming: dict[int, dict[bytes, None]] = {}  # the oldest first
-        # Of who fetches packs that the disk lost, called once a state names one; on any thread.
+        # Callback of the pack repair. Any thread may call it when a state names a pack that the
+        # disk lost.
         self.on_lost: Callable[[], None] | None = None
 
     def has(self, group: int, digest: bytes) -> bool:
@@ -51,7 +52,7 @@ class HeldPacks:
                 coming = self._coming.setdefault(group, {})
                 coming.pop(digest, None)
                 coming[digest] = None
-                # Nobody tells which entries were refused, and their packs never come.
+                # Nothing reports which entries were refused, and their packs never come.
                 if len(coming) > _COMING_MAX:
                     del coming[next(iter(coming))]
 

@@ -1,14 +1,14 @@
 """Small packs whose bytes travel in the log entry that adds them.
 
 One sync of the journal makes such a pack and its entry durable, on each replica at the same time;
-apply writes the files without waiting for the disk. Until they are synced the journal is what a
-power cut leaves of them, so it is never cut before (`StateStore.sync_files`), and a start writes
-again what came with entries since the last sync.
+apply writes the files without waiting for the disk. Until the files are synced, only the journal's
+copy survives a power cut. So the journal is never cut before that (`StateStore.sync_files`), and a
+start rewrites the packs that came since the last sync.
 
     groups/<group>/synced-packs     index of an entry: the files of all packs up to it are durable
 
-Owns that record, that start, and the other way round: a pack taken out of a command, where a member
-of an older level would not know it there. Must not know how entries are ordered.
+Owns that record, the rewriting at a start, and taking a pack out of a command for members of an
+older level. Must not know how entries are ordered.
 """
 
 from __future__ import annotations
@@ -52,8 +52,9 @@ def sync_packs_now(layout: GroupLayout, store: StateStore) -> None:
 
 
 def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> set[bytes]:
-    """Makes whole and durable what entries brought since the last sync, as far as the state names
-    it or files of it are there; at a start, before anybody looks at the folders. Blocks.
+    """Restores and syncs the packs that entries brought since the last sync, if the state names
+    them or some of their files exist. Runs at a start, before any other code reads the folders.
+    Blocks.
 
     Files are written again without a look at them: after a sync that failed, a lost page still
     reads well until the power goes. Those of entries that the state does not have yet count too:

@@ -1,10 +1,10 @@
-"""Packs that the state names and this disk lacks: looked for from time to time, fetched from any
-node that has them.
+"""Periodically finds packs that the state names and this disk lacks, and fetches them from any node
+that has them.
 
 A replica holds the packs of every entry that it applied (cluster/DESIGN.md, invariant 2), unless
-its disk lost files. Apply reports such a pack at once. A lost pack is on record (status,
-metric) until it is back. Owns that record. Whether the bytes of a present file are right is not
-looked at here. Must not move folders of repositories that are deleted: apply does.
+its disk lost files. Apply reports such a pack at once. A lost pack is on record (status, metric)
+until it is back. Owns that record. Does not check the bytes of files that exist. Must not move
+folders of repositories that are deleted: apply does.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class PackRepair:
             self.close()
 
     def close(self) -> None:
-        """Closes what was read from; whoever calls `run` need not."""
+        """Closes the readers. A caller of `run` need not call this."""
         for reader in self._readers.values():
             reader.close()
 

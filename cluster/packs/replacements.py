@@ -1,11 +1,11 @@
 """This node's own verdict on each replacement pack (cluster/DESIGN.md, invariant 7).
 
-Whoever proposes ReplacePacks or Prune built the new pack. Before this node says that it holds that
-pack (an answer to StagePack) or takes the entry into its journal (the gate), a worker process
+The node that proposes ReplacePacks or Prune built the new pack. Before this node says that it holds
+that pack (an answer to StagePack) or takes the entry into its journal (the gate), a worker process
 compares it with the packs that it replaces: `storage/upkeep/replacement.py`. The verdict on
-ReplacePacks depends on nothing but bytes named by digests, so it may be had at any time. That on
-Prune depends on the refs at the revision that it was computed from; once this node's state is
-beyond that revision, apply refuses the entry, and no check is needed.
+ReplacePacks depends on nothing but bytes named by digests, so it can be computed at any time. The
+verdict on Prune depends on the refs at the revision that it was computed from; once this node's
+state is beyond that revision, apply refuses the entry, and no check is needed.
 
 Each check has a worker process of its own, one at a time, which ends with it: checks are rare and
 may need much memory. Owns which replacements have passed. Must not parse packs, and never blocks
@@ -140,14 +140,14 @@ class ReplacementChecks:
             raise InvalidArgument(f"the replacement is refused: {error}") from error
 
     async def check(self, group: int, body: Replacement, *, ahead: bool = False) -> None:
-        """Returns once the replacement has passed; those who ask at the same time share one check.
+        """Returns once the replacement has passed; concurrent callers share one check.
 
-        A pack that it removes and this node does not hold is left out of the comparison. Whoever
-        has the log up to here has had every pack of the set: so that one is not in the set any
-        more, and apply will refuse the entry, or it was lost or found damaged here since. Then the
-        verdict is that of a part, and the log goes on by it, because a majority compared all
-        before the entry was proposed. One whose bytes came in an entry that is not applied here yet
-        is waited for.
+        A pack that it removes and this node does not hold is left out of the comparison. A replica
+        that has the log up to here has had every pack of the set: so that pack is not in the set
+        any more, and apply will refuse the entry, or it was lost or found damaged here since. Then
+        the verdict is partial, and the log accepts it, because a majority compared all packs before
+        the entry was proposed. The check waits for a pack whose bytes came in an entry that is not
+        applied here yet.
 
         `ahead`: the answer counts towards that majority, so this node has to hold every pack. A
         prune is checked although transactions came since its revision. Apply will refuse it then,

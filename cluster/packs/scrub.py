@@ -1,11 +1,11 @@
 """Re-reads every pack that the state names against its SHA-256 digests, slowly and for ever, and
-puts a good copy of another node in the place of a damaged one. What somebody could not read has its
-turn within seconds.
+replaces a damaged pack by another node's good copy. A pack that a reader failed on is checked
+within seconds.
 
-Owns the record of the running and of the last pass. A damaged file ends in groups/<group>/damaged/
-for whoever wants to know what the disk did; it stays in its place until a good copy is here, since
-most of it may be readable. Files that are gone are the matter of pack_repair.py, which is asked to
-look at the end of a pass. Reads and hashes on threads; must not hold up the event loop.
+Owns the record of the running and of the last pass. A damaged file is moved to
+groups/<group>/damaged/ for diagnosis; it stays in its place until a good copy is here, since most
+of it may be readable. pack_repair.py handles missing files, and is triggered at the end of a pass.
+Reads and hashes on threads; must not hold up the event loop.
 """
 
 from __future__ import annotations
@@ -321,7 +321,7 @@ def _replace(layout: GroupLayout, place: PackPlace) -> None:
             os.link(source, healed)
             failpoint("scrub.heal.before_rename")
             os.rename(healed, target)
-    # Whoever has the damaged files open looks at this time (storage/packs/pack_set.py).
+    # A process that has the damaged files open checks this timestamp (storage/packs/pack_set.py).
     os.utime(layout.damaged)
     fsync_dir(layout.damaged)
     failpoint("scrub.heal.before_dir_fsync")

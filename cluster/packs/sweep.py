@@ -1,15 +1,15 @@
-"""Removes files that nobody needs any more, after their retention.
+"""Removes files that are no longer needed, after their retention.
 
     upload-*.tmp, *.tmp    uploads and half-received packs whose process died
     quarantine/<digest>    packs whose transaction never came, was refused, or was applied twice;
                            halves of packs too
     retired/               deleted repositories and packs that consolidation or a prune removed
 
-Never a pack that the pack table names, that an entry in this node's journal names (replaying or
-sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a snapshot on its way waits for.
-What the journal names is read from the journal, in pieces, on the Raft thread; the last look at it
-and the removal from `HeldPacks` are one errand there, so that no entry comes between. A file that
-is staged again meanwhile is another file, and stays.
+It never removes a pack that the pack table names, that an entry in this node's journal names
+(replaying or sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a snapshot on its
+way waits for. What the journal names is read from the journal, in pieces, on the Raft thread; the
+last check and the removal from `HeldPacks` are one task there, so that no entry comes between. A
+file that is staged again meanwhile is another file, and stays.
 """
 
 from __future__ import annotations

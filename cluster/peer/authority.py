@@ -1,7 +1,8 @@
-"""The CA of a cluster in the hands of a member: its key, and what it signs beside `certificates`.
+"""A member's use of the cluster's CA: its key, and what it signs beyond `certificates`.
 
 Owns reading the key, deriving a CA from the secret that founding nodes share, signing what a
-joining node asks for, and certificates for listeners of clients. Must not know who may have one.
+joining node asks for, and certificates for listeners of clients. Must not know which callers may
+get a certificate.
 
 A certificate for clients names no node, so it opens no peer port (`certificates.node_of_names`).
 """
@@ -90,8 +91,8 @@ def read_bootstrap_secret(path: Path) -> bytes:
     """The secret in a file that `make_bootstrap_secret` made.
 
     Raises:
-        ConfigError: missing, open to others, or not such a file. A word that a person thought of is
-            refused: whoever sees a certificate could guess on.
+        ConfigError: missing, open to others, or not such a file. A password that a person chose is
+            refused, because a certificate would let an attacker test guesses.
     """
     text = read_private(path, "bootstrap_secret_file", section="cluster").strip()
     encoded = text.removeprefix(_SECRET_PREFIX.encode())

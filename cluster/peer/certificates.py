@@ -1,9 +1,9 @@
-"""Certificates of the nodes: what stands in one, how they are made, and when a file is refused.
+"""Certificates of the nodes: what they contain, how they are made, and when a file is refused.
 
-A cluster is its CA: whoever holds a certificate that the CA signed belongs to it, as the node that
-the certificate names. The name is the DNS subject alternative name `<node>.node.quorepo`, exactly
-one per certificate; addresses and ports play no part. Owns PEM and X.509. Must not know gRPC, or
-who is a member at present.
+The CA defines the cluster: the holder of a certificate that the CA signed belongs to it, as the
+node that the certificate names. The name is the DNS subject alternative name `<node>.node.quorepo`,
+exactly one per certificate; addresses and ports play no part. Owns PEM and X.509. Must not know
+gRPC, or the current members.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ __all__ = [
 EXPIRY_WARNING = datetime.timedelta(days=30)
 
 _DOMAIN = ".node.quorepo"
-# In every certificate of a node beside its name: whoever looks for any member verifies this one.
+# Every node's certificate also has this name. A caller that accepts any member verifies it.
 MEMBER_DNS_NAME = "member.quorepo"
 # A clock that is hours off must not make a fresh certificate invalid.
 _BACKDATED = datetime.timedelta(days=1)

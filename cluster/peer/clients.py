@@ -44,7 +44,7 @@ Options = list[Option]
 
 class PeerAddress(NamedTuple):
     """Where a node is reached, and which node has to be there: its certificate is checked. Without
-    a name any member of the cluster will do: who it is, its answer tells."""
+    a name any member of the cluster will do, and its answer names it."""
 
     node: str
     address: str  # "host:port"
@@ -190,7 +190,8 @@ class PeerClients:
             given_up = channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
             if peer.node == node and given_up:
                 del self._channels[peer]
-                # Without the grace, whoever waits for a call is cancelled: his work ends unseen.
+                # Without the grace, a task that waits for a call is cancelled, and its work ends
+                # unnoticed.
                 closing = asyncio.get_running_loop().create_task(channel.close(_LAST_CALLS_S))
                 self._closing.add(closing)
                 closing.add_done_callback(self._closing.discard)
@@ -240,7 +241,8 @@ class PeerClients:
         return response
 
     def _note(self, peer: PeerAddress, error: aio.AioRpcError) -> None:
-        """A node that forms a cluster asks again for ever: it says once why nobody answers."""
+        """A node that forms a cluster retries for ever, so it logs only once why no peer
+        answers."""
         problem = tls_problem(peer, error.details() or "")
         if problem and self._told.get(peer) != problem:
             self._told[peer] = problem

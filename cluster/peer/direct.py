@@ -1,9 +1,9 @@
 """Connections for frames alone, beside the gRPC stream that two nodes have agreed on.
 
-The stream says who speaks, whether he may, and when it is over. With its hello the receiver names a
-port and a token; a caller that gets through sends the token there and then its frames (frames.py),
-and one that does not sends them by the stream. Owns the sockets until TLS has verified both ends
-and the token is found good. Must not know replicas or frames.
+The stream identifies and authorizes the caller, and ends the connection. With its hello the
+receiver names a port and a token; a caller that gets through sends the token there and then its
+frames (frames.py), and any other caller sends them by the stream. Owns the sockets until TLS has
+verified both ends and the token is accepted. Must not know replicas or frames.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class DirectConnections:
         self._listening: list[socket.socket] = []
         self._tasks: set[asyncio.Task[None]] = set()
 
-    # ---- who is called
+    # ---- accepting connections
 
     @property
     def port(self) -> int:
@@ -86,7 +86,7 @@ class DirectConnections:
 
     @contextlib.contextmanager
     def expect(self, node: str) -> Iterator[Expected]:
-        """Lets `node` connect once within the context. Whoever takes the socket closes it."""
+        """Lets `node` connect once within the context. The code that takes the socket closes it."""
         expected = Expected(node)
         self._expected[expected.token] = expected
         try:
@@ -96,7 +96,7 @@ class DirectConnections:
             expected.arrived.cancel()
 
     async def close(self) -> None:
-        """Nobody is awaited any more."""
+        """Stops expecting connections."""
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -147,7 +147,7 @@ class DirectConnections:
             undo.pop_all()
             expected.arrived.set_result(connection)
 
-    # ---- who calls
+    # ---- making connections
 
     async def dial(self, node: str, host: str, port: int, token: bytes) -> ssl.SSLSocket:
         """The connection that `node` expects. Raises OSError or TimeoutError."""

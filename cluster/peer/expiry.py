@@ -1,7 +1,8 @@
-"""Tells in time that a node's certificate ends: a metric always, a warning every day near the end.
+"""Reports when a node's certificate expires: always as a metric, and near the end as a daily
+warning.
 
-Connections that stand are not cut by the end of a certificate, new ones are refused: without this a
-cluster would look well until a node restarts.
+An expired certificate does not break open connections; only new connections are refused. Without
+this warning a cluster would look healthy until a node restarts.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Frames on a TLS connection that carries nothing else, one way, served by the Raft thread.
 
 Through gRPC a message changes threads three times at either end, and each time waits for the
-interpreter: a round of 16 proposals takes 2.6 ms that way and 2.1 ms this way. Owns how frames lie
-in the stream, and what is not written yet. Must not know what frames mean, or who is connected.
+interpreter: a round of 16 proposals takes 2.6 ms that way and 2.1 ms this way. Owns the layout of
+frames in the stream, and what is not written yet. Must not know what frames mean, or which peer is
+connected.
 
     frame    bytes that follow u32, RaftFrame
 """
@@ -61,7 +62,8 @@ class FrameWriter(_End):
     Thread-safe.
     """
 
-    # Told once whenever there is room again, or an end: nobody has to say when to look for room.
+    # Signals once whenever there is room again or the connection ends, so no caller has to ask for
+    # that.
     events = select.EPOLLIN | select.EPOLLOUT | select.EPOLLET
 
     def __init__(self, socket: ssl.SSLSocket, backlog_bytes_max: int, on_lost: OnLost) -> None:

@@ -1,7 +1,7 @@
 """What one peer says from its hello to the end of its stream, by whatever way its frames come.
 
-Owns that nothing is delivered after the end: the Raft engine takes a lost connection for the loss
-of all that was on its way. Must not know who may speak.
+Ensures that nothing is delivered after the end: the Raft engine takes a lost connection for the
+loss of all that was on its way. Must not know which peers are allowed.
 """
 
 from __future__ import annotations

@@ -1,8 +1,9 @@
 """Join tokens: a key and a certificate with which a stranger may make one call, packed as text.
 
-Owns the text and what a token's certificate looks like. The peer port asks everybody for a
-certificate of the CA; a token holds one that names no node, so TLS lets the newcomer in and every
-call but Join refuses it. Must not know whether a token was used already (`state/machine_join.py`).
+Owns the text and what a token's certificate looks like. The peer port asks every caller for a
+certificate of the CA; a token holds a certificate that names no node, so TLS lets the newcomer in
+and every call but Join refuses it. Must not know whether a token was used already
+(`state/machine_join.py`).
 """
 
 from __future__ import annotations

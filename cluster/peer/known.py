@@ -1,10 +1,10 @@
-"""What this node knows of the other disks, and whether the one that calls is still that disk.
+"""What this node knows of the other disks, and whether a caller still has the same disk.
 
 A replica is a disk. Its peers count on what it acknowledged and on the votes it gave; a disk that
-was put back from a copy has forgotten both, and two copies of one would vote twice. So every stream
-begins with a boot record (`cluster/disk/boots.py`), and this node remembers, durably and before the
-stream is accepted, the last one of every replica, with what the replica promised in Raft
-(`raft/heard.py`). A caller is the wrong disk when
+was restored from a copy has forgotten both, and two copies of a disk would vote twice. So every
+stream begins with a boot record (`cluster/disk/boots.py`), and this node remembers, durably and
+before the stream is accepted, the last record of every replica, with what the replica promised in
+Raft (`raft/heard.py`). A caller is the wrong disk when
 
     older-start      its start is not after the last one known here, and is another one
     other-history    it was started more often, but the start known here is not among its own
@@ -12,14 +12,15 @@ stream is accepted, the last one of every replica, with what the replica promise
     runs-twice       the start known here still answers, at the address it told
 
 Each of these proves that a disk went back or was copied, whatever the network does: a record is
-durable before it is told, promises are compared with what the disk held when the start began, and
+durable before it is sent, promises are compared with what the disk held when the start began, and
 "still answers" is asked after the newcomer was heard. While another stream of the replica is alive
-and nobody answers, a caller has to wait. Callers of versions without boot records are let in.
+and that question gets no answer, a caller has to wait. Callers of versions without boot records are
+let in.
 
 Promises are in memory at once and on disk every few seconds and with each new start: what was
-promised in the last seconds before this node's own end is forgotten here. While the disk is full
-that is longer, and a new start has to wait, unless spare room (`storage/disk/disk_space.py`) holds
-it.
+promised in the last seconds before this node's own exit is forgotten here. While the disk is full
+that period is longer, and a new start has to wait, unless spare room (`storage/disk/disk_space.py`)
+holds it.
 
 Owns the file `known-disks.json` and the judgement; must not know streams or the Raft thread.
 """
@@ -90,8 +91,8 @@ class KnownDisks:
         Args:
             path: where it is kept.
             promises: what the Raft engine heard a replica promise, by group; raises Unavailable.
-            answers_as: (replica id, address) -> the boot nonce of whoever answers there as that
-                replica now; empty when nobody does.
+            answers_as: (replica id, address) -> the boot nonce of the process that answers there as
+                that replica now; empty when none does.
 
         Raises FatalError when the file is damaged or newer.
         """

@@ -244,8 +244,8 @@ class PeerLink:
         """One stream from its start to its end; returns whether it ever was up."""
         # A new channel each time: names are resolved anew, and no old backoff is inherited.
         keepalive = self._limits.keepalive
-        # A peer that moved is heard of before its configuration follows: where nobody listens any
-        # more it is called at the other address.
+        # A peer's new address is known before the configuration changes. If nothing listens at one
+        # address, the link tries the other.
         self._called = self._told if self._try_told else self._address
         async with open_channel(self._called, self._credentials, keepalive) as channel:
             method: Any = channel.stream_stream(
@@ -281,7 +281,7 @@ class PeerLink:
             return "overflow"  # `wake` cancelled the call, not this task
 
     async def _open(self, call: Any) -> str | None:
-        """Introduces us and checks who answers; returns what is wrong, if anything."""
+        """Introduces us and checks which replica answers; returns what is wrong, if anything."""
         try:
             async with asyncio.timeout(self._limits.hello_timeout_s):
                 await call.write(self._first_frame)

@@ -1,9 +1,9 @@
 """The peer port: one grpc.aio server behind mutual TLS, every caller a node of this cluster.
 
-Owns listening, who calls, what a caller may ask, and the mapping of errors to status codes; what
-the calls do lives in the transport, in packs, and in the handler that the core gives.
+Owns listening, identifying the caller, what a caller may ask, and the mapping of errors to status
+codes; what the calls do lives in the transport, in packs, and in the handler that the core gives.
 
-TLS refuses whoever has no valid certificate of the cluster's CA, before a method is reached.
+TLS refuses a caller without a valid certificate of the cluster's CA, before a method is reached.
 """
 
 from __future__ import annotations

@@ -1,11 +1,12 @@
 """Ordered, duplicate-free Raft message streams between the replicas of a cluster.
 
 Each node opens one stream to every other node for what it has to say; the streams that come in are
-read here and handed to the Raft engine. Owns who is connected; must not know what messages mean.
+read here and handed to the Raft engine. Owns which peers are connected; must not know what messages
+mean.
 
 A replica is heard whether or not the configuration has it (Ongaro's dissertation, 4.1:
-configuration decides who is counted), unless it was removed. For one that is not in it, a link back
-is kept as long as its stream to us is alive.
+configuration decides which replicas count), unless it was removed. For a replica that is not in it,
+a link back is kept as long as its stream to us is alive.
 """
 
 from __future__ import annotations
@@ -62,7 +63,7 @@ class PeerTransport:
         """
         Args:
             address: where this node listens for peers, as others reach it.
-            disks: judges who calls; None: everybody is the disk that he says.
+            disks: checks the caller's disk; None: every caller's claim is accepted.
             on_wrong_disk: told when a peer refuses this node's disk: (reason, why for people, the
                 peer's replica id).
             on_connected: told the name of a node once messages flow both ways.
@@ -157,8 +158,8 @@ class PeerTransport:
             link.wake()
 
     def _set_members(self, replicas: Sequence[log_pb2.Replica]) -> None:
-        # By node, not by replica: old entries of the log name this node's former disk, and whoever
-        # calls that one calls himself.
+        # By node, not by replica: old entries of the log name this node's former disk, and a call
+        # to that replica would reach this node itself.
         self._members = {r.replica_id: r for r in replicas if r.node != self._node}
         for replica_id, link in list(self._links.items()):
             member = self._members.get(replica_id)
@@ -287,7 +288,7 @@ class PeerTransport:
             await self._refuse(context, mine.replica_id, problem)
 
     async def _first_frame(self, context: Context, caller: str) -> peer_pb2.RaftFrame:
-        """Reads who speaks; ends the stream when it must not speak here."""
+        """Identifies the caller, and ends the stream if the caller is not allowed here."""
         try:
             async with asyncio.timeout(self._limits.hello_timeout_s):
                 frame: Any = await context.read()

@@ -1,9 +1,9 @@
 """Which replicas and nodes may no longer speak, as the configurations of this node's groups say.
 
-Everyone with a certificate of the cluster is heard, whether or not a configuration has it yet
-(Ongaro's dissertation, 4.1: configuration decides who is counted). The exception is a replica that
-was removed: its disk may hold votes and acknowledgements that no longer count. Owns that rule; must
-not know certificates or connections.
+Every caller with a certificate of the cluster is heard, whether or not a configuration has it yet
+(Ongaro's dissertation, 4.1: configuration decides which replicas count). The exception is a replica
+that was removed: its disk may hold votes and acknowledgements that no longer count. Owns that rule;
+must not know certificates or connections.
 """
 
 from __future__ import annotations

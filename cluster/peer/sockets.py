@@ -1,4 +1,4 @@
-"""TCP sockets of a host that has several addresses: all are listened at, all are tried.
+"""TCP sockets for a host with several addresses: a listener binds all, and a caller tries all.
 
 Owns what `::` means to a listener: every address of the machine, IPv4 too. Each family has a socket
 of its own, so that callers are known by their plain addresses.

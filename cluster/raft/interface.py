@@ -207,11 +207,15 @@ class RaftConfig(BaseModel):
 
     model_config = ConfigDict(frozen=True, extra="forbid")
 
-    heartbeat_interval_s: float = Field(0.1, gt=0, description="Between heartbeats of a leader.")
-    election_timeout_s_min: float = Field(
-        0.5, gt=0, description="Silence after which a follower may start an election, at least."
+    heartbeat_interval_s: float = Field(
+        0.1, gt=0, description="Seconds between a leader's heartbeats."
     )
-    election_timeout_s_max: float = Field(1.0, gt=0, description="The same, at most.")
+    election_timeout_s_min: float = Field(
+        0.5, gt=0, description="Shortest silence after which a follower may start an election."
+    )
+    election_timeout_s_max: float = Field(
+        1.0, gt=0, description="Longest silence after which a follower may start an election."
+    )
     leader_fallback_timeout_s: float = Field(
         1.5, gt=0, description="A leader that heard no majority for this long steps down."
     )
@@ -239,7 +243,7 @@ class RaftConfig(BaseModel):
         4096, gt=0, description="Committed entries handed to apply ahead of what it has applied."
     )
     apply_backlog_bytes_max: int = Field(
-        67_108_864, gt=0, description="The same in bytes of log entries."
+        67_108_864, gt=0, description="Like apply_backlog_max, in bytes of log entries."
     )
     proposal_queue_bytes_max: int = Field(
         67_108_864,
@@ -260,8 +264,8 @@ class RaftConfig(BaseModel):
     replayed_entries_max: int = Field(
         16,
         ge=0,
-        description="A new replica gets a log of more entries as a snapshot, which names no packs "
-        "that were merged since.",
+        description="If the log has more entries, a new replica gets a snapshot instead, which "
+        "omits the packs that were merged since.",
     )
     snapshot_bytes_per_s: int = Field(
         104_857_600, ge=0, description="Pace at which a replica pulls a snapshot; 0: no limit."

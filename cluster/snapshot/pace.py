@@ -1,4 +1,4 @@
-"""Slows a transfer down to so many bytes per second."""
+"""Limits a transfer to a given number of bytes per second."""
 
 from __future__ import annotations
 

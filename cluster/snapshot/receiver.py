@@ -1,11 +1,12 @@
 """Brings a snapshot to this replica when the leader's log does not reach back to what it lacks.
 
-Owns the order: database, packs, then the switch, then the word to the leader (which the engine
-gives). Everything is resumed: the database by its digest and offset, packs by digest, after a
-restart of either side too. Pulled slower than the network would allow, so that neither clients nor
-Raft notice. Must not know how files are staged (staging.py) or sent (sender.py).
+Owns the order: database, packs, then the switch, then the report to the leader (which the engine
+sends). Everything is resumed: the database by its digest and offset, packs by digest, after a
+restart of either side too. The snapshot is pulled more slowly than the network would allow, so that
+neither clients nor Raft notice. Must not know how files are staged (staging.py) or sent
+(sender.py).
 
-The switch of a group, in order, so that nobody runs into it:
+A group switches in this order, so that no other work interferes:
 
     engine    begin_install     takes no entries, hands nothing over; heartbeats go on
     apply     pause             the batch in hand ends, what is queued is forgotten
@@ -85,7 +86,8 @@ class SnapshotReceiver:
     ) -> None:
         """`stores` gets the new store of a group; `locks` keep others from the one that goes.
 
-        `host` is set by whoever makes the engine, which needs this to be made.
+        The code that creates the engine sets `host` later, because the engine needs this object
+        first.
         """
         self._replica_id = replica_id
         self._layouts = layouts
@@ -189,7 +191,7 @@ class SnapshotReceiver:
         self._wanted[group] = frozenset(pack.digest for pack in packs)
         async with self._kept(sources[0], manifest):
             lost = await self._fetch_packs(group, sources, packs, pace)
-            # Nobody may interrupt it halfway; a node that is stopping waits for it.
+            # It must not be interrupted halfway; a node that is stopping waits for it.
             switch = self._loop.create_task(self._install(group, staged, packs, lost))
             self._switches.add(switch)
             switch.add_done_callback(self._switches.discard)

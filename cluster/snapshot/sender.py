@@ -1,8 +1,8 @@
 """Copies of this node's states for replicas that need a snapshot.
 
-Owns: making a copy (SQLite's own, so that its bytes may be hashed and sent), keeping it while
-somebody pulls it, and for how long. As long as a copy is kept, this node's log is not cut behind it
-(`pinned_index`), so whoever installs it finds the rest of the log here. A copy is kept in
+Owns: making a copy (SQLite's own, so that its bytes may be hashed and sent), keeping it while a
+replica pulls it, and for how long. As long as a copy is kept, this node's log is not cut behind it
+(`pinned_index`), so a replica that installs it finds the rest of the log here. A copy is kept in
 groups/<group>/snapshot.out and does not survive the process.
 """
 
@@ -186,7 +186,7 @@ class SnapshotSource:
             copy.used_at = self._monotonic()
 
     def _expire(self, group: int) -> None:
-        """Removes copies that nobody has used for a while."""
+        """Removes copies that no replica has used for a while."""
         now = self._monotonic()
         for copy in list(self._copies[group]):
             idle = not copy.readers and now >= copy.used_at + KEPT_S

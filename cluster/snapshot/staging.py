@@ -10,10 +10,10 @@ Packs are staged in quarantine like any others, and are found there after a rest
 
 The order of the switch: SWITCH, packs into their repositories, the state file as the next
 generation (generations.py), then the journal begins anew behind the snapshot (the engine does),
-then the folder goes. A crash before the new generation is in force leaves the old state and the old
-log; `finish_interrupted` then only forgets that the switch began. A crash after it leaves the new
-state and a log that may not reach it; `finish_interrupted` begins the log anew, before the engine
-looks at it. Blocking code; must not know of the network, nor of the engine.
+then the folder is removed. A crash before the new generation is in force leaves the old state and
+the old log; `finish_interrupted` then only forgets that the switch began. A crash after it leaves
+the new state and a log that may not reach it; `finish_interrupted` begins the log anew, before the
+engine looks at it. Blocking code; must not know of the network, nor of the engine.
 """
 
 from __future__ import annotations
@@ -172,8 +172,9 @@ class StagedSnapshot:
             raise CorruptPack(f"the snapshot's pack table cannot be read: {error}") from error
 
     def put_into_force(self, lost: Container[bytes] = ()) -> None:
-        """Packs into their repositories, the database as the next generation. Nobody applies
-        meanwhile, and the store of the generation before is closed. `lost`: packs that no node has.
+        """Moves the packs into their repositories and installs the database as the next generation.
+        Nothing is applied meanwhile, and the store of the generation before is closed. `lost`:
+        packs that no node has.
 
         Raises OSError or FatalError; the process has to end then.
         """

@@ -1,11 +1,12 @@
-"""Whether anything in this node's states can have changed, told without a look at them.
+"""Tells whether this node's states may have changed, without reading them.
 
-Most reads find everything as the last one left it, and asking SQLite and the folders for that was a
-tenth of a small read. So the core, the only writer, counts in a page of memory that it shares with
-the edge. It counts before anybody is told of the change: whoever was told finds another number.
+Most reads find everything as the previous read left it, and asking SQLite and the folders for that
+was a tenth of a small read. So the core, the only writer, counts in a page of memory that it shares
+with the edge. It counts before it reports a change, so a reader that knows of the change finds a
+new number.
 
 The page is a file without a name that the supervisor keeps and hands to both, so it stays the same
-one when either is started again, and nobody can remove it. Owns that page; must not know what
+page when either is started again, and no process can remove it. Owns that page; must not know what
 changed.
 """
 

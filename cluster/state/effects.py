@@ -46,8 +46,8 @@ class Applied:
     `retire` (repository ids) and `retire_packs` (repository id, pack digest) after it is durable.
     All must be idempotent: a crash makes them happen again. `store` is like `promote`, for packs
     whose bytes are in the entry. `source`: a repository that has all of `promote` already, so that
-    nobody has to look for them. `differs` names a repository that the proposer's node had with
-    another checksum at this revision: one of the two states is wrong.
+    no search is needed. `differs` names a repository that the proposer's node had with another
+    checksum at this revision: one of the two states is wrong.
     """
 
     result: log_pb2.Result | None = None  # None for entries that are no command

@@ -69,7 +69,7 @@ def create_first(layout: GroupLayout, group: int) -> int:
     """Makes the empty state of a group whose folder has no CURRENT; returns its generation, 1.
 
     A crash in between is repaired here: an untouched first file is taken over. A used state file
-    without CURRENT is somebody's data and is refused.
+    without CURRENT holds real data and is refused.
     """
     first = state_path(layout, 1)
     found = _generations(layout)

@@ -1,9 +1,9 @@
 """What the entries of one batch share: rows in hand, and rows that are written together at its end.
 
-A transaction of refs costs a statement less for every row that the one before it left here. The
-state after a batch is the same as if every entry had been a batch of its own; only the number of
-statements differs. All other commands read and write the database as it is: `settle` comes before
-them, and nothing is put off until they are done.
+A transaction of refs costs a statement less for every row that the previous transaction left here.
+The state after a batch is the same as if every entry had been a batch of its own; only the number
+of statements differs. All other commands read and write the database as it is: `settle` comes
+before them, and nothing is deferred until they are done.
 
 Pure, see machine.py.
 """

@@ -1,11 +1,11 @@
-"""The machine's commands that make a repository out of another one, or out of its tombstone.
+"""The machine's commands that make a repository from another repository, or from its tombstone.
 
 A fork begins with the refs, HEAD and packs that its source has at this index; the files are
 linked, so it costs no disk until either of the two rewrites its packs. Its history begins with it:
 what happened to the source before is not repeated. Both live in one group.
 
-A replica that applies either command has the packs: whoever has the log up to here stored them, and
-a tombstone's files are kept while it can be taken back (pack_table.py).
+A replica that applies either command has the packs: a replica that has the log up to here stored
+them, and a tombstone's files are kept while the deletion can be undone (pack_table.py).
 
 Pure, see machine.py.
 """

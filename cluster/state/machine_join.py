@@ -14,7 +14,7 @@ _REMEMBERED_MS = 30 * 86_400_000
 
 
 def add_join_token(context: Context, command: log_pb2.AddJoinToken) -> Applied:
-    """Makes a token known; forgets those that nobody used and that are long over."""
+    """Records a token, and forgets unused tokens that expired long ago."""
     if len(command.token_digest) != _DIGEST_BYTES:
         return _refused(log_pb2.REJECTION_REASON_INVALID, "a token digest has 32 bytes")
     context.connection.execute(
@@ -76,7 +76,7 @@ def use_join_token(context: Context, command: log_pb2.UseJoinToken) -> Applied:
 
 
 def revoke_join_token(context: Context, command: log_pb2.RevokeJoinToken) -> Applied:
-    """Forgets a token. One that was used stays: it says who came with it."""
+    """Forgets a token. A used token stays, because it records which replica joined with it."""
     row = context.connection.execute(
         "SELECT used_by FROM join_tokens WHERE token_digest = ?", (command.token_digest,)
     ).fetchone()

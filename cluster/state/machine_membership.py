@@ -1,7 +1,7 @@
 """The machine's record of the members: changes that were asked for, drained nodes, configurations.
 
-What stands here is the intention; the configuration entries of each group are the deed
-(cluster/members/membership.py carries the one to the other). Pure, see machine.py.
+This record is the intention. cluster/members/membership.py turns it into the configuration entries
+of each group. Pure, see machine.py.
 """
 
 from __future__ import annotations

@@ -3,15 +3,14 @@
 A pushed pack joins the set with its transaction. ReplacePacks (consolidation) and Prune take packs
 out and put others in their place; refs stay as they are. Refusals of both, in this order: the
 repository is unknown or deleted, another object format, a command that contradicts itself, and
-PACKS_CHANGED: the prune epoch is another one, a removed pack is not in the set, or, for Prune, any
+PACKS_CHANGED: the prune epoch differs, a removed pack is not in the set, or, for Prune, any
 transaction was applied since the revision that it was computed from.
 
-Apply never looks into a pack: that the added ones hold what they have to was checked by every
-replica before the entry got into its journal (cluster/packs/replacements.py;
-cluster/DESIGN.md, invariant 7).
+Apply never looks into a pack. Every replica checked the contents of the added packs before the
+entry got into its journal (cluster/packs/replacements.py; cluster/DESIGN.md, invariant 7).
 
 A pack that is both removed and added stays as it is: the merge of packs may be, byte for byte, one
-of them. A removed pack leaves a row in `removed_packs`, which is what retention goes by. A pack
+of them. A removed pack leaves a row in `removed_packs`, from which retention is counted. A pack
 keeps the log time at which its objects came (`arrived_ms`) through consolidations, so that the
 grace time of a prune counts from the push.
 

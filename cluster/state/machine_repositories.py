@@ -1,9 +1,9 @@
 """The machine's commands on a whole repository, create and delete, and how its row is kept.
 
-A deletion leaves a tombstone. Refs, packs and history stay behind it, unread, until a later
-command of its own purges them after the retention time: so deleting costs the same whatever the
-size, and can be taken back (machine_copies.py) as long as the command that deleted allows it. The
-id is never used for another repository.
+A deletion leaves a tombstone. Refs, packs and history stay behind it, unread, until a later command
+of its own purges them after the retention time: so deleting costs the same whatever the size, and
+can be undone (machine_copies.py) as long as the delete command allows it. The id is never used for
+another repository.
 
 Pure, see machine.py.
 """
@@ -162,7 +162,7 @@ def _moved(
 
 
 def record_transaction(context: Context, repository: Repository, kind: str) -> None:
-    """Writes who moved the repository to its present revision, and when."""
+    """Records which actor moved the repository to its present revision, and when."""
     context.batch.insert(
         "transactions",
         (
@@ -286,9 +286,9 @@ def delete(context: Context, command: log_pb2.DeleteRepository) -> Applied:
 
 
 def bury(context: Context, command: log_pb2.BuryRepository) -> Applied:
-    """Gives the tombstone a new revision, or the id one: whoever is about to revive or to create
-    the repository goes by an older one, and is refused. Nothing happened to the repository: the
-    revision has no transaction."""
+    """Gives the tombstone a new revision, or gives the id a tombstone. A pending command that would
+    revive or create the repository then has an older revision, and is refused. Nothing happened to
+    the repository: the revision has no transaction."""
     existing = load(context.connection, command.repository_id)
     if existing is None:
         never_was = new_repository(

@@ -1,8 +1,8 @@
 """The machine's commands on what a repository has beside refs and packs: HEAD, settings.
 
-HEAD points to a branch, born or not, or to an object id. That the object is a commit of the
-repository was verified under the prune epoch that the command names, as for refs. As far as HEAD is
-detached its moves stand among the ref changes, so that a prune keeps what it pointed to.
+HEAD points to a branch, born or not, or to an object id. The object was verified to be a commit of
+the repository under the prune epoch that the command names, as for refs. The moves of a detached
+HEAD are recorded among the ref changes, so that a prune keeps what it pointed to.
 
 Pure, see machine.py.
 """

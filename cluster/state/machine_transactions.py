@@ -6,12 +6,12 @@ verified under another prune epoch, an object format does not fit, the command c
 After that each ref has its own verdict (machine_refs.py). When no ref succeeded, nothing happens at
 all: no pack is added, the revision stays, no repository comes into being.
 
-Apply never looks into a pack: that the new object ids exist and are connected was verified under
-the prune epoch that the transaction names (cluster/DESIGN.md, invariant 6).
+Apply never looks into a pack: the new object ids were verified to exist and be connected under the
+prune epoch that the transaction names (cluster/DESIGN.md, invariant 6).
 
 HEAD of a repository that was created without a default branch follows the first transaction that
-creates branches: main, else master, else the first of them. HEAD's branch may be deleted; policy
-is the edge's matter.
+creates branches: main, else master, else the first of them. HEAD's branch may be deleted; the edge
+decides on policy.
 
 Pure, see machine.py.
 """

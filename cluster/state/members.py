@@ -83,7 +83,7 @@ class JoinTokenRow(NamedTuple):
 
 
 class Intentions(NamedTuple):
-    """What whoever leads a group has to see to."""
+    """The changes that each group's leader has to carry out."""
 
     running: ChangeRow | None
     draining: frozenset[str]  # names of nodes

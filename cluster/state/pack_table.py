@@ -1,5 +1,5 @@
-"""Which packs the live repositories of a state need, with what it takes to fetch one; and who has a
-pack.
+"""Which packs the live repositories of a state need, what it takes to fetch them, and which
+repository has a pack.
 
 Reads only; used on copies of a state as well as on the state in force.
 """

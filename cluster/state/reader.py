@@ -2,8 +2,8 @@
 
 A reader opens the state file read-only and takes a short transaction per call; nothing is held
 while its caller streams an answer. It looks at CURRENT before each call and follows it to another
-generation, so whoever was told "applied up to N of generation G" reads at least that. Whether a
-read has to wait for an index is the caller's matter.
+generation, so a caller that was told "applied up to N of generation G" reads at least that. The
+caller decides whether a read has to wait for an index.
 
 Lists are pages by key (`after`, `limit`): a write between two pages moves nothing that was or will
 be listed. Refs and packs of a deleted repository are not shown, though the database keeps them.
@@ -133,7 +133,8 @@ class StateReader:
     def changes_since(
         self, repository_id: str, revision: tuple[int, int], generation: int, changes_max: int
     ) -> RepositoryChanges | None:
-        """What `snapshot` would read, for who has the refs of `revision` from state `generation`.
+        """What `snapshot` would read, for a caller that has the refs of `revision` from state
+        `generation`.
 
         None when they are no help: of another state file or another incarnation, newer than what
         this node has, more than `changes_max` changes old, or the repository is gone.

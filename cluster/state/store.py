@@ -11,12 +11,12 @@ Owns the one writing connection and the order of the edges between SQLite and th
                            earlier entry, and what is replayed from there must still find the
                            packs in place
 
-A crash anywhere leaves the state after some earlier batch, and files that the replay of the
-journal finds done already. A crash between a deletion's commit and its retirement is repaired by
-whoever opens the store, with `deleted_among` and `removed_among`. Any failure ends the process as a
-FatalError; the store refuses to go on after one.
+A crash anywhere leaves the state after some earlier batch, and files that the replay of the journal
+finds done already. A crash between a deletion's commit and its retirement is repaired by the code
+that opens the store, with `deleted_among` and `removed_among`. Any failure ends the process as a
+FatalError; the store refuses to go on afterwards.
 
-What an entry means is decided in machine.py, which files are moved how in storage/disk/layout.py.
+machine.py decides what an entry means, and storage/disk/layout.py how files are moved.
 """
 
 from __future__ import annotations

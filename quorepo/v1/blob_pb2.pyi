@@ -181,7 +181,7 @@ class BatchGetBlobsRequest(_message.Message):
 
     @_typing.final
     class Item(_message.Message):
-        """One of both."""
+        """Set one of the two fields."""
 
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -212,7 +212,7 @@ class BatchGetBlobsRequest(_message.Message):
     commit: _builtins.bytes
     """a revision; needed when an item has a path"""
     blob_bytes_max: _builtins.int
-    """A blob larger than this comes as its header alone. Not set: no bound but api.batch_bytes_max,
+    """A blob larger than this is sent as a header only. Not set: only api.batch_bytes_max applies,
     above which the call ends with RESOURCE_EXHAUSTED.
     """
     grouped: _builtins.bool

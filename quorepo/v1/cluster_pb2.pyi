@@ -90,7 +90,7 @@ Global___VerifyResponse: _TypeAlias = VerifyResponse  # noqa: Y015
 
 @_typing.final
 class NodeVerification(_message.Message):
-    """A node's pass over its packs: the running one, or else the last."""
+    """A node's running pass over its packs, or else its last pass."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -106,7 +106,7 @@ class NodeVerification(_message.Message):
     node: _builtins.str
     running: _builtins.bool
     passes: _builtins.int
-    """that ended since the node started"""
+    """passes that ended since the node started"""
     packs_checked: _builtins.int
     packs_total: _builtins.int
     bytes_checked: _builtins.int
@@ -157,7 +157,7 @@ class PackFault(_message.Message):
     kind: _builtins.str
     """damaged or missing"""
     healed: _builtins.bool
-    """a good copy of another node is in its place"""
+    """a good copy from another node replaced it"""
     problem: _builtins.str
     """why it was not healed"""
     def __init__(
@@ -209,9 +209,9 @@ class GetStatusResponse(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     answered_by: _builtins.str
-    """name of the node that this is the view of"""
+    """the node whose view this is"""
     level: _builtins.int
-    """the cluster's: what every member knows, see NodeStatus.level"""
+    """the cluster's level, which every member knows; see NodeStatus.level"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeStatus]:
         """in order of their names"""
@@ -287,26 +287,26 @@ class NodeStatus(_message.Message):
     packs_missing: _builtins.int
     """packs that this node should hold and does not; it fetches them"""
     packs_total: _builtins.int
-    """that it should hold"""
+    """packs that this node should hold"""
     missing_bytes: _builtins.int
-    """of those that are missing: what is left to fetch"""
+    """bytes of the missing packs that are left to fetch"""
     problem: _builtins.str
     """Why the node was taken out of service, and what to do; empty: it was not."""
     level: _builtins.int
-    """Which commands of the log its program knows. A release that adds some has a higher level, and
-    they are refused until every member has it.
+    """Which commands of the log its program knows. A release that adds commands has a higher level,
+    and they are refused until every member has that level.
     """
     other_cluster_id: _builtins.str
     """Set when the node belongs to another cluster than the one that answers: that cluster's id."""
     other_cluster_removed_us: _builtins.bool
     """That other cluster has removed the node that answers: it was recovered without it."""
     serves_without_majority: _builtins.bool
-    """No majority is there, and git clients are served what this node has, which may be old:
+    """The node has no majority and serves git clients its own data, which may be old; see
     git.serve_without_majority.
     """
     @_builtins.property
     def catch_up(self) -> Global___CatchUp:
-        """What a newcomer still lacks; of the group that lacks most."""
+        """What a newcomer still lacks, in the group where it lacks most."""
 
     @_builtins.property
     def serving(self) -> Global___ServingStatus:
@@ -314,7 +314,9 @@ class NodeStatus(_message.Message):
 
     @_builtins.property
     def condition(self) -> Global___NodeCondition:
-        """Its disk and clock, as it measures them. Not set: it did not answer, or runs an older quorepo."""
+        """The node's disk and clock, as it measures them. Not set: it did not answer, or runs an older
+        quorepo.
+        """
 
     def __init__(
         self,
@@ -368,13 +370,13 @@ class NodeCondition(_message.Message):
     disk_free_inodes: _builtins.int
     """Files that may still be made; not set: the file system makes inodes as it needs them."""
     disk_lacks: _builtins.str
-    """bytes, inodes: below its reserve, so no pushes are taken; empty: enough"""
+    """"bytes" or "inodes": what is below its reserve, so that the node refuses pushes; empty: neither"""
     disk_full: _builtins.bool
     """below half of the reserve: the node stores nothing, so it is no part of a majority"""
     write_stalled_ms: _builtins.int
     """how long a write has been waiting for the disk; 0: none is overdue"""
     clock_offset_ms: _builtins.int
-    """its clock against that of the node that answers"""
+    """offset from the clock of the node that answers"""
     def __init__(
         self,
         *,
@@ -414,16 +416,16 @@ class ServingStatus(_message.Message):
     UPKEEP_FIELD_NUMBER: _builtins.int
     STATE_AGE_MS_FIELD_NUMBER: _builtins.int
     answers_kept: _builtins.int
-    """finished packs that the next client of the same is sent"""
+    """finished packs that are cached for identical requests"""
     answers_bytes: _builtins.int
-    """of their files"""
+    """size of the cached packs"""
     answers_bytes_max: _builtins.int
     """limits.fetch_cache_bytes_max"""
     workers: _builtins.int
     """processes that check and build packs"""
     jobs_running: _builtins.int
     jobs_waiting: _builtins.int
-    """for a worker"""
+    """jobs that wait for a worker"""
     jobs_waiting_max: _builtins.int
     """workers.queue_max; more are refused as busy"""
     packs_to_derive: _builtins.int
@@ -433,7 +435,7 @@ class ServingStatus(_message.Message):
     imports_running_max: _builtins.int
     """imports.concurrent_max; more are refused as busy"""
     state_age_ms: _builtins.int
-    """How old what git clients are served may be. Set while it is served without a majority."""
+    """How old the data that git clients get may be. Set while the node serves without a majority."""
     @_builtins.property
     def upkeep(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """consolidations and prunes that run or wait: "prune team/app" """
@@ -466,7 +468,7 @@ Global___ServingStatus: _TypeAlias = ServingStatus  # noqa: Y015
 
 @_typing.final
 class CatchUp(_message.Message):
-    """How far a replica is from what the leader has."""
+    """How far a replica is behind the leader."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -619,7 +621,7 @@ class ListNodesResponse(_message.Message):
     RUNNING_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
     level: _builtins.int
-    """the cluster's"""
+    """the cluster's level"""
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeStatus]:
         """in order of their names"""
@@ -725,7 +727,7 @@ class AddNodeRequest(_message.Message):
     node: _builtins.str
     """the name in the newcomer's certificate"""
     peer_address: _builtins.str
-    """HOST:PORT where the newcomer waits; empty: it called already"""
+    """HOST:PORT where the newcomer waits; empty: it has contacted the cluster already"""
     keep_learner: _builtins.bool
     """do not give it the vote when it has caught up"""
     dry_run: _builtins.bool
@@ -734,7 +736,7 @@ class AddNodeRequest(_message.Message):
     confirm_cluster: _builtins.str
     """the cluster's id, typed by the operator"""
     request_id: _builtins.bytes
-    """16 bytes; empty: one is made"""
+    """16 bytes; empty: the server makes an id"""
     def __init__(
         self,
         *,
@@ -830,7 +832,7 @@ class ReplaceNodeRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     peer_address: _builtins.str
-    """empty: where it was"""
+    """empty: the old address"""
     dry_run: _builtins.bool
     force: _builtins.bool
     confirm_cluster: _builtins.str
@@ -895,7 +897,7 @@ class MembershipPlan(_message.Message):
     """add, promote, remove, replace, drain, undrain, transfer"""
     node: _builtins.str
     newcomer_silent: _builtins.bool
-    """impossible now, because the node that is to come does not answer yet"""
+    """the plan is impossible now, because the newcomer does not answer yet"""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupPlan]: ...
     @_builtins.property
@@ -943,7 +945,7 @@ class GroupPlan(_message.Message):
     LOST_PACKS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     arithmetic: _builtins.str
-    """both in words"""
+    """`before` and `after` in words"""
     lost_packs: _builtins.int
     """packs of which no full copy would be left"""
     @_builtins.property
@@ -978,7 +980,7 @@ class QuorumState(_message.Message):
     MAY_LEAD_FIELD_NUMBER: _builtins.int
     voters: _builtins.int
     reachable: _builtins.int
-    """of the voters"""
+    """reachable voters"""
     majority: _builtins.int
     tolerates: _builtins.int
     """how many more reachable voters may fail; negative: no majority"""
@@ -1023,7 +1025,7 @@ class MembershipChange(_message.Message):
     """add, promote, remove, replace"""
     node: _builtins.str
     replica_id: _builtins.str
-    """that comes or goes"""
+    """the replica that joins or leaves"""
     peer_address: _builtins.str
     actor: _builtins.str
     state: Global___MembershipChangeState.ValueType
@@ -1076,7 +1078,7 @@ class GroupProgress(_message.Message):
     """what is being done or waited for"""
     done: _builtins.bool
     waits_for: _builtins.str
-    """why it does not go on; empty: it does"""
+    """what blocks the step; empty: nothing"""
     def __init__(
         self,
         *,
@@ -1099,7 +1101,7 @@ class GetMembershipChangeRequest(_message.Message):
 
     CHANGE_ID_FIELD_NUMBER: _builtins.int
     change_id: _builtins.str
-    """empty: the running one, or the one that ended last"""
+    """empty: the running change, or else the last change"""
     def __init__(
         self,
         *,
@@ -1176,9 +1178,9 @@ class ConfigurationChange(_message.Message):
     time_ms: _builtins.int
     """log time"""
     actor: _builtins.str
-    """who asked for the change; a node when nobody did"""
+    """the user that asked for the change, or a node if no user did"""
     change_id: _builtins.str
-    """of the change that it is a step of, if any"""
+    """the change that this step belongs to, if any"""
     description: _builtins.str
     """n4 added as learner, n4 votes, n1 removed"""
     @_builtins.property
@@ -1313,7 +1315,7 @@ class TransferLeaderRequest(_message.Message):
     group: _builtins.int
     """not set: every group"""
     to_node: _builtins.str
-    """empty: the voter that is furthest"""
+    """empty: the most up-to-date voter"""
     dry_run: _builtins.bool
     def __init__(
         self,
@@ -1367,9 +1369,9 @@ class LeaderTransfer(_message.Message):
     group: _builtins.int
     from_node: _builtins.str
     to_node: _builtins.str
-    """who leads now"""
+    """the current leader"""
     problem: _builtins.str
-    """why it did not work; empty: it did"""
+    """why the transfer failed; empty: it worked"""
     def __init__(
         self,
         *,
@@ -1395,8 +1397,8 @@ class CreateJoinTokenRequest(_message.Message):
     NODE_FIELD_NUMBER: _builtins.int
     LIFETIME_S_FIELD_NUMBER: _builtins.int
     node: _builtins.str
-    """The one node name that may join with it, also one that is taken: the node comes back under a new
-    replica id, and the old one leaves. Empty: any name that is free.
+    """The only node name that may join with the token. With a member's name, that node returns under
+    a new replica id, and the old id leaves. Empty: any name that is free.
     """
     lifetime_s: _builtins.int
     """0: an hour; at most a week"""
@@ -1430,7 +1432,7 @@ class CreateJoinTokenResponse(_message.Message):
     def expire_time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def peer_addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """of the members: any of them for cluster.join"""
+        """the members' addresses; put any of them into cluster.join"""
 
     def __init__(
         self,
@@ -1496,13 +1498,13 @@ class JoinToken(_message.Message):
     USE_TIME_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """the beginning of the SHA-256 of the certificate inside it, hex; logs name it so"""
+    """the beginning of the SHA-256 of the certificate inside it, hex; logs use this id"""
     node: _builtins.str
-    """that may join with it; empty: any"""
+    """the node that may join with the token; empty: any"""
     actor: _builtins.str
-    """who made it"""
+    """the user that created the token"""
     used_by: _builtins.str
-    """the replica that came with it; empty: nobody yet"""
+    """the replica that joined with the token; empty: unused"""
     state: _builtins.str
     """open, used, expired"""
     @_builtins.property
@@ -1513,7 +1515,7 @@ class JoinToken(_message.Message):
     def expire_time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def use_time(self) -> _timestamp_pb2.Timestamp:
-        """not set while nobody used it"""
+        """not set while the token is unused"""
 
     def __init__(
         self,
@@ -1542,9 +1544,9 @@ class RevokeJoinTokenRequest(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     id: _builtins.str
-    """as ListJoinTokens tells it, or more of it"""
+    """the id from ListJoinTokens, or a longer prefix of the digest"""
     request_id: _builtins.bytes
-    """16 bytes; empty: one is made"""
+    """16 bytes; empty: the server makes an id"""
     def __init__(
         self,
         *,
@@ -1566,7 +1568,7 @@ class RevokeJoinTokenResponse(_message.Message):
     TOKEN_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def token(self) -> Global___JoinToken:
-        """that was revoked; only its id when the request is repeated"""
+        """the revoked token; a repeated request gets only its id"""
 
     def __init__(
         self,

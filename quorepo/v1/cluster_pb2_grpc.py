@@ -125,7 +125,7 @@ class ClusterServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def GetStatus(self, request, context):
-        """Asks the other nodes how far they are; one that does not answer is not reachable.
+        """Asks the other nodes for their progress. A node that does not answer is shown as not reachable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -140,22 +140,21 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListJoinTokens(self, request, context):
-        """The tokens that the directory knows, the newest first; the tokens themselves are nowhere.
+        """Lists the join tokens that the directory knows, newest first. The secrets are not stored.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RevokeJoinToken(self, request, context):
-        """A token that nobody used lets nobody in any more. Refused for one that was used: its node is
-        removed like any other.
+        """Revokes an unused token. A used token cannot be revoked: remove its node instead.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListNodes(self, request, context):
-        """The members, newcomers that are not promoted yet, and what is known of them.
+        """Lists the members and the newcomers that are not promoted yet, with their status.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -168,12 +167,11 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def AddNode(self, request, context):
-        """Each of these decides on a plan first: the arithmetic of every group, and whether it is refused.
-        With dry_run only the plan is given, its refusals in it. Without, a refused plan is an error
-        (FAILED_PRECONDITION) and nothing was changed; an accepted one is recorded in the directory, and
-        whoever leads carries it out, whatever happens to this node or to any leader: ask
-        GetMembershipChange how far it is. One change runs at a time. A repeat with the same request_id
-        gives the same change.
+        """Each change of the members makes a plan first, with the quorum of every group and any refusals.
+        With dry_run the call only returns the plan. Otherwise a refused plan gives FAILED_PRECONDITION
+        and changes nothing. An accepted plan is recorded in the directory, and the current leader
+        carries it out, even if this node or a leader fails. GetMembershipChange reports the progress.
+        One change runs at a time. A repeat with the same request_id gives the same change.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -204,23 +202,23 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListMembershipChanges(self, request, context):
-        """The changes that were asked for and the configurations that came of them, the newest first.
+        """Lists the requested changes and the resulting configurations, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelMembershipChange(self, request, context):
-        """Takes a running change of kind add or replace back: the newcomer leaves every group again. One of
-        kind promote is given up: the learner votes once it has caught up, and nothing waits for that.
+        """Undoes a running add or replace: the newcomer leaves every group again. A running promote is
+        abandoned: the learner votes once it has caught up, and nothing waits for that.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DrainNode(self, request, context):
-        """A drained node leads nothing, is not elected, takes no pushes (running ones end) and is not
-        ready. It stays a member: it votes and keeps its copies.
+        """A drained node leads nothing, is not elected, takes no pushes (running pushes finish) and is
+        not ready. It stays a member: it votes and keeps its copies.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -233,15 +231,15 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeader(self, request, context):
-        """Hands the leadership of one group or of all over. Answered once another replica leads.
+        """Hands over the leadership of one group or of all. It answers once another replica leads.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Verify(self, request, context):
-        """Starts (or joins) a pass over the stored packs on every node that answers, or tells how far it
-        is. Only for admins. Ask again, without start, until no node is running.
+        """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
+        progress. Only for admins. Ask again, without start, until no node is running.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

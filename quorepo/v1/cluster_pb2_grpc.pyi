@@ -32,96 +32,90 @@ class ClusterServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> ClusterServiceAsyncStub: ...
     GetStatus: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GetStatusRequest, _cluster_pb2.GetStatusResponse]
-    """Asks the other nodes how far they are; one that does not answer is not reachable."""
+    """Asks the other nodes for their progress. A node that does not answer is shown as not reachable."""
     CreateJoinToken: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.CreateJoinTokenRequest, _cluster_pb2.CreateJoinTokenResponse]
     """Makes a token with which one new node may join the cluster. Only for admins; the answer is a
     secret.
     """
     ListJoinTokens: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListJoinTokensRequest, _cluster_pb2.ListJoinTokensResponse]
-    """The tokens that the directory knows, the newest first; the tokens themselves are nowhere."""
+    """Lists the join tokens that the directory knows, newest first. The secrets are not stored."""
     RevokeJoinToken: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RevokeJoinTokenRequest, _cluster_pb2.RevokeJoinTokenResponse]
-    """A token that nobody used lets nobody in any more. Refused for one that was used: its node is
-    removed like any other.
-    """
+    """Revokes an unused token. A used token cannot be revoked: remove its node instead."""
     ListNodes: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListNodesRequest, _cluster_pb2.ListNodesResponse]
-    """The members, newcomers that are not promoted yet, and what is known of them."""
+    """Lists the members and the newcomers that are not promoted yet, with their status."""
     GetNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GetNodeRequest, _cluster_pb2.GetNodeResponse]
     AddNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.MembershipResponse]
-    """Each of these decides on a plan first: the arithmetic of every group, and whether it is refused.
-    With dry_run only the plan is given, its refusals in it. Without, a refused plan is an error
-    (FAILED_PRECONDITION) and nothing was changed; an accepted one is recorded in the directory, and
-    whoever leads carries it out, whatever happens to this node or to any leader: ask
-    GetMembershipChange how far it is. One change runs at a time. A repeat with the same request_id
-    gives the same change.
+    """Each change of the members makes a plan first, with the quorum of every group and any refusals.
+    With dry_run the call only returns the plan. Otherwise a refused plan gives FAILED_PRECONDITION
+    and changes nothing. An accepted plan is recorded in the directory, and the current leader
+    carries it out, even if this node or a leader fails. GetMembershipChange reports the progress.
+    One change runs at a time. A repeat with the same request_id gives the same change.
     """
     PromoteNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.PromoteNodeRequest, _cluster_pb2.MembershipResponse]
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodeRequest, _cluster_pb2.MembershipResponse]
     ReplaceNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceNodeRequest, _cluster_pb2.MembershipResponse]
     GetMembershipChange: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GetMembershipChangeRequest, _cluster_pb2.MembershipChange]
     ListMembershipChanges: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ListMembershipChangesRequest, _cluster_pb2.ListMembershipChangesResponse]
-    """The changes that were asked for and the configurations that came of them, the newest first."""
+    """Lists the requested changes and the resulting configurations, newest first."""
     CancelMembershipChange: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.CancelMembershipChangeRequest, _cluster_pb2.MembershipChange]
-    """Takes a running change of kind add or replace back: the newcomer leaves every group again. One of
-    kind promote is given up: the learner votes once it has caught up, and nothing waits for that.
+    """Undoes a running add or replace: the newcomer leaves every group again. A running promote is
+    abandoned: the learner votes once it has caught up, and nothing waits for that.
     """
     DrainNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.DrainNodeRequest, _cluster_pb2.DrainNodeResponse]
-    """A drained node leads nothing, is not elected, takes no pushes (running ones end) and is not
-    ready. It stays a member: it votes and keeps its copies.
+    """A drained node leads nothing, is not elected, takes no pushes (running pushes finish) and is
+    not ready. It stays a member: it votes and keeps its copies.
     """
     UndrainNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.UndrainNodeRequest, _cluster_pb2.DrainNodeResponse]
     TransferLeader: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeaderRequest, _cluster_pb2.TransferLeaderResponse]
-    """Hands the leadership of one group or of all over. Answered once another replica leads."""
+    """Hands over the leadership of one group or of all. It answers once another replica leads."""
     Verify: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.VerifyRequest, _cluster_pb2.VerifyResponse]
-    """Starts (or joins) a pass over the stored packs on every node that answers, or tells how far it
-    is. Only for admins. Ask again, without start, until no node is running.
+    """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
+    progress. Only for admins. Ask again, without start, until no node is running.
     """
 
 @_typing.type_check_only
 class ClusterServiceAsyncStub(ClusterServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     GetStatus: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetStatusRequest, _cluster_pb2.GetStatusResponse]  # type: ignore[assignment]
-    """Asks the other nodes how far they are; one that does not answer is not reachable."""
+    """Asks the other nodes for their progress. A node that does not answer is shown as not reachable."""
     CreateJoinToken: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CreateJoinTokenRequest, _cluster_pb2.CreateJoinTokenResponse]  # type: ignore[assignment]
     """Makes a token with which one new node may join the cluster. Only for admins; the answer is a
     secret.
     """
     ListJoinTokens: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListJoinTokensRequest, _cluster_pb2.ListJoinTokensResponse]  # type: ignore[assignment]
-    """The tokens that the directory knows, the newest first; the tokens themselves are nowhere."""
+    """Lists the join tokens that the directory knows, newest first. The secrets are not stored."""
     RevokeJoinToken: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RevokeJoinTokenRequest, _cluster_pb2.RevokeJoinTokenResponse]  # type: ignore[assignment]
-    """A token that nobody used lets nobody in any more. Refused for one that was used: its node is
-    removed like any other.
-    """
+    """Revokes an unused token. A used token cannot be revoked: remove its node instead."""
     ListNodes: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListNodesRequest, _cluster_pb2.ListNodesResponse]  # type: ignore[assignment]
-    """The members, newcomers that are not promoted yet, and what is known of them."""
+    """Lists the members and the newcomers that are not promoted yet, with their status."""
     GetNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetNodeRequest, _cluster_pb2.GetNodeResponse]  # type: ignore[assignment]
     AddNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.AddNodeRequest, _cluster_pb2.MembershipResponse]  # type: ignore[assignment]
-    """Each of these decides on a plan first: the arithmetic of every group, and whether it is refused.
-    With dry_run only the plan is given, its refusals in it. Without, a refused plan is an error
-    (FAILED_PRECONDITION) and nothing was changed; an accepted one is recorded in the directory, and
-    whoever leads carries it out, whatever happens to this node or to any leader: ask
-    GetMembershipChange how far it is. One change runs at a time. A repeat with the same request_id
-    gives the same change.
+    """Each change of the members makes a plan first, with the quorum of every group and any refusals.
+    With dry_run the call only returns the plan. Otherwise a refused plan gives FAILED_PRECONDITION
+    and changes nothing. An accepted plan is recorded in the directory, and the current leader
+    carries it out, even if this node or a leader fails. GetMembershipChange reports the progress.
+    One change runs at a time. A repeat with the same request_id gives the same change.
     """
     PromoteNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.PromoteNodeRequest, _cluster_pb2.MembershipResponse]  # type: ignore[assignment]
     RemoveNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodeRequest, _cluster_pb2.MembershipResponse]  # type: ignore[assignment]
     ReplaceNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceNodeRequest, _cluster_pb2.MembershipResponse]  # type: ignore[assignment]
     GetMembershipChange: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetMembershipChangeRequest, _cluster_pb2.MembershipChange]  # type: ignore[assignment]
     ListMembershipChanges: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ListMembershipChangesRequest, _cluster_pb2.ListMembershipChangesResponse]  # type: ignore[assignment]
-    """The changes that were asked for and the configurations that came of them, the newest first."""
+    """Lists the requested changes and the resulting configurations, newest first."""
     CancelMembershipChange: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CancelMembershipChangeRequest, _cluster_pb2.MembershipChange]  # type: ignore[assignment]
-    """Takes a running change of kind add or replace back: the newcomer leaves every group again. One of
-    kind promote is given up: the learner votes once it has caught up, and nothing waits for that.
+    """Undoes a running add or replace: the newcomer leaves every group again. A running promote is
+    abandoned: the learner votes once it has caught up, and nothing waits for that.
     """
     DrainNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.DrainNodeRequest, _cluster_pb2.DrainNodeResponse]  # type: ignore[assignment]
-    """A drained node leads nothing, is not elected, takes no pushes (running ones end) and is not
-    ready. It stays a member: it votes and keeps its copies.
+    """A drained node leads nothing, is not elected, takes no pushes (running pushes finish) and is
+    not ready. It stays a member: it votes and keeps its copies.
     """
     UndrainNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.UndrainNodeRequest, _cluster_pb2.DrainNodeResponse]  # type: ignore[assignment]
     TransferLeader: _aio.UnaryUnaryMultiCallable[_cluster_pb2.TransferLeaderRequest, _cluster_pb2.TransferLeaderResponse]  # type: ignore[assignment]
-    """Hands the leadership of one group or of all over. Answered once another replica leads."""
+    """Hands over the leadership of one group or of all. It answers once another replica leads."""
     Verify: _aio.UnaryUnaryMultiCallable[_cluster_pb2.VerifyRequest, _cluster_pb2.VerifyResponse]  # type: ignore[assignment]
-    """Starts (or joins) a pass over the stored packs on every node that answers, or tells how far it
-    is. Only for admins. Ask again, without start, until no node is running.
+    """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
+    progress. Only for admins. Ask again, without start, until no node is running.
     """
 
 class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -131,7 +125,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.GetStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.GetStatusResponse, _abc.Awaitable[_cluster_pb2.GetStatusResponse]]:
-        """Asks the other nodes how far they are; one that does not answer is not reachable."""
+        """Asks the other nodes for their progress. A node that does not answer is shown as not reachable."""
 
     @_abc_1.abstractmethod
     def CreateJoinToken(
@@ -149,7 +143,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ListJoinTokensRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ListJoinTokensResponse, _abc.Awaitable[_cluster_pb2.ListJoinTokensResponse]]:
-        """The tokens that the directory knows, the newest first; the tokens themselves are nowhere."""
+        """Lists the join tokens that the directory knows, newest first. The secrets are not stored."""
 
     @_abc_1.abstractmethod
     def RevokeJoinToken(
@@ -157,9 +151,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.RevokeJoinTokenRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.RevokeJoinTokenResponse, _abc.Awaitable[_cluster_pb2.RevokeJoinTokenResponse]]:
-        """A token that nobody used lets nobody in any more. Refused for one that was used: its node is
-        removed like any other.
-        """
+        """Revokes an unused token. A used token cannot be revoked: remove its node instead."""
 
     @_abc_1.abstractmethod
     def ListNodes(
@@ -167,7 +159,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ListNodesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ListNodesResponse, _abc.Awaitable[_cluster_pb2.ListNodesResponse]]:
-        """The members, newcomers that are not promoted yet, and what is known of them."""
+        """Lists the members and the newcomers that are not promoted yet, with their status."""
 
     @_abc_1.abstractmethod
     def GetNode(
@@ -182,12 +174,11 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.AddNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.MembershipResponse, _abc.Awaitable[_cluster_pb2.MembershipResponse]]:
-        """Each of these decides on a plan first: the arithmetic of every group, and whether it is refused.
-        With dry_run only the plan is given, its refusals in it. Without, a refused plan is an error
-        (FAILED_PRECONDITION) and nothing was changed; an accepted one is recorded in the directory, and
-        whoever leads carries it out, whatever happens to this node or to any leader: ask
-        GetMembershipChange how far it is. One change runs at a time. A repeat with the same request_id
-        gives the same change.
+        """Each change of the members makes a plan first, with the quorum of every group and any refusals.
+        With dry_run the call only returns the plan. Otherwise a refused plan gives FAILED_PRECONDITION
+        and changes nothing. An accepted plan is recorded in the directory, and the current leader
+        carries it out, even if this node or a leader fails. GetMembershipChange reports the progress.
+        One change runs at a time. A repeat with the same request_id gives the same change.
         """
 
     @_abc_1.abstractmethod
@@ -224,7 +215,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.ListMembershipChangesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.ListMembershipChangesResponse, _abc.Awaitable[_cluster_pb2.ListMembershipChangesResponse]]:
-        """The changes that were asked for and the configurations that came of them, the newest first."""
+        """Lists the requested changes and the resulting configurations, newest first."""
 
     @_abc_1.abstractmethod
     def CancelMembershipChange(
@@ -232,8 +223,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.CancelMembershipChangeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.MembershipChange, _abc.Awaitable[_cluster_pb2.MembershipChange]]:
-        """Takes a running change of kind add or replace back: the newcomer leaves every group again. One of
-        kind promote is given up: the learner votes once it has caught up, and nothing waits for that.
+        """Undoes a running add or replace: the newcomer leaves every group again. A running promote is
+        abandoned: the learner votes once it has caught up, and nothing waits for that.
         """
 
     @_abc_1.abstractmethod
@@ -242,8 +233,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.DrainNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.DrainNodeResponse, _abc.Awaitable[_cluster_pb2.DrainNodeResponse]]:
-        """A drained node leads nothing, is not elected, takes no pushes (running ones end) and is not
-        ready. It stays a member: it votes and keeps its copies.
+        """A drained node leads nothing, is not elected, takes no pushes (running pushes finish) and is
+        not ready. It stays a member: it votes and keeps its copies.
         """
 
     @_abc_1.abstractmethod
@@ -259,7 +250,7 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.TransferLeaderRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.TransferLeaderResponse, _abc.Awaitable[_cluster_pb2.TransferLeaderResponse]]:
-        """Hands the leadership of one group or of all over. Answered once another replica leads."""
+        """Hands over the leadership of one group or of all. It answers once another replica leads."""
 
     @_abc_1.abstractmethod
     def Verify(
@@ -267,8 +258,8 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _cluster_pb2.VerifyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.VerifyResponse, _abc.Awaitable[_cluster_pb2.VerifyResponse]]:
-        """Starts (or joins) a pass over the stored packs on every node that answers, or tells how far it
-        is. Only for admins. Ask again, without start, until no node is running.
+        """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
+        progress. Only for admins. Ask again, without start, until no node is running.
         """
 
 def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -4,10 +4,10 @@ isort:skip_file
 Commits and the trees under them.
 
 A revision is a `bytes` field that names an object as git does: `HEAD`, a full ref name, a short
-one that is looked up as refs/NAME, refs/tags/NAME, refs/heads/NAME, or an object id, abbreviated
-to no less than four digits. A whole id is that object, even where a ref has the same name. After it
-may follow, in any number, `~N` (N times the first parent), `^N` (the Nth parent), `^{commit}`,
-`^{tree}`, `^{blob}`, `^{tag}` and `^{}`. Tags are followed.
+name that is looked up as refs/NAME, refs/tags/NAME, refs/heads/NAME, or an object id,
+abbreviated to no less than four digits. A whole id is that object, even where a ref has the same
+name. Any number of these suffixes may follow: `~N` (N times the first parent), `^N` (the Nth
+parent), `^{commit}`, `^{tree}`, `^{blob}`, `^{tag}` and `^{}`. Tags are followed.
 """
 
 from collections import abc as _abc
@@ -102,7 +102,7 @@ class Commit(_message.Message):
     message_size: _builtins.int
     """bytes of the whole message, when `message` is only its beginning; else 0"""
     is_cut: _builtins.bool
-    """a name, an email, the encoding, the signature or the list of parents ends early: it is absurdly long"""
+    """a name, an email, the encoding, the signature or the list of parents was too long and was cut"""
     @_builtins.property
     def parent_oids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -207,7 +207,7 @@ class Tag(_message.Message):
     message_size: _builtins.int
     """bytes of the whole message, when `message` is only its beginning; else 0"""
     is_cut: _builtins.bool
-    """a name, the email or the signature ends early: it is absurdly long"""
+    """a name, the email or the signature was too long and was cut"""
     @_builtins.property
     def tagger(self) -> Global___Signature:
         """not set in some very old tags"""
@@ -368,7 +368,7 @@ class TreeEntry(_message.Message):
     oid: _builtins.str
     @_builtins.property
     def last_commit(self) -> Global___Commit:
-        """with with_last_commit: the last one that changed it"""
+        """with with_last_commit: the last commit that changed it"""
 
     def __init__(
         self,
@@ -403,7 +403,7 @@ class ListTreeRequest(_message.Message):
     WITH_LAST_COMMIT_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     commit: _builtins.bytes
-    """or the id of a tree"""
+    """a revision, or the id of a tree"""
     path: _builtins.bytes
     """a folder; empty: the root"""
     page_size: _builtins.int
@@ -447,7 +447,7 @@ class ListTreeResponse(_message.Message):
     TREE_OID_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
-    """empty at the end; keeps to the tree of the first page"""
+    """empty at the end; later pages use the tree of the first page"""
     tree_oid: _builtins.str
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___TreeEntry]: ...
@@ -480,7 +480,7 @@ class GetTreeEntryRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     commit: _builtins.bytes
-    """or the id of a tree"""
+    """a revision, or the id of a tree"""
     path: _builtins.bytes
     """empty: the root tree itself"""
     data_bytes_max: _builtins.int
@@ -561,13 +561,13 @@ class ListCommitsRequest(_message.Message):
     author: _builtins.bytes
     """only commits whose author, "Name <email>", has this text"""
     ignore_case: _builtins.bool
-    """of author"""
+    """applies to `author`"""
     first_parent: _builtins.bool
     order: Global___CommitOrder.ValueType
     page_size: _builtins.int
     """default 100, at most api.page_size_max"""
     page_token: _builtins.str
-    """keeps to the objects that the first page's revisions named"""
+    """later pages use the objects that the first page's revisions named"""
     message_contains: _builtins.bytes
     """only commits whose message has this text"""
     parents_max: _builtins.int
@@ -578,7 +578,7 @@ class ListCommitsRequest(_message.Message):
 
     @_builtins.property
     def exclusions(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
-        """what these reach is left out, as `^NAME`"""
+        """leaves out the commits that these reach, as `^NAME`"""
 
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
@@ -586,7 +586,7 @@ class ListCommitsRequest(_message.Message):
 
     @_builtins.property
     def since(self) -> _timestamp_pb2.Timestamp:
-        """of the committer, both ends included"""
+        """committer time, both ends included"""
 
     @_builtins.property
     def until(self) -> _timestamp_pb2.Timestamp: ...
@@ -736,7 +736,7 @@ class CountDivergingCommitsRequest(_message.Message):
     """revisions"""
     right: _builtins.bytes
     count_max: _builtins.int
-    """of both together; counting stops there; 0: no bound"""
+    """counting stops when both counts add up to this; 0: no bound"""
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
     def __init__(
@@ -949,7 +949,7 @@ class BlameResponse(_message.Message):
         LINE_COUNT_FIELD_NUMBER: _builtins.int
         REVISION_FIELD_NUMBER: _builtins.int
         commit_oid: _builtins.str
-        """what was asked about"""
+        """the commit that the request named"""
         blob_oid: _builtins.str
         line_count: _builtins.int
         """of the file"""
@@ -981,19 +981,19 @@ class BlameResponse(_message.Message):
         COMMIT_FIELD_NUMBER: _builtins.int
         BOUNDARY_FIELD_NUMBER: _builtins.int
         commit_oid: _builtins.str
-        """that the lines come from"""
+        """the commit that the lines come from"""
         first_line: _builtins.int
         """in the file that was asked about, from 1"""
         line_count: _builtins.int
         original_first_line: _builtins.int
         """in the commit that they come from"""
         original_path: _builtins.bytes
-        """there: it may have been renamed since"""
+        """the path in that commit; the file may have been renamed since"""
         boundary: _builtins.bool
         """a root commit"""
         @_builtins.property
         def commit(self) -> Global___Commit:
-            """the first time that a commit comes up"""
+            """set the first time that a commit appears"""
 
         def __init__(
             self,
@@ -1138,7 +1138,7 @@ class GetCommitStatsResponse(_message.Message):
     """lines"""
     deletions: _builtins.int
     truncated: _builtins.bool
-    """a limit of diffs was met; the figures are lower bounds"""
+    """a diff limit was reached; the figures are lower bounds"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
     def __init__(
@@ -1400,8 +1400,8 @@ class SearchContentResponse(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     commit_oid: _builtins.str
     truncated_by: _builtins.str
-    """The configuration key of the limit that ended the search early, or "matches_max", also where no
-    more fit into one answer; empty: the search is complete.
+    """The configuration key of the limit that ended the search early, or "matches_max" (also when the
+    answer has no room for more matches); empty: the search is complete.
     """
     @_builtins.property
     def matches(self) -> _containers.RepeatedCompositeFieldContainer[Global___SearchContentResponse.Match]:

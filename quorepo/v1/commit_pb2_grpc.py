@@ -144,7 +144,7 @@ class CommitServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetTreeEntry(self, request, context):
-        """What lies at one path of a commit, on request with a blob's content.
+        """Returns the entry at one path of a commit, on request with a blob's content.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -165,21 +165,21 @@ class CommitServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CountDivergingCommits(self, request, context):
-        """How many commits each of two histories has that the other has not.
+        """How many commits each of two histories has that the other lacks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def IsAncestor(self, request, context):
-        """Whether a commit is in the history of another; a commit is in its own.
+        """Whether a commit is in the history of another; a commit is in its own history.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetLastCommitForPath(self, request, context):
-        """The last commit that changed what lies at a path, as `git log -1 -- PATH` finds it.
+        """The last commit that changed a path, as `git log -1 -- PATH` finds it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -215,8 +215,8 @@ class CommitServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def SearchContent(self, request, context):
-        """Lines of the files of a commit that have a text or match a regular expression. Bounded by
-        matches, bytes looked at and time; the answer says when it is not complete.
+        """Lines of the files of a commit that contain a text or match a regular expression. Limits apply
+        to matches, bytes read and time; the answer says when it is not complete.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,8 +3,8 @@
 isort:skip_file
 What changed between two commits.
 
-Renames are found as git finds them: the same content first, then files of one name, then by
-similarity. How revisions are named: commit.proto.
+Renames are found as git finds them: the same content first, then files of the same name, then by
+similarity. commit.proto says how to name revisions.
 """
 
 from collections import abc as _abc
@@ -37,9 +37,9 @@ class _DiffFormatEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DiffFormat
     DIFF_FORMAT_NAME_STATUS: _DiffFormat.ValueType  # 2
     """the same without reading any blob that renames do not need"""
     DIFF_FORMAT_NUMSTAT: _DiffFormat.ValueType  # 3
-    """and added and deleted lines"""
+    """also counts added and deleted lines"""
     DIFF_FORMAT_PATCH: _DiffFormat.ValueType  # 4
-    """and the patch"""
+    """also sends the patch"""
 
 class DiffFormat(_DiffFormat, metaclass=_DiffFormatEnumTypeWrapper): ...
 
@@ -50,9 +50,9 @@ DIFF_FORMAT_RAW: DiffFormat.ValueType  # 1
 DIFF_FORMAT_NAME_STATUS: DiffFormat.ValueType  # 2
 """the same without reading any blob that renames do not need"""
 DIFF_FORMAT_NUMSTAT: DiffFormat.ValueType  # 3
-"""and added and deleted lines"""
+"""also counts added and deleted lines"""
 DIFF_FORMAT_PATCH: DiffFormat.ValueType  # 4
-"""and the patch"""
+"""also sends the patch"""
 Global___DiffFormat: _TypeAlias = DiffFormat  # noqa: Y015
 
 class _ChangeStatus:
@@ -298,7 +298,7 @@ class DiffResponse(_message.Message):
         sha256: _builtins.bytes
         """of all patches; a stream without a trailer was cut"""
         files: _builtins.int
-        """that were sent"""
+        """files that were sent"""
         additions: _builtins.int
         deletions: _builtins.int
         truncated_by: _builtins.str
@@ -363,7 +363,7 @@ class DiffResponse(_message.Message):
     def trailer(self) -> Global___DiffResponse.Trailer: ...
     @_builtins.property
     def group(self) -> Global___DiffResponse.ChangeGroup:
-        """with grouped, in place of changes whose patch has at most 64 KiB, of header and trailer"""
+        """with grouped: replaces header, trailer and the changes whose patch has at most 64 KiB"""
 
     def __init__(
         self,
@@ -398,7 +398,7 @@ class ListChangedPathsRequest(_message.Message):
     page_size: _builtins.int
     """default 100, at most api.page_size_max"""
     page_token: _builtins.str
-    """keeps to the trees of the first page"""
+    """later pages use the trees of the first page"""
     @_builtins.property
     def range(self) -> Global___DiffRange: ...
     @_builtins.property
@@ -437,7 +437,7 @@ class ListChangedPathsResponse(_message.Message):
     """the configuration key of a limit; empty: whole"""
     @_builtins.property
     def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___FileChange]:
-        """without lines"""
+        """without line counts"""
 
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...

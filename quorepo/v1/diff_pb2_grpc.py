@@ -55,8 +55,9 @@ class DiffServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Diff(self, request, context):
-        """The changes one by one: a header, for each file its change and, with FORMAT_PATCH, chunks of its
-        patch, and a trailer. What is above a limit is left out and marked, the rest comes.
+        """Streams the changes one by one: a header, for each file its change and, with FORMAT_PATCH,
+        chunks of its patch, and a trailer. Parts above a limit are left out and marked; the rest is
+        sent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -3,8 +3,8 @@
 isort:skip_file
 What changed between two commits.
 
-Renames are found as git finds them: the same content first, then files of one name, then by
-similarity. How revisions are named: commit.proto.
+Renames are found as git finds them: the same content first, then files of the same name, then by
+similarity. commit.proto says how to name revisions.
 """
 
 from collections import abc as _abc
@@ -36,8 +36,9 @@ class DiffServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> DiffServiceAsyncStub: ...
     Diff: _grpc.UnaryStreamMultiCallable[_diff_pb2.DiffRequest, _diff_pb2.DiffResponse]
-    """The changes one by one: a header, for each file its change and, with FORMAT_PATCH, chunks of its
-    patch, and a trailer. What is above a limit is left out and marked, the rest comes.
+    """Streams the changes one by one: a header, for each file its change and, with FORMAT_PATCH,
+    chunks of its patch, and a trailer. Parts above a limit are left out and marked; the rest is
+    sent.
     """
     ListChangedPaths: _grpc.UnaryUnaryMultiCallable[_diff_pb2.ListChangedPathsRequest, _diff_pb2.ListChangedPathsResponse]
     """The changed paths with their status, in pages."""
@@ -48,8 +49,9 @@ class DiffServiceStub:
 class DiffServiceAsyncStub(DiffServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Diff: _aio.UnaryStreamMultiCallable[_diff_pb2.DiffRequest, _diff_pb2.DiffResponse]  # type: ignore[assignment]
-    """The changes one by one: a header, for each file its change and, with FORMAT_PATCH, chunks of its
-    patch, and a trailer. What is above a limit is left out and marked, the rest comes.
+    """Streams the changes one by one: a header, for each file its change and, with FORMAT_PATCH,
+    chunks of its patch, and a trailer. Parts above a limit are left out and marked; the rest is
+    sent.
     """
     ListChangedPaths: _aio.UnaryUnaryMultiCallable[_diff_pb2.ListChangedPathsRequest, _diff_pb2.ListChangedPathsResponse]  # type: ignore[assignment]
     """The changed paths with their status, in pages."""
@@ -63,8 +65,9 @@ class DiffServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _diff_pb2.DiffRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_diff_pb2.DiffResponse], _abc.AsyncIterator[_diff_pb2.DiffResponse]]:
-        """The changes one by one: a header, for each file its change and, with FORMAT_PATCH, chunks of its
-        patch, and a trailer. What is above a limit is left out and marked, the rest comes.
+        """Streams the changes one by one: a header, for each file its change and, with FORMAT_PATCH,
+        chunks of its patch, and a trailer. Parts above a limit are left out and marked; the rest is
+        sent.
         """
 
     @_abc_1.abstractmethod

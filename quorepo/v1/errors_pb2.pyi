@@ -3,8 +3,8 @@
 isort:skip_file
 Typed details of errors. Every error is a google.rpc.Status with an ErrorInfo of the domain
 "quorepo" whose `reason` is stable; `metadata["conclusion"]` is "rejected" (nothing happened),
-"applied" (it happened when the request was first sent, this one is a repeat) or
-"unknown" (it may have happened: repeat it with `metadata["request_id"]`).
+"applied" (it happened when the request was first sent and this call is a repeat) or "unknown"
+(it may have happened: repeat it with `metadata["request_id"]`).
 """
 
 from collections import abc as _abc
@@ -24,7 +24,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class ReferenceMismatch(_message.Message):
-    """Beside ABORTED: refs whose value is not the expected one. Nothing was changed."""
+    """Sent with ABORTED: refs that do not have the expected value. Nothing was changed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -71,7 +71,7 @@ Global___ReferenceMismatch: _TypeAlias = ReferenceMismatch  # noqa: Y015
 
 @_typing.final
 class ReferenceNameConflict(_message.Message):
-    """Beside FAILED_PRECONDITION: `a` against `a/b`. Nothing was changed."""
+    """Sent with FAILED_PRECONDITION: the refs `a` and `a/b` cannot both exist. Nothing was changed."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -95,8 +95,8 @@ Global___ReferenceNameConflict: _TypeAlias = ReferenceNameConflict  # noqa: Y015
 
 @_typing.final
 class MergeConflict(_message.Message):
-    """Beside FAILED_PRECONDITION: a merge, cherry-pick, revert or rebase that needs a person. Nothing
-    was changed.
+    """Sent with FAILED_PRECONDITION: a merge, cherry-pick, revert or rebase has conflicts. Nothing was
+    changed.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -134,7 +134,7 @@ class MergeConflict(_message.Message):
     CONFLICT_COUNT_FIELD_NUMBER: _builtins.int
     COMMIT_OID_FIELD_NUMBER: _builtins.int
     conflict_count: _builtins.int
-    """of all"""
+    """the number of all conflicts"""
     commit_oid: _builtins.str
     """the commit that did not apply"""
     @_builtins.property
@@ -158,7 +158,9 @@ Global___MergeConflict: _TypeAlias = MergeConflict  # noqa: Y015
 
 @_typing.final
 class LimitViolation(_message.Message):
-    """Beside RESOURCE_EXHAUSTED: what was too much. `limit` is also in ErrorInfo's metadata."""
+    """Sent with RESOURCE_EXHAUSTED: the limit that was exceeded. `limit` is also in ErrorInfo's
+    metadata.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -184,7 +186,7 @@ Global___LimitViolation: _TypeAlias = LimitViolation  # noqa: Y015
 
 @_typing.final
 class AmbiguousObjectId(_message.Message):
-    """Beside INVALID_ARGUMENT: an abbreviated object id that several objects begin with."""
+    """Sent with INVALID_ARGUMENT: an abbreviated object id that several objects begin with."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

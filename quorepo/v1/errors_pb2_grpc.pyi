@@ -3,8 +3,8 @@
 isort:skip_file
 Typed details of errors. Every error is a google.rpc.Status with an ErrorInfo of the domain
 "quorepo" whose `reason` is stable; `metadata["conclusion"]` is "rejected" (nothing happened),
-"applied" (it happened when the request was first sent, this one is a repeat) or
-"unknown" (it may have happened: repeat it with `metadata["request_id"]`).
+"applied" (it happened when the request was first sent and this call is a repeat) or "unknown"
+(it may have happened: repeat it with `metadata["request_id"]`).
 """
 
 from collections import abc as _abc

@@ -34,9 +34,9 @@ class WatchRequest(_message.Message):
     from_beginning: _builtins.bool
     """without a cursor: from the first change that is kept; false: from now on"""
     repository: _builtins.str
-    """path; only of the repository that it names now; empty: of all"""
+    """only events of the repository that has this path now; empty: all"""
     ref_prefix: _builtins.bytes
-    """only changes of refs that start so; empty: all"""
+    """only changes of refs with this prefix; empty: all"""
     def __init__(
         self,
         *,
@@ -59,7 +59,7 @@ class WatchResponse(_message.Message):
 
     @_typing.final
     class Progress(_message.Message):
-        """Nothing happened since; also the first message of every stream."""
+        """Nothing happened since the last message. This is also the first message of every stream."""
 
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -186,10 +186,10 @@ class Event(_message.Message):
     """of the log entry"""
     actor: _builtins.str
     request_id: _builtins.str
-    """of the client, or derived from it where a request takes several commands"""
+    """the client's id, or an id derived from it if a request takes several commands"""
     repository_id: _builtins.str
     path: _builtins.str
-    """that names the repository now; empty: none"""
+    """the repository's current path; empty: none"""
     continued: _builtins.bool
     """more ref changes of the same transaction follow in the next message"""
     source_repository_id: _builtins.str
@@ -202,7 +202,7 @@ class Event(_message.Message):
 
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:
-        """that the change led to"""
+        """the revision after the change"""
 
     @_builtins.property
     def ref_changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Event.RefChange]: ...

@@ -45,9 +45,9 @@ class EventServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def Watch(self, request, context):
-        """Every committed change, in log order, from a cursor on and without an end. At least once: what
-        came after the last cursor that a client kept comes again when it resumes from there, on any
-        node. OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log.
+        """Streams every committed change after a cursor, in log order, and does not end. Delivery is at
+        least once: a client that resumes, on any node, gets all events after its cursor again.
+        OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

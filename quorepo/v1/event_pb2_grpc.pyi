@@ -32,18 +32,18 @@ class EventServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> EventServiceAsyncStub: ...
     Watch: _grpc.UnaryStreamMultiCallable[_event_pb2.WatchRequest, _event_pb2.WatchResponse]
-    """Every committed change, in log order, from a cursor on and without an end. At least once: what
-    came after the last cursor that a client kept comes again when it resumes from there, on any
-    node. OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log.
+    """Streams every committed change after a cursor, in log order, and does not end. Delivery is at
+    least once: a client that resumes, on any node, gets all events after its cursor again.
+    OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log.
     """
 
 @_typing.type_check_only
 class EventServiceAsyncStub(EventServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     Watch: _aio.UnaryStreamMultiCallable[_event_pb2.WatchRequest, _event_pb2.WatchResponse]  # type: ignore[assignment]
-    """Every committed change, in log order, from a cursor on and without an end. At least once: what
-    came after the last cursor that a client kept comes again when it resumes from there, on any
-    node. OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log.
+    """Streams every committed change after a cursor, in log order, and does not end. Delivery is at
+    least once: a client that resumes, on any node, gets all events after its cursor again.
+    OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log.
     """
 
 class EventServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -53,9 +53,9 @@ class EventServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _event_pb2.WatchRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_event_pb2.WatchResponse], _abc.AsyncIterator[_event_pb2.WatchResponse]]:
-        """Every committed change, in log order, from a cursor on and without an end. At least once: what
-        came after the last cursor that a client kept comes again when it resumes from there, on any
-        node. OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log.
+        """Streams every committed change after a cursor, in log order, and does not end. Delivery is at
+        least once: a client that resumes, on any node, gets all events after its cursor again.
+        OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log.
         """
 
 def add_EventServiceServicer_to_server(servicer: EventServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -71,52 +71,53 @@ class ImportServiceServicer:
 
     def CreateRepositoryFromBundle(self, request_iterator, context):
         """Makes a repository from a git bundle (versions 2 and 3, without prerequisites and filters).
-        First `header`, then `chunk`s of at most 256 KiB, last `sha256`. Answers when the repository is
-        there with all its refs, never with a part of them; on an error nothing was made, unless the
-        reason is OUTCOME_UNKNOWN. ALREADY_EXISTS when the path has one, unless this same request made it.
+        First `header`, then `chunk`s of at most 256 KiB, last `sha256`. Answers when the repository
+        exists with all its refs, never with a part of them; on an error nothing was made, unless the
+        reason is OUTCOME_UNKNOWN. ALREADY_EXISTS when the path has a repository, unless this same
+        request made it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ImportRepository(self, request, context):
-        """Makes a repository from what another git server serves over HTTP(S): its branches and tags, in
-        the background. It runs on the node that is asked; the repository is made with all of them or
-        not at all, whatever becomes of that node. Repeated with the same request id
-        while it runs, or after it was done, it begins nothing; after a failure it tries again.
+        """Creates a repository, in the background, from the branches and tags of another git server (HTTP
+        or HTTPS). It runs on the node that is asked; the repository is made with all of them or not at
+        all, whatever becomes of that node. A repeat with the same request id starts nothing while the
+        import runs or after it succeeded; after a failure it tries again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetOperation(self, request, context):
-        """How far an operation in the background is, on any node: it asks the node that the name tells,
-        which knows until it restarts or the operation has been over for `imports.kept_s`. When that
-        node does not answer or does not know, an operation that was done is still told of for the
-        window of request ids (two hours); otherwise NOT_FOUND: repeat ImportRepository with the same
-        request id, which is harmless.
+        """Reports the progress of a background operation. Any node answers, by asking the node in the
+        operation's name. That node remembers the operation until it restarts, or for `imports.kept_s`
+        after the end. If that node does not answer or has forgotten, a successful operation is still
+        reported for the window of request ids (two hours). Otherwise the call gives NOT_FOUND: repeat
+        ImportRepository with the same request id, which is harmless.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListOperations(self, request, context):
-        """The operations that the node that is asked knows, the oldest first.
+        """Lists the operations that this node knows, oldest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WaitOperation(self, request, context):
-        """Answers when the operation is over, or after `timeout_s`, with how far it is.
+        """Answers when the operation is over, or after `timeout_s`, with its progress.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelOperation(self, request, context):
-        """Stops an operation in the background, asked of any node; nothing is left behind. One
-        that a majority is agreeing on already goes on: the answer says what became of it.
+        """Stops a background operation and leaves nothing behind. Any node takes the call. An operation
+        that is already being committed continues; the answer reports its state.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

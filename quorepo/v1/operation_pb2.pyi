@@ -4,9 +4,8 @@ isort:skip_file
 Commits made by the server: files written, branches merged, commits replayed; each call is one
 transaction through the log.
 
-Exactly once: a call that is repeated with its request_id, on whatever node, makes no second
-commit and gets the first one's answer. Times that the caller leaves open are the clock's of the
-node that is asked.
+Exactly once: a call that is repeated with its request_id, on any node, makes no second commit
+and gets the first answer. The node fills in omitted times from its own clock.
 """
 
 from collections import abc as _abc
@@ -30,7 +29,7 @@ DESCRIPTOR: _descriptor.FileDescriptor
 
 @_typing.final
 class BranchExpectation(_message.Message):
-    """How a branch is expected to be, in every call that moves one. Not set: as it is."""
+    """The expected value of a branch, in every call that moves a branch. Not set: any value."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -39,7 +38,7 @@ class BranchExpectation(_message.Message):
     oid: _builtins.str
     """empty or all zeros: it must not exist"""
     any: _builtins.bool
-    """whatever it is: the same as not set"""
+    """any value: the same as not set"""
     def __init__(
         self,
         *,
@@ -76,7 +75,7 @@ class CommitFilesRequest(_message.Message):
         KIND_DELETE: CommitFilesRequest._Kind.ValueType  # 4
         """a file, or a folder with all in it"""
         KIND_MOVE: CommitFilesRequest._Kind.ValueType  # 5
-        """previous_path to path, a file or a folder; with chunks also another content"""
+        """moves a file or folder from previous_path to path; chunks replace the content"""
         KIND_CHMOD: CommitFilesRequest._Kind.ValueType  # 6
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
@@ -90,7 +89,7 @@ class CommitFilesRequest(_message.Message):
     KIND_DELETE: CommitFilesRequest.Kind.ValueType  # 4
     """a file, or a folder with all in it"""
     KIND_MOVE: CommitFilesRequest.Kind.ValueType  # 5
-    """previous_path to path, a file or a folder; with chunks also another content"""
+    """moves a file or folder from previous_path to path; chunks replace the content"""
     KIND_CHMOD: CommitFilesRequest.Kind.ValueType  # 6
 
     @_typing.final
@@ -113,12 +112,12 @@ class CommitFilesRequest(_message.Message):
         branch: _builtins.bytes
         """refs/heads/NAME or NAME; created when it does not exist"""
         start: _builtins.bytes
-        """What the new branch starts from, as a commit is named; empty: HEAD's commit when there is one,
-        else nothing. Only for a branch that does not exist.
+        """The revision that the new branch starts from; empty: HEAD's commit when there is one, else
+        nothing. Only for a branch that does not exist.
         """
         message: _builtins.bytes
         allow_empty: _builtins.bool
-        """a commit that changes nothing; else FAILED_PRECONDITION"""
+        """allows a commit that changes nothing; else FAILED_PRECONDITION"""
         @_builtins.property
         def expected(self) -> Global___BranchExpectation: ...
         @_builtins.property
@@ -170,9 +169,11 @@ class CommitFilesRequest(_message.Message):
         previous_path: _builtins.bytes
         """of a move"""
         mode: _builtins.int
-        """0100644, 0100755 or 0120000 (its content is the target). 0: 0100644 for a new file, else as it is."""
+        """0100644, 0100755 or 0120000 (its content is the target). 0: 0100644 for a new file, else
+        unchanged.
+        """
         content: _builtins.bytes
-        """its beginning or all of it; more of it follows in chunks"""
+        """the content, or its beginning if chunks follow"""
         expected_oid: _builtins.str
         """of the blob at path (of a move: previous_path); empty: any"""
         has_content: _builtins.bool
@@ -201,7 +202,7 @@ class CommitFilesRequest(_message.Message):
     chunk: _builtins.bytes
     """at most 256 KiB of the content of the last action"""
     sha256: _builtins.bytes
-    """last: of the content of all actions, one behind the other"""
+    """last: the digest of the concatenated content of all actions"""
     @_builtins.property
     def header(self) -> Global___CommitFilesRequest.Header:
         """first"""
@@ -271,7 +272,7 @@ class CreateBranchRequest(_message.Message):
     branch: _builtins.bytes
     """refs/heads/NAME or NAME"""
     start: _builtins.bytes
-    """as a commit is named"""
+    """a revision"""
     def __init__(
         self,
         *,
@@ -323,7 +324,7 @@ class DeleteBranchRequest(_message.Message):
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
     branch: _builtins.bytes
-    """refs/heads/NAME or NAME; the one that HEAD points to is refused"""
+    """refs/heads/NAME or NAME; the branch that HEAD points to is refused"""
     @_builtins.property
     def expected(self) -> Global___BranchExpectation: ...
     def __init__(
@@ -349,7 +350,7 @@ class DeleteBranchResponse(_message.Message):
     OID_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     oid: _builtins.str
-    """that it had"""
+    """the ref's last value"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
     def __init__(
@@ -382,7 +383,7 @@ class CreateTagRequest(_message.Message):
     tag: _builtins.bytes
     """refs/tags/NAME or NAME"""
     target: _builtins.bytes
-    """as a commit is named, or the full id of any object"""
+    """a revision, or the full id of any object"""
     message: _builtins.bytes
     """empty: a lightweight tag"""
     @_builtins.property
@@ -472,7 +473,7 @@ class DeleteTagResponse(_message.Message):
     OID_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     oid: _builtins.str
-    """that it had"""
+    """the ref's last value"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
     def __init__(
@@ -535,7 +536,7 @@ class MergeRequest(_message.Message):
     branch: _builtins.bytes
     """refs/heads/NAME or NAME, to be changed"""
     source: _builtins.bytes
-    """as a commit is named"""
+    """a revision"""
     mode: Global___MergeRequest.Mode.ValueType
     message: _builtins.bytes
     """empty: "Merge SOURCE into BRANCH" """
@@ -598,7 +599,7 @@ class MergeResponse(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     outcome: Global___MergeResponse.Outcome.ValueType
     commit_oid: _builtins.str
-    """where the branch is"""
+    """the branch's commit after the call"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
     def __init__(
@@ -626,9 +627,9 @@ class MergeCheckRequest(_message.Message):
     CONSISTENCY_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     target: _builtins.bytes
-    """as a commit is named: what would be changed"""
+    """a revision: the side that would be changed"""
     source: _builtins.bytes
-    """as a commit is named"""
+    """a revision"""
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
     def __init__(
@@ -712,13 +713,13 @@ class CherryPickRequest(_message.Message):
     branch: _builtins.bytes
     """refs/heads/NAME or NAME"""
     commit: _builtins.bytes
-    """as a commit is named"""
+    """a revision"""
     mainline: _builtins.int
     """of a merge: the number of the parent to compare with, from 1"""
     message: _builtins.bytes
     """empty: the commit's own"""
     allow_empty: _builtins.bool
-    """a commit that changes nothing; else FAILED_PRECONDITION"""
+    """allows a commit that changes nothing; else FAILED_PRECONDITION"""
     @_builtins.property
     def expected(self) -> Global___BranchExpectation: ...
     @_builtins.property
@@ -792,13 +793,13 @@ class RevertRequest(_message.Message):
     branch: _builtins.bytes
     """refs/heads/NAME or NAME"""
     commit: _builtins.bytes
-    """as a commit is named"""
+    """a revision"""
     mainline: _builtins.int
     """of a merge: the number of the parent to go back to, from 1"""
     message: _builtins.bytes
     """empty: as git revert writes it"""
     allow_empty: _builtins.bool
-    """a commit that changes nothing; else FAILED_PRECONDITION"""
+    """allows a commit that changes nothing; else FAILED_PRECONDITION"""
     @_builtins.property
     def expected(self) -> Global___BranchExpectation: ...
     @_builtins.property
@@ -874,7 +875,7 @@ class RebaseRequest(_message.Message):
     branch: _builtins.bytes
     """refs/heads/NAME or NAME"""
     onto: _builtins.bytes
-    """as a commit is named"""
+    """a revision"""
     upstream: _builtins.bytes
     """commits that it has are not replayed; empty: as `onto`"""
     @_builtins.property
@@ -911,10 +912,10 @@ class RebaseResponse(_message.Message):
     COMMITS_DROPPED_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     commit_oid: _builtins.str
-    """where the branch is"""
+    """the branch's commit after the call"""
     commits_replayed: _builtins.int
     commits_dropped: _builtins.int
-    """that change nothing there any more"""
+    """commits that change nothing on the new base"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
     def __init__(

@@ -113,7 +113,7 @@ class OperationServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CreateTag(self, request, context):
-        """Creates a tag, with a message an annotated one; ABORTED when it exists.
+        """Creates a tag, which is annotated if it has a message; ABORTED when it exists.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -127,28 +127,29 @@ class OperationServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Merge(self, request, context):
-        """Brings a commit and its history into a branch. FAILED_PRECONDITION with a MergeConflict.
+        """Merges a commit and its history into a branch. Conflicts give FAILED_PRECONDITION with a
+        MergeConflict.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MergeCheck(self, request, context):
-        """What Merge would meet; writes nothing.
+        """Reports what Merge would find, and writes nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CherryPick(self, request, context):
-        """Repeats what a commit changed, on a branch.
+        """Applies the changes of a commit to a branch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Revert(self, request, context):
-        """Takes back what a commit changed, on a branch.
+        """Undoes the changes of a commit on a branch.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

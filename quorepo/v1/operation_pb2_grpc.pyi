@@ -4,9 +4,8 @@ isort:skip_file
 Commits made by the server: files written, branches merged, commits replayed; each call is one
 transaction through the log.
 
-Exactly once: a call that is repeated with its request_id, on whatever node, makes no second
-commit and gets the first one's answer. Times that the caller leaves open are the clock's of the
-node that is asked.
+Exactly once: a call that is repeated with its request_id, on any node, makes no second commit
+and gets the first answer. The node fills in omitted times from its own clock.
 """
 
 from collections import abc as _abc
@@ -47,17 +46,19 @@ class OperationServiceStub:
     DeleteBranch: _grpc.UnaryUnaryMultiCallable[_operation_pb2.DeleteBranchRequest, _operation_pb2.DeleteBranchResponse]
     """Deletes a branch; NOT_FOUND when there is none."""
     CreateTag: _grpc.UnaryUnaryMultiCallable[_operation_pb2.CreateTagRequest, _operation_pb2.CreateTagResponse]
-    """Creates a tag, with a message an annotated one; ABORTED when it exists."""
+    """Creates a tag, which is annotated if it has a message; ABORTED when it exists."""
     DeleteTag: _grpc.UnaryUnaryMultiCallable[_operation_pb2.DeleteTagRequest, _operation_pb2.DeleteTagResponse]
     """Deletes a tag; NOT_FOUND when there is none."""
     Merge: _grpc.UnaryUnaryMultiCallable[_operation_pb2.MergeRequest, _operation_pb2.MergeResponse]
-    """Brings a commit and its history into a branch. FAILED_PRECONDITION with a MergeConflict."""
+    """Merges a commit and its history into a branch. Conflicts give FAILED_PRECONDITION with a
+    MergeConflict.
+    """
     MergeCheck: _grpc.UnaryUnaryMultiCallable[_operation_pb2.MergeCheckRequest, _operation_pb2.MergeCheckResponse]
-    """What Merge would meet; writes nothing."""
+    """Reports what Merge would find, and writes nothing."""
     CherryPick: _grpc.UnaryUnaryMultiCallable[_operation_pb2.CherryPickRequest, _operation_pb2.CherryPickResponse]
-    """Repeats what a commit changed, on a branch."""
+    """Applies the changes of a commit to a branch."""
     Revert: _grpc.UnaryUnaryMultiCallable[_operation_pb2.RevertRequest, _operation_pb2.RevertResponse]
-    """Takes back what a commit changed, on a branch."""
+    """Undoes the changes of a commit on a branch."""
     Rebase: _grpc.UnaryUnaryMultiCallable[_operation_pb2.RebaseRequest, _operation_pb2.RebaseResponse]
     """Replays the commits of a branch on another commit; merges are left out, as are commits that
     change nothing there any more.
@@ -76,17 +77,19 @@ class OperationServiceAsyncStub(OperationServiceStub):
     DeleteBranch: _aio.UnaryUnaryMultiCallable[_operation_pb2.DeleteBranchRequest, _operation_pb2.DeleteBranchResponse]  # type: ignore[assignment]
     """Deletes a branch; NOT_FOUND when there is none."""
     CreateTag: _aio.UnaryUnaryMultiCallable[_operation_pb2.CreateTagRequest, _operation_pb2.CreateTagResponse]  # type: ignore[assignment]
-    """Creates a tag, with a message an annotated one; ABORTED when it exists."""
+    """Creates a tag, which is annotated if it has a message; ABORTED when it exists."""
     DeleteTag: _aio.UnaryUnaryMultiCallable[_operation_pb2.DeleteTagRequest, _operation_pb2.DeleteTagResponse]  # type: ignore[assignment]
     """Deletes a tag; NOT_FOUND when there is none."""
     Merge: _aio.UnaryUnaryMultiCallable[_operation_pb2.MergeRequest, _operation_pb2.MergeResponse]  # type: ignore[assignment]
-    """Brings a commit and its history into a branch. FAILED_PRECONDITION with a MergeConflict."""
+    """Merges a commit and its history into a branch. Conflicts give FAILED_PRECONDITION with a
+    MergeConflict.
+    """
     MergeCheck: _aio.UnaryUnaryMultiCallable[_operation_pb2.MergeCheckRequest, _operation_pb2.MergeCheckResponse]  # type: ignore[assignment]
-    """What Merge would meet; writes nothing."""
+    """Reports what Merge would find, and writes nothing."""
     CherryPick: _aio.UnaryUnaryMultiCallable[_operation_pb2.CherryPickRequest, _operation_pb2.CherryPickResponse]  # type: ignore[assignment]
-    """Repeats what a commit changed, on a branch."""
+    """Applies the changes of a commit to a branch."""
     Revert: _aio.UnaryUnaryMultiCallable[_operation_pb2.RevertRequest, _operation_pb2.RevertResponse]  # type: ignore[assignment]
-    """Takes back what a commit changed, on a branch."""
+    """Undoes the changes of a commit on a branch."""
     Rebase: _aio.UnaryUnaryMultiCallable[_operation_pb2.RebaseRequest, _operation_pb2.RebaseResponse]  # type: ignore[assignment]
     """Replays the commits of a branch on another commit; merges are left out, as are commits that
     change nothing there any more.
@@ -126,7 +129,7 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _operation_pb2.CreateTagRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.CreateTagResponse, _abc.Awaitable[_operation_pb2.CreateTagResponse]]:
-        """Creates a tag, with a message an annotated one; ABORTED when it exists."""
+        """Creates a tag, which is annotated if it has a message; ABORTED when it exists."""
 
     @_abc_1.abstractmethod
     def DeleteTag(
@@ -142,7 +145,9 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _operation_pb2.MergeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.MergeResponse, _abc.Awaitable[_operation_pb2.MergeResponse]]:
-        """Brings a commit and its history into a branch. FAILED_PRECONDITION with a MergeConflict."""
+        """Merges a commit and its history into a branch. Conflicts give FAILED_PRECONDITION with a
+        MergeConflict.
+        """
 
     @_abc_1.abstractmethod
     def MergeCheck(
@@ -150,7 +155,7 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _operation_pb2.MergeCheckRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.MergeCheckResponse, _abc.Awaitable[_operation_pb2.MergeCheckResponse]]:
-        """What Merge would meet; writes nothing."""
+        """Reports what Merge would find, and writes nothing."""
 
     @_abc_1.abstractmethod
     def CherryPick(
@@ -158,7 +163,7 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _operation_pb2.CherryPickRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.CherryPickResponse, _abc.Awaitable[_operation_pb2.CherryPickResponse]]:
-        """Repeats what a commit changed, on a branch."""
+        """Applies the changes of a commit to a branch."""
 
     @_abc_1.abstractmethod
     def Revert(
@@ -166,7 +171,7 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _operation_pb2.RevertRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.RevertResponse, _abc.Awaitable[_operation_pb2.RevertResponse]]:
-        """Takes back what a commit changed, on a branch."""
+        """Undoes the changes of a commit on a branch."""
 
     @_abc_1.abstractmethod
     def Rebase(

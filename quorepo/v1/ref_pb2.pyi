@@ -31,8 +31,9 @@ class _RefOrderEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RefOrder.Val
     """by name"""
     REF_ORDER_NAME: _RefOrder.ValueType  # 1
     REF_ORDER_COMMITTER_DATE: _RefOrder.ValueType  # 2
-    """Of the commit that the ref leads to; others first, then by name. Refs that were changed since the
-    first page come last, perhaps a second time; those that were created since are left out.
+    """By the date of the ref's commit, then by name; refs without a commit come first. Refs that were
+    changed since the first page come last, perhaps a second time; those that were created since
+    are left out.
     """
 
 class RefOrder(_RefOrder, metaclass=_RefOrderEnumTypeWrapper): ...
@@ -41,8 +42,9 @@ REF_ORDER_UNSPECIFIED: RefOrder.ValueType  # 0
 """by name"""
 REF_ORDER_NAME: RefOrder.ValueType  # 1
 REF_ORDER_COMMITTER_DATE: RefOrder.ValueType  # 2
-"""Of the commit that the ref leads to; others first, then by name. Refs that were changed since the
-first page come last, perhaps a second time; those that were created since are left out.
+"""By the date of the ref's commit, then by name; refs without a commit come first. Refs that were
+changed since the first page come last, perhaps a second time; those that were created since
+are left out.
 """
 Global___RefOrder: _TypeAlias = RefOrder  # noqa: Y015
 
@@ -55,7 +57,7 @@ class _RefUpdateStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RefUp
     REF_UPDATE_STATUS_UNSPECIFIED: _RefUpdateStatus.ValueType  # 0
     REF_UPDATE_STATUS_OK: _RefUpdateStatus.ValueType  # 1
     REF_UPDATE_STATUS_STALE: _RefUpdateStatus.ValueType  # 2
-    """actual_old_oid is not the expected one"""
+    """actual_old_oid is not the expected value"""
     REF_UPDATE_STATUS_NAME_CONFLICT: _RefUpdateStatus.ValueType  # 3
     """`a` against `a/b`: conflicting_name"""
 
@@ -64,7 +66,7 @@ class RefUpdateStatus(_RefUpdateStatus, metaclass=_RefUpdateStatusEnumTypeWrappe
 REF_UPDATE_STATUS_UNSPECIFIED: RefUpdateStatus.ValueType  # 0
 REF_UPDATE_STATUS_OK: RefUpdateStatus.ValueType  # 1
 REF_UPDATE_STATUS_STALE: RefUpdateStatus.ValueType  # 2
-"""actual_old_oid is not the expected one"""
+"""actual_old_oid is not the expected value"""
 REF_UPDATE_STATUS_NAME_CONFLICT: RefUpdateStatus.ValueType  # 3
 """`a` against `a/b`: conflicting_name"""
 Global___RefUpdateStatus: _TypeAlias = RefUpdateStatus  # noqa: Y015
@@ -121,7 +123,7 @@ class ListRefsRequest(_message.Message):
     order: Global___RefOrder.ValueType
     descending: _builtins.bool
     pointing_at: _builtins.bytes
-    """only refs that have, or whose tag leads to, what this revision names"""
+    """only refs that point to this revision, directly or through a tag"""
     containing: _builtins.bytes
     """only refs whose history has this commit"""
     @_builtins.property
@@ -244,7 +246,7 @@ class RefUpdate(_message.Message):
     expected_old_oid: _builtins.str
     """empty or all zeros: the ref must not exist"""
     any_old: _builtins.bool
-    """whatever it is now"""
+    """accepts any current value"""
     def __init__(
         self,
         *,
@@ -275,8 +277,8 @@ class UpdateRefsRequest(_message.Message):
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
     allow_partial: _builtins.bool
-    """false: all or none, and one that misses fails the call. true: each ref by itself, as a git push
-    without --atomic does; look at `results`.
+    """false: all or none, and one mismatch fails the call. true: updates each ref separately, as a
+    git push without --atomic does; look at `results`.
     """
     @_builtins.property
     def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefUpdate]: ...
@@ -406,7 +408,7 @@ class BatchUpdateRefsItem(_message.Message):
     RESPONSE_FIELD_NUMBER: _builtins.int
     ERROR_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
-    """the request's, or the one that the server made for it"""
+    """the request's id, or the id that the server made"""
     @_builtins.property
     def response(self) -> Global___UpdateRefsResponse: ...
     @_builtins.property

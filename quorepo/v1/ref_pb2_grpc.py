@@ -102,7 +102,7 @@ class RefServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetRef(self, request, context):
-        """`HEAD` or a full name.
+        """Returns one ref, given as `HEAD` or by its full name.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -143,16 +143,17 @@ class RefServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def BatchUpdateRefs(self, request, context):
-        """Many such transactions, of one or several repositories, in one call. Each one stands for itself:
-        it has its own request id and its own outcome, and no order is promised between them. When the
-        call itself fails, the outcome of all of them is unknown: repeat it with the same request ids.
+        """Runs many such transactions, of one or several repositories, in one call. Each transaction is
+        independent: it has its own request id and its own outcome, and no order is promised between
+        them. When the call itself fails, the outcome of all of them is unknown: repeat it with the
+        same request ids.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRefs(self, request, context):
-        """Deletes refs in one transaction: all or none. One that does not exist is no error.
+        """Deletes refs in one transaction: all or none. A missing ref is not an error.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

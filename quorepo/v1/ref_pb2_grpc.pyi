@@ -34,7 +34,7 @@ class RefServiceStub:
     ListRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.ListRefsRequest, _ref_pb2.ListRefsResponse]
     """Lists refs in order of their names (bytewise), or in another order on request."""
     GetRef: _grpc.UnaryUnaryMultiCallable[_ref_pb2.GetRefRequest, _ref_pb2.GetRefResponse]
-    """`HEAD` or a full name."""
+    """Returns one ref, given as `HEAD` or by its full name."""
     CheckRefExists: _grpc.UnaryUnaryMultiCallable[_ref_pb2.CheckRefExistsRequest, _ref_pb2.CheckRefExistsResponse]
     """Whether a ref exists, without an error when it does not."""
     GetDefaultBranch: _grpc.UnaryUnaryMultiCallable[_ref_pb2.GetDefaultBranchRequest, _ref_pb2.GetDefaultBranchResponse]
@@ -45,12 +45,13 @@ class RefServiceStub:
     UpdateRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.UpdateRefsRequest, _ref_pb2.UpdateRefsResponse]
     """Creates, moves and deletes refs to objects that the repository has, in one transaction."""
     BatchUpdateRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.BatchUpdateRefsRequest, _ref_pb2.BatchUpdateRefsResponse]
-    """Many such transactions, of one or several repositories, in one call. Each one stands for itself:
-    it has its own request id and its own outcome, and no order is promised between them. When the
-    call itself fails, the outcome of all of them is unknown: repeat it with the same request ids.
+    """Runs many such transactions, of one or several repositories, in one call. Each transaction is
+    independent: it has its own request id and its own outcome, and no order is promised between
+    them. When the call itself fails, the outcome of all of them is unknown: repeat it with the
+    same request ids.
     """
     DeleteRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.DeleteRefsRequest, _ref_pb2.DeleteRefsResponse]
-    """Deletes refs in one transaction: all or none. One that does not exist is no error."""
+    """Deletes refs in one transaction: all or none. A missing ref is not an error."""
     SetDefaultBranch: _grpc.UnaryUnaryMultiCallable[_ref_pb2.SetDefaultBranchRequest, _ref_pb2.SetDefaultBranchResponse]
     """Makes HEAD point to a branch, which need not exist yet."""
     SetHead: _grpc.UnaryUnaryMultiCallable[_ref_pb2.SetHeadRequest, _ref_pb2.SetHeadResponse]
@@ -62,7 +63,7 @@ class RefServiceAsyncStub(RefServiceStub):
     ListRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.ListRefsRequest, _ref_pb2.ListRefsResponse]  # type: ignore[assignment]
     """Lists refs in order of their names (bytewise), or in another order on request."""
     GetRef: _aio.UnaryUnaryMultiCallable[_ref_pb2.GetRefRequest, _ref_pb2.GetRefResponse]  # type: ignore[assignment]
-    """`HEAD` or a full name."""
+    """Returns one ref, given as `HEAD` or by its full name."""
     CheckRefExists: _aio.UnaryUnaryMultiCallable[_ref_pb2.CheckRefExistsRequest, _ref_pb2.CheckRefExistsResponse]  # type: ignore[assignment]
     """Whether a ref exists, without an error when it does not."""
     GetDefaultBranch: _aio.UnaryUnaryMultiCallable[_ref_pb2.GetDefaultBranchRequest, _ref_pb2.GetDefaultBranchResponse]  # type: ignore[assignment]
@@ -73,12 +74,13 @@ class RefServiceAsyncStub(RefServiceStub):
     UpdateRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.UpdateRefsRequest, _ref_pb2.UpdateRefsResponse]  # type: ignore[assignment]
     """Creates, moves and deletes refs to objects that the repository has, in one transaction."""
     BatchUpdateRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.BatchUpdateRefsRequest, _ref_pb2.BatchUpdateRefsResponse]  # type: ignore[assignment]
-    """Many such transactions, of one or several repositories, in one call. Each one stands for itself:
-    it has its own request id and its own outcome, and no order is promised between them. When the
-    call itself fails, the outcome of all of them is unknown: repeat it with the same request ids.
+    """Runs many such transactions, of one or several repositories, in one call. Each transaction is
+    independent: it has its own request id and its own outcome, and no order is promised between
+    them. When the call itself fails, the outcome of all of them is unknown: repeat it with the
+    same request ids.
     """
     DeleteRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.DeleteRefsRequest, _ref_pb2.DeleteRefsResponse]  # type: ignore[assignment]
-    """Deletes refs in one transaction: all or none. One that does not exist is no error."""
+    """Deletes refs in one transaction: all or none. A missing ref is not an error."""
     SetDefaultBranch: _aio.UnaryUnaryMultiCallable[_ref_pb2.SetDefaultBranchRequest, _ref_pb2.SetDefaultBranchResponse]  # type: ignore[assignment]
     """Makes HEAD point to a branch, which need not exist yet."""
     SetHead: _aio.UnaryUnaryMultiCallable[_ref_pb2.SetHeadRequest, _ref_pb2.SetHeadResponse]  # type: ignore[assignment]
@@ -99,7 +101,7 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _ref_pb2.GetRefRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.GetRefResponse, _abc.Awaitable[_ref_pb2.GetRefResponse]]:
-        """`HEAD` or a full name."""
+        """Returns one ref, given as `HEAD` or by its full name."""
 
     @_abc_1.abstractmethod
     def CheckRefExists(
@@ -146,9 +148,10 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _ref_pb2.BatchUpdateRefsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.BatchUpdateRefsResponse, _abc.Awaitable[_ref_pb2.BatchUpdateRefsResponse]]:
-        """Many such transactions, of one or several repositories, in one call. Each one stands for itself:
-        it has its own request id and its own outcome, and no order is promised between them. When the
-        call itself fails, the outcome of all of them is unknown: repeat it with the same request ids.
+        """Runs many such transactions, of one or several repositories, in one call. Each transaction is
+        independent: it has its own request id and its own outcome, and no order is promised between
+        them. When the call itself fails, the outcome of all of them is unknown: repeat it with the
+        same request ids.
         """
 
     @_abc_1.abstractmethod
@@ -157,7 +160,7 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _ref_pb2.DeleteRefsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.DeleteRefsResponse, _abc.Awaitable[_ref_pb2.DeleteRefsResponse]]:
-        """Deletes refs in one transaction: all or none. One that does not exist is no error."""
+        """Deletes refs in one transaction: all or none. A missing ref is not an error."""
 
     @_abc_1.abstractmethod
     def SetDefaultBranch(

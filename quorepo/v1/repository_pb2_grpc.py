@@ -125,8 +125,8 @@ class RepositoryServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def CreateRepository(self, request, context):
-        """Creates an empty repository. ALREADY_EXISTS when the path has one, unless this same request
-        made it.
+        """Creates an empty repository. ALREADY_EXISTS when the path has a repository, unless this same
+        request made it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -146,45 +146,46 @@ class RepositoryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UpdateRepository(self, request, context):
-        """Changes the description, or whether refs can be changed at all. Only the fields that are set.
+        """Changes the description, or whether refs can be changed at all. It changes only the fields that
+        are set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RenameRepository(self, request, context):
-        """Gives a repository another path: at once for everybody, its id and its revision stay.
-        ALREADY_EXISTS when the new path has one.
+        """Moves a repository to another path atomically; its id and its revision stay. ALREADY_EXISTS
+        when the new path has a repository.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ForkRepository(self, request, context):
-        """Makes a repository with the refs and the objects of another one. Costs no disk: the packs are
-        shared until either of the two rewrites its own.
+        """Makes a repository with the refs and the objects of another repository. It takes no disk space:
+        the packs are shared until either of the two rewrites its own.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DeleteRepository(self, request, context):
-        """Takes a repository from its path. Until `purge_time` it can be had back with UndeleteRepository;
-        the path is free at once. Its id is never used for another one.
+        """Deletes a repository and frees its path at once. UndeleteRepository can restore it until
+        `purge_time`. Its id is never reused.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def UndeleteRepository(self, request, context):
-        """Brings a deleted repository back, as it was, at its old path or another one.
+        """Restores a deleted repository, at its old path or at another path.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListDeletedRepositories(self, request, context):
-        """Deleted repositories that can still be had back, in order of their ids.
+        """Lists deleted repositories that can still be restored, in order of their ids.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -192,15 +193,15 @@ class RepositoryServiceServicer:
 
     def OptimizeRepository(self, request, context):
         """Merges the packs of a repository, on the node that is asked; all replicas check the result and
-        switch at the same revision. Answers when that is done, which takes minutes for large ones.
-        Nothing a client sees changes.
+        switch at the same revision. Answers when that is done, which takes minutes for large
+        repositories. Nothing a client sees changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def PruneRepository(self, request, context):
-        """Removes objects that nothing has led to during the grace time. Answers when that is done.
+        """Removes objects that were unreachable throughout the grace time. Answers when that is done.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -228,7 +229,7 @@ class RepositoryServiceServicer:
 
     def FsckRepository(self, request, context):
         """Reads every object of the repository on the node that is asked, checks it as `git fsck` does,
-        and that everything it refers to is there. Takes minutes for large ones.
+        and checks that everything it refers to exists. Takes minutes for large repositories.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -5,12 +5,12 @@ Git's own protocol inside gRPC, for applications that speak it and have no HTTP.
 
 One call is one request of git's stateless protocol, as over smart HTTP: first `header`, then the
 request's bytes in `chunk`s of at most 256 KiB, then `sha256`. The answer comes in `chunk`s, then
-`trailer`, which tells the revision too: that of a push is known only then. With `advertise` the
-header is the whole request, and the answer is the advertisement of refs or capabilities (without
-the "# service" line of smart HTTP).
+`trailer`, which also has the revision, because a push's revision is known only then. With
+`advertise` the header is the whole request, and the answer is the advertisement of refs or
+capabilities (without the "# service" line of smart HTTP).
 
-What git's protocol has words for is part of the answer: a refused ref, a bad pack, a want that
-is not there. Errors of the call are those that git would be told by an HTTP status.
+Errors that git's protocol can express are part of the answer: a refused ref, a bad pack, a
+missing want. The call itself fails where HTTP would answer with an error status.
 """
 
 from google.protobuf import descriptor as _descriptor
@@ -69,7 +69,7 @@ class TransferTrailer(_message.Message):
     size: _builtins.int
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:
-        """That the answer shows; of a push: that the repository is at after it. Not set: there is no
+        """The revision that the answer shows; for a push, the revision after it. Not set: there is no
         repository, or the outcome of the push is not known.
         """
 

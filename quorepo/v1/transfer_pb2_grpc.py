@@ -58,8 +58,8 @@ class TransferServiceServicer:
 
     def ReceivePack(self, request_iterator, context):
         """A push: what git-receive-pack --stateless-rpc answers. A ref without a line in the report has
-        an outcome that is not known, as does every ref when the stream breaks off before the report.
-        Repeated with its request_id the push is done once, and the report is the first one.
+        an outcome that is not known, as does every ref when the stream breaks off before the report. A
+        push that is repeated with its request_id is applied once, and gets the first report.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

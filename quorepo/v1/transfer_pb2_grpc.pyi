@@ -5,12 +5,12 @@ Git's own protocol inside gRPC, for applications that speak it and have no HTTP.
 
 One call is one request of git's stateless protocol, as over smart HTTP: first `header`, then the
 request's bytes in `chunk`s of at most 256 KiB, then `sha256`. The answer comes in `chunk`s, then
-`trailer`, which tells the revision too: that of a push is known only then. With `advertise` the
-header is the whole request, and the answer is the advertisement of refs or capabilities (without
-the "# service" line of smart HTTP).
+`trailer`, which also has the revision, because a push's revision is known only then. With
+`advertise` the header is the whole request, and the answer is the advertisement of refs or
+capabilities (without the "# service" line of smart HTTP).
 
-What git's protocol has words for is part of the answer: a refused ref, a bad pack, a want that
-is not there. Errors of the call are those that git would be told by an HTTP status.
+Errors that git's protocol can express are part of the answer: a refused ref, a bad pack, a
+missing want. The call itself fails where HTTP would answer with an error status.
 """
 
 from collections import abc as _abc
@@ -45,8 +45,8 @@ class TransferServiceStub:
     """A fetch: what git-upload-pack --stateless-rpc answers."""
     ReceivePack: _grpc.StreamStreamMultiCallable[_transfer_pb2.ReceivePackRequest, _transfer_pb2.ReceivePackResponse]
     """A push: what git-receive-pack --stateless-rpc answers. A ref without a line in the report has
-    an outcome that is not known, as does every ref when the stream breaks off before the report.
-    Repeated with its request_id the push is done once, and the report is the first one.
+    an outcome that is not known, as does every ref when the stream breaks off before the report. A
+    push that is repeated with its request_id is applied once, and gets the first report.
     """
 
 @_typing.type_check_only
@@ -56,8 +56,8 @@ class TransferServiceAsyncStub(TransferServiceStub):
     """A fetch: what git-upload-pack --stateless-rpc answers."""
     ReceivePack: _aio.StreamStreamMultiCallable[_transfer_pb2.ReceivePackRequest, _transfer_pb2.ReceivePackResponse]  # type: ignore[assignment]
     """A push: what git-receive-pack --stateless-rpc answers. A ref without a line in the report has
-    an outcome that is not known, as does every ref when the stream breaks off before the report.
-    Repeated with its request_id the push is done once, and the report is the first one.
+    an outcome that is not known, as does every ref when the stream breaks off before the report. A
+    push that is repeated with its request_id is applied once, and gets the first report.
     """
 
 class TransferServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -76,8 +76,8 @@ class TransferServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_abc.Iterator[_transfer_pb2.ReceivePackResponse], _abc.AsyncIterator[_transfer_pb2.ReceivePackResponse]]:
         """A push: what git-receive-pack --stateless-rpc answers. A ref without a line in the report has
-        an outcome that is not known, as does every ref when the stream breaks off before the report.
-        Repeated with its request_id the push is done once, and the report is the first one.
+        an outcome that is not known, as does every ref when the stream breaks off before the report. A
+        push that is repeated with its request_id is applied once, and gets the first report.
         """
 
 def add_TransferServiceServicer_to_server(servicer: TransferServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

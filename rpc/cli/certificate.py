@@ -1,4 +1,4 @@
-"""`quorepo certificate`: what a node shows, until when, and new ones. Works on files alone."""
+"""`quorepo certificate`: shows, renews and issues certificates. Works on files alone."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["command"]
 
 @click.group("certificate", cls=CommandGroup)
 def command() -> None:
-    """What a node shows to other nodes and to clients, until when, and new ones.
+    """Show, renew and issue the certificates that a node presents to other nodes and clients.
 
     Run it on the node's machine, as the user that the node runs as: it reads and writes files.
 
@@ -33,7 +33,7 @@ def command() -> None:
 @output_option
 @click.pass_context
 def show(context: click.Context, /, config: str, output: str) -> None:
-    """Shows the certificates of a node. Exit code 6 when one ends within 30 days.
+    """Shows the certificates of a node. Exit code 6 when a certificate expires within 30 days.
 
     \b
     Example:
@@ -85,10 +85,11 @@ def _cell(value: Any) -> Any:
 @config_option()
 @output_option
 def renew(config: str, output: str) -> None:
-    """Signs another certificate for the node, with the key that it has.
+    """Signs a new certificate for the node's existing key.
 
-    Needs the CA's key on this machine (cluster.tls.ca_key_file). A node does it by itself when
-    it starts within the last 30 days. Certificates of listeners that the CA signs need nothing.
+    Needs the CA's key on this machine (cluster.tls.ca_key_file). A node renews its certificate by
+    itself when it starts within 30 days of the expiry. Listener certificates that the CA signs
+    renew automatically.
 
     \b
     Example:
@@ -114,15 +115,15 @@ def renew(config: str, output: str) -> None:
 
 @command.command("issue")
 @config_option()
-@click.option("--node", metavar="NAME", help="For a node of this name, with a key of its own.")
+@click.option("--node", metavar="NAME", help="Issue it, with a new key, for the node of this name.")
 @click.option(
     "--host",
     "hosts",
     multiple=True,
     metavar="NAME",
-    help="For a listener of clients: host name or IP address; may be repeated.",
+    help="Issue it for a client listener with this host name or IP address; may be repeated.",
 )
-@click.option("--days", type=click.IntRange(1, 825), help="How long it is valid.")
+@click.option("--days", type=click.IntRange(1, 825), help="Days until the certificate expires.")
 @click.option(
     "--out",
     required=True,
@@ -138,9 +139,9 @@ def issue(
     out: Path,
     output: str,
 ) -> None:
-    """Signs a certificate with the cluster's CA, for files that are carried elsewhere.
+    """Signs a certificate with the cluster's CA and writes files to copy to another machine.
 
-    For a node that has no join token, or a listener whose node has no CA key. Nothing is
+    Use it for a node that has no join token, or a listener whose node has no CA key. Nothing is
     overwritten.
 
     \b

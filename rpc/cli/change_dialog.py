@@ -144,7 +144,7 @@ def carry_out(
 
 
 def is_learner(client: Any, node: str) -> bool | None:
-    """Whether a node has no vote in some group, as a majority knows it; None: nobody answers."""
+    """Whether a node has no vote in some group, as a majority knows it; None: no node answers."""
     from quorepo.v1 import cluster_pb2
 
     request = cluster_pb2.ListMembershipChangesRequest(limit=_CONFIGURATIONS_ASKED)
@@ -173,9 +173,9 @@ def _begun_before(client: Any, request_id: uuid.UUID | None) -> Any:
 
 
 def _wait(settings: Settings, client: Any, change: Any) -> Any:
-    """Until the change ends. An interrupt leaves it running, and says so; a node that dies
-    meanwhile is waited for, and the others are asked. Raises Failure, too, when somebody cancelled
-    it."""
+    """Waits until the change ends. An interrupt leaves it running, and says so. If the node dies
+    meanwhile, this keeps asking it and the other endpoints. Also raises Failure if the change was
+    cancelled."""
     from quorepo.rpc.cli.progress import progress
     from quorepo.v1 import cluster_pb2
 
@@ -216,7 +216,7 @@ def _goes_on(change: Any, why: str) -> Failure:
 
 
 def _ask(settings: Settings, client: Any, change: Any) -> Any:
-    """The change as it is now; None: nobody answers."""
+    """The change as it is now; None: no node answers."""
     from quorepo.rpc.cli.node_connection import connected
     from quorepo.v1 import cluster_pb2
 

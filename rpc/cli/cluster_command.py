@@ -16,7 +16,7 @@ __all__ = ["command"]
 
 @click.group("cluster", cls=CommandGroup)
 def command() -> None:
-    """The cluster as a whole: is it well, and what to do when it is not.
+    """Check the health of the whole cluster, and repair it.
 
     \b
     Examples:

@@ -1,4 +1,4 @@
-"""`quorepo cluster health`: what is wrong, what to do, and an exit code that tells."""
+"""`quorepo cluster health`: what is wrong, what to do, and the verdict as an exit code."""
 
 from __future__ import annotations
 
@@ -21,12 +21,12 @@ _SENTENCES = {
 @common_options
 @click.pass_context
 def health(context: click.Context, /, settings: Settings) -> None:
-    """Is the cluster well? Each problem is told with what to do about it.
+    """Checks the cluster, and prints each problem with what to do about it.
 
-    Says who is served what now and what the next failure costs, too.
+    It also says what each node serves now, and what the next failure would cost.
 
-    Exit codes: 0 healthy, 6 degraded (served, but somebody should act), 3 unavailable (a group has
-    no majority or no leader, or no node answers).
+    Exit codes: 0 healthy, 6 degraded (the cluster serves, but you should act), 3 unavailable (a
+    group has no majority or no leader, or no node answers).
 
     \b
     Examples:

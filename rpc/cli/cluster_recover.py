@@ -33,9 +33,9 @@ _LOCK_WAIT_S = 0.5
     metavar="DIR",
     help="Data directory of another survivor, as a copy on this machine; may be repeated.",
 )
-@click.option("--dry-run", is_flag=True, help="Say what would be lost, and end there.")
-@click.option("--force", is_flag=True, help="Go on, once the cluster's name was typed.")
-@click.option("--cluster-name", help="The cluster's id, instead of being asked for it.")
+@click.option("--dry-run", is_flag=True, help="Show what would be lost, change nothing.")
+@click.option("--force", is_flag=True, help="Recover, after you have typed the cluster's name.")
+@click.option("--cluster-name", help="The cluster's id, so that the command does not ask for it.")
 @output_option
 def recover(
     config: str,
@@ -45,17 +45,17 @@ def recover(
     cluster_name: str | None,
     output: str,
 ) -> None:
-    """Goes on with a survivor when the majority of a cluster is lost for good.
+    """Recovers from a surviving node when the majority of a cluster is lost for good.
 
-    Run it on the survivor's machine, its node stopped, as the user that runs the node. The
-    survivor becomes the only member of a new cluster, with everything that its log holds; the old
-    members are never heard again, even if they come back. What they acknowledged and this disk
-    never received is lost: the command says first what is certain, what is in its log without
-    being known as committed, and since when it cannot know. With --compare it goes on only if this
-    disk's log is the longest.
+    Stop the survivor, and run this on its machine as the user that runs the node. The survivor
+    becomes the only member of a new cluster, with everything that its log holds. It refuses the old
+    members, even if they come back. Writes that they acknowledged and this disk never received are
+    lost. The command first shows what is certain, which log entries are not known to be committed,
+    and since when writes may be missing. With --compare it continues only if this disk's log is the
+    longest.
 
-    A majority that can still be started is no lost majority: start it instead. Nodes that are
-    members of the old cluster must stay off; empty their data directories and add them again.
+    If you can still start a majority, do that instead. Members of the old cluster must stay off;
+    empty their data directories and add them again.
 
     \b
     Examples:

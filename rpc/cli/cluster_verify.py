@@ -16,21 +16,22 @@ _POLL_S = 0.5
 
 
 @click.command("verify")
-@click.option("--no-wait", is_flag=True, help="Start it, and show how far it is.")
+@click.option("--no-wait", is_flag=True, help="Start the pass, show its progress and return.")
 @click.option("--show", is_flag=True, help="Start nothing: show the running pass, or the last.")
 @common_options
 @click.pass_context
 def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: bool) -> None:
-    """Re-reads all packs of all nodes against their SHA-256; a bad one is replaced by a good copy.
+    """Checks all packs of all nodes against their SHA-256, and replaces bad packs by good copies.
 
-    It also compares the repositories of all nodes, revision by revision. One that is not as on a
-    majority has diverged: its node goes out of service, and has to be emptied and replaced.
+    It also compares the repositories of all nodes, revision by revision. A repository that differs
+    from the majority's has diverged: its node goes out of service, and has to be emptied and
+    replaced.
 
-    The nodes do it by themselves too (storage.scrub_interval_s, scrub_bytes_per_s). An interrupted
-    command does not end the pass.
+    The nodes also run such passes by themselves (storage.scrub_interval_s, scrub_bytes_per_s). An
+    interrupted command does not end the pass.
 
-    Exit codes: 0 all is right or was healed, 6 some packs are still damaged or missing, 3 a member
-    did not answer.
+    Exit codes: 0 everything is intact or was repaired, 6 some packs are still damaged or missing, 3
+    a member did not answer.
 
     \b
     Examples:

@@ -11,7 +11,7 @@ __all__ = ["command"]
 
 @click.group("completion", cls=CommandGroup)
 def command() -> None:
-    """Completion of commands, options, contexts, repositories and nodes in your shell.
+    """Complete commands, options, contexts, repositories and nodes in your shell.
 
     \b
     Examples:
@@ -28,13 +28,13 @@ def _print(shell: str) -> None:
     completion = get_completion_class(shell)
     assert completion is not None
     source = completion(root, {}, "quorepo", "_QUOREPO_COMPLETE")
-    # Not .source(): it starts bash to warn of versions before 4.4, which nobody has any more.
+    # Not .source(): it starts bash to warn of versions before 4.4, which are obsolete.
     click.echo(source.source_template % source.source_vars())
 
 
 @command.command("bash")
 def bash() -> None:
-    """For bash 4.4 or newer.
+    """Prints the completion script for bash 4.4 or newer.
 
     \b
     Example:
@@ -45,7 +45,7 @@ def bash() -> None:
 
 @command.command("zsh")
 def zsh() -> None:
-    """For zsh.
+    """Prints the completion script for zsh.
 
     \b
     Example:
@@ -56,7 +56,7 @@ def zsh() -> None:
 
 @command.command("fish")
 def fish() -> None:
-    """For fish.
+    """Prints the completion script for fish.
 
     \b
     Example:

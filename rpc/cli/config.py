@@ -1,4 +1,4 @@
-"""`quorepo config`: what a node's configuration comes to, before anything is started with it."""
+"""`quorepo config`: shows and checks a node's effective configuration without starting the node."""
 
 from __future__ import annotations
 
@@ -29,12 +29,13 @@ def command() -> None:
 
 @command.command("show")
 @config_option()
-@click.option("--changed", is_flag=True, help="Only what is not a default.")
+@click.option("--changed", is_flag=True, help="Leave out the defaults.")
 @output_option
 def show(config: str, changed: bool, output: str) -> None:
-    """Every setting with the value that holds and where it came from. Secrets are hidden.
+    """Shows every setting with its effective value and its origin. Secrets are hidden.
 
-    Origins: file, environment and the variable, derived (from other settings), default.
+    The origins are: file, environment (with the variable), derived (from other settings) and
+    default.
 
     \b
     Examples:
@@ -66,12 +67,13 @@ def show(config: str, changed: bool, output: str) -> None:
 @click.option(
     "--files",
     is_flag=True,
-    help="Read the files that it names too: tokens, certificates and keys.",
+    help="Also read the files that it names: tokens, certificates and keys.",
 )
 @output_option
 @click.pass_context
 def validate(context: click.Context, /, config: str, files: bool, output: str) -> None:
-    """Would a node start with this configuration? Exit code 0: yes, 6: no, each reason is told.
+    """Checks that a node would start with this configuration. If not, it prints each reason and
+    exits with code 6.
 
     \b
     Examples:
@@ -98,7 +100,8 @@ def validate(context: click.Context, /, config: str, files: bool, output: str) -
 @command.command("schema")
 @output_option
 def schema(output: str) -> None:
-    """The JSON schema of the configuration file, for editors and checks (always JSON or YAML).
+    """Prints the JSON schema of the configuration file, for editors and checks (always JSON or
+    YAML).
 
     \b
     Example:

@@ -1,9 +1,9 @@
 """Asking before something is done.
 
-Two kinds of questions. A safe one (what is asked for is what happens, and nothing more is lost) is
-answered by --yes. A dangerous one (quorum or data may be lost) is answered by typing the cluster's
-name, or by --force with --cluster-name NAME; --yes never answers it. Where nobody can be asked,
-nothing is assumed.
+There are two kinds of questions. --yes answers a safe question, where nothing is lost beyond what
+the user named. A dangerous question, where quorum or data may be lost, needs the cluster's name:
+typed, or given by --force with --cluster-name NAME. --yes never answers it. Without a terminal, no
+answer is assumed.
 """
 
 from __future__ import annotations
@@ -23,10 +23,10 @@ def confirm(question: str, *, yes: bool, again: str) -> None:
     Args:
         question: what is going to happen, as a question.
         yes: --yes was given.
-        again: the command that does it without asking, for those who can't be asked.
+        again: the command that does it without asking, for callers without a terminal.
 
     Raises:
-        Failure: the answer is no, or nobody can be asked; nothing was changed.
+        Failure: the answer is no, or there is no terminal; nothing was changed.
     """
     if yes:
         return

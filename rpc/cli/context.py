@@ -16,11 +16,11 @@ __all__ = ["command"]
 
 @click.group("context", cls=CommandGroup)
 def command() -> None:
-    """Which cluster commands talk to, by name.
+    """Name clusters, and choose the cluster that commands talk to.
 
-    A context is a cluster's endpoints, the file of the access token and the file of the CA. They
-    stand in $XDG_CONFIG_HOME/quorepo/contexts.json (~/.config when not set), for this user only;
-    the token itself is not copied there.
+    A context is a cluster's endpoints, the file of the access token and the file of the CA.
+    Contexts are stored in $XDG_CONFIG_HOME/quorepo/contexts.json (~/.config when not set), for this
+    user only; the token itself is not copied there.
 
     \b
     Examples:
@@ -34,7 +34,7 @@ def command() -> None:
 @command.command("list")
 @output_option
 def list_(output: str) -> None:
-    """Lists the contexts; * marks the one in use.
+    """Lists the contexts; * marks the current context.
 
     \b
     Example:
@@ -79,13 +79,17 @@ def list_(output: str) -> None:
     metavar="HOST:PORT",
     multiple=True,
     required=True,
-    help="A node's gRPC API; may be repeated, they are tried in turn.",
+    help="A node's gRPC API. Repeat it to try several nodes in turn.",
 )
 @click.option(
     "--token-file", type=click.Path(dir_okay=False), help="File with the access token, mode 0600."
 )
 @click.option("--ca-file", type=click.Path(dir_okay=False), help="CA certificates of the nodes.")
-@click.option("--use", is_flag=True, help="Use it from now on; the first one is used anyway.")
+@click.option(
+    "--use",
+    is_flag=True,
+    help="Make it the current context; the first context always becomes current.",
+)
 @output_option
 def add(
     name: str,
@@ -95,7 +99,7 @@ def add(
     use: bool,
     output: str,
 ) -> None:
-    """Adds a context, or replaces the one of this name. Nothing is connected to.
+    """Adds a context, or replaces the context of this name. It connects to no node.
 
     \b
     Example:

@@ -1,5 +1,4 @@
-"""`quorepo cluster debug-bundle`: what somebody needs who looks at a problem from elsewhere, in one
-file, without secrets.
+"""`quorepo cluster debug-bundle`: one file, without secrets, for diagnosing a problem remotely.
 
 Owns what goes in and what is taken out. Every text passes `Scrubber` before it is written.
 """
@@ -76,18 +75,18 @@ class Scrubber:
     "logs",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     multiple=True,
-    help="A node's log, of which the end goes in; may be repeated.",
+    help="Include the end of this log file; may be repeated.",
 )
 @common_options
 def debug_bundle(
     settings: Settings, path: Path | None, config: str | None, logs: tuple[Path, ...]
 ) -> None:
-    """Writes a .tar.gz for whoever looks into a problem; tokens, keys and passwords are left out.
+    """Writes a .tar.gz for diagnosing a problem; tokens, keys and passwords are left out.
 
-    In it: status, health, members and their history, versions, the metrics of the nodes that
-    answer; with --config on a node's machine its configuration and what doctor finds; with --log
-    the last 4 MiB of a log. What could not be asked is named in manifest.json. Repository paths,
-    node names and addresses are in it.
+    The file contains status, health, the members and their history, versions, and the metrics of
+    the nodes that answer. On a node's machine, --config adds the configuration and doctor's
+    findings. --log adds the last 4 MiB of a log. manifest.json lists what could not be collected.
+    The file reveals repository paths, node names and addresses.
 
     \b
     Examples:
@@ -208,7 +207,7 @@ class _NoRedirects(urllib.request.HTTPRedirectHandler):
 
 
 def _metrics(settings: Settings, url: str, *, same_machine: bool) -> str:
-    """What a node counts. The token goes along over TLS only; without it nobody asks for one.
+    """A node's metrics. The token is sent over TLS only; without TLS a node requires no token.
 
     Args:
         same_machine: the node runs on this machine, so its loopback is ours.
@@ -299,7 +298,7 @@ def _words_of(path: Path) -> Iterable[str]:
     try:
         text = path.read_bytes()[:_SECRET_BYTES_MAX].decode(errors="replace")
     except OSError:
-        return  # who can't read it can't put it in either
+        return  # a file that cannot be read cannot get into the bundle either
     for line in text.splitlines():
         yield line
         yield from re.findall(r'"([^"]+)"', line)

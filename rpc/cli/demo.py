@@ -36,13 +36,13 @@ _DEFAULT_DATA_DIR = "demo-data"
     "--create-on-push/--no-create-on-push",
     default=True,
     show_default=True,
-    help="Does a push to an unknown path create the repository?",
+    help="Whether a push to an unknown path creates the repository.",
 )
 @click.option(
     "--ssh-key",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Your public key (~/.ssh/id_ed25519.pub): serves git over SSH too, port P+5, and lets it "
-    "in.",
+    help="Also serve git over SSH, on port P+5, and accept this public key "
+    "(~/.ssh/id_ed25519.pub).",
 )
 @click.option(
     "--set",
@@ -64,7 +64,7 @@ def command(
 
     Prints the clone URLs and things to try once every node is ready, and writes demo.json. Ctrl-C
     stops every node. The data stays (unless --ephemeral), and the next start finds the same
-    repositories. A node that is killed is not started again by the demo.
+    repositories. The demo does not restart a node that was killed.
 
     \b
     Examples:

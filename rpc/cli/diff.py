@@ -17,9 +17,11 @@ __all__ = ["command"]
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("base")
 @click.argument("head")
-@click.option("--path", "paths", multiple=True, help="Only what is at or below this.")
-@click.option("--merge-base", is_flag=True, help="From where both parted, as git diff BASE...HEAD.")
-@click.option("--name-status", is_flag=True, help="Only the paths, and what became of them.")
+@click.option("--path", "paths", multiple=True, help="Only files at or below this path.")
+@click.option(
+    "--merge-base", is_flag=True, help="Compare with the merge base, as git diff BASE...HEAD."
+)
+@click.option("--name-status", is_flag=True, help="Print only the paths and their status.")
 @common_options
 def command(
     repository: str,
@@ -30,9 +32,9 @@ def command(
     name_status: bool,
     settings: Settings,
 ) -> None:
-    """Prints a patch as git diff does; as JSON or YAML the changed files with their figures.
+    """Prints a patch as git diff does. JSON and YAML list the changed files and line counts.
 
-    Files above api.diff_file_bytes_max are left out: a patch without them ends with exit code 1.
+    Files larger than api.diff_file_bytes_max are left out of a patch, and the exit code is then 1.
 
     \b
     Examples:

@@ -22,7 +22,8 @@ __all__ = ["command"]
 @click.option(
     "--token-file",
     type=click.Path(dir_okay=False),
-    help="Token to ask the other nodes with; default: QUOREPO_TOKEN, or one of the node's own.",
+    help="File with the token for the other nodes; default: QUOREPO_TOKEN, or a token of this "
+    "node.",
 )
 @click.option(
     "--timeout",
@@ -32,7 +33,7 @@ __all__ = ["command"]
     show_default=True,
     help="Seconds to wait for each other node.",
 )
-@click.option("--strict", is_flag=True, help="Warnings count as errors do.")
+@click.option("--strict", is_flag=True, help="Treat warnings as errors.")
 @output_option
 @click.pass_context
 def command(
@@ -44,11 +45,11 @@ def command(
     strict: bool,
     output: str,
 ) -> None:
-    """Is this machine fit to run its node, and can the nodes hear each other?
+    """Checks that this machine is fit to run its node, and that the nodes reach each other.
 
-    Run it on the node's machine, as the user that runs the node. Nothing is changed. Works on a
-    stopped node too; what cannot be checked then is said to be skipped. The numbers of the checks
-    stay the same in all versions. Exit code 6: an error was found (with --strict: or a warning).
+    Run it on the node's machine, as the user that runs the node. Nothing is changed. It also works
+    on a stopped node, and marks the checks that it then skips. The numbers of the checks stay the
+    same in all versions. Exit code 6: an error was found (with --strict: or a warning).
 
     \b
     Checks:

@@ -1,8 +1,8 @@
 """How a command fails: what happened, whether anything was changed, what to do next, which exit
 code.
 
-Owns the exit codes of client commands (docs/cli.md). Must not know any command, but those that
-list what there is.
+Owns the exit codes of client commands (docs/cli.md). Must not know any command except the listings
+that hints name.
 """
 
 from __future__ import annotations

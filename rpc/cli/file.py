@@ -61,17 +61,19 @@ def get(repository: str, path: str, revision: str, settings: Settings) -> None:
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("path")
 @click.argument("source", type=click.File("rb"))
-@click.option("--branch", default="main", show_default=True, help="Made when it does not exist.")
-@click.option("--message", help="Of the commit.  [default: Write PATH]")
+@click.option(
+    "--branch", default="main", show_default=True, help="The branch; created if it does not exist."
+)
+@click.option("--message", help="Commit message.  [default: Write PATH]")
 @click.option(
     "--author",
     required=True,
     envvar="QUOREPO_AUTHOR",
     callback=parse_person,
     metavar='"NAME <EMAIL>"',
-    help="Of the commit; or QUOREPO_AUTHOR.",
+    help="Commit author; or QUOREPO_AUTHOR.",
 )
-@click.option("--executable", is_flag=True, help="With mode 0755.")
+@click.option("--executable", is_flag=True, help="Give the file mode 0755.")
 @click.option("--expect", metavar="OID", help="The commit that the branch has to be at.")
 @click.option(
     "--request-id",

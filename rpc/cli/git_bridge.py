@@ -1,7 +1,7 @@
 """git's stateful protocol on two pipes, as calls of TransferService.
 
 Owns where one request ends: git waits for its answer there. Must not know click, or which node
-answers. Fetches speak protocol 2 only, whose requests stand for themselves; a push is one request.
+answers. Fetches speak protocol 2 only, whose requests are independent; a push is one request.
 """
 
 from __future__ import annotations

@@ -1,5 +1,5 @@
 """Groups of commands: they know the verbs of other tools, suggest the nearest name for an unknown
-one, and import lazily.
+command, and import lazily.
 
 Must not know any command.
 """
@@ -26,7 +26,7 @@ class CommandGroup(click.Group):
     """A group of commands; give it as `cls` to every `click.group`."""
 
     def _own_name(self, ctx: click.Context, name: str) -> str:
-        """What this group calls the command that somebody calls `name`."""
+        """This group's own name for the command that the user typed as `name`."""
         known = self.list_commands(ctx)
         if name in known:
             return name

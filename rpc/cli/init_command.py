@@ -15,12 +15,12 @@ __all__ = ["command"]
 
 @click.command("init")
 @click.argument("folder", type=click.Path(file_okay=False, path_type=Path), default=DEFAULT_FOLDER)
-@click.option("--bootstrap", is_flag=True, help="This node begins a new cluster; others join it.")
+@click.option("--bootstrap", is_flag=True, help="This node founds a new cluster; others join it.")
 @click.option(
     "--bootstrap-expect",
     "expect",
     type=click.IntRange(1, 9),
-    help="So many nodes, those at --join, begin a new cluster together.",
+    help="This number of nodes, listed with --join, found a new cluster together.",
 )
 @click.option(
     "--join",
@@ -30,14 +30,16 @@ __all__ = ["command"]
 )
 @click.option("--name", help="Name of the node.  [default: host name of the machine]")
 @click.option(
-    "--advertise", metavar="HOST", help="How others reach it.  [default: host name of the machine]"
+    "--advertise",
+    metavar="HOST",
+    help="Address at which others reach the node.  [default: host name of the machine]",
 )
 @click.option(
     "--base-port",
     type=click.IntRange(1, 65532),
     default=7420,
     show_default=True,
-    help="git over HTTP; +1 gRPC, +2 metrics, +3 peers.",
+    help="Port of git over HTTP; +1 gRPC, +2 metrics, +3 peers.",
 )
 @output_option
 def command(
@@ -50,13 +52,13 @@ def command(
     base_port: int,
     output: str,
 ) -> None:
-    """Writes FOLDER/quorepo.toml, with comments, and what a node keeps secret (mode 0600).
+    """Writes FOLDER/quorepo.toml, with comments, and the node's secrets (mode 0600).
 
-    FOLDER is /var/lib/quorepo unless it is given; there the other commands look for the file.
+    FOLDER defaults to /var/lib/quorepo, where the other commands look for the file.
 
-    The node keeps everything in FOLDER: secrets/ is given to it, tls/ and data/ it makes. Nothing
-    that is there is overwritten. Without --name and --advertise the folder, as it is before the
-    first start, can be copied to every founding node.
+    The node keeps everything in FOLDER: it reads secrets/, and creates tls/ and data/. No existing
+    file is overwritten. Without --name and --advertise, you can copy the folder to every founding
+    node before the first start.
 
     \b
     Examples:

@@ -19,9 +19,14 @@ _PAGE_SIZE_MAX = 100
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("revision", default="HEAD")
 @click.option("--exclude", multiple=True, help="Leave out what this revision reaches.")
-@click.option("--path", "paths", multiple=True, help="Only commits that changed this.")
+@click.option("--path", "paths", multiple=True, help="Only commits that changed this path.")
 @click.option(
-    "-n", "--count", type=click.IntRange(min=1), default=20, show_default=True, help="At most."
+    "-n",
+    "--count",
+    type=click.IntRange(min=1),
+    default=20,
+    show_default=True,
+    help="Most commits to list.",
 )
 @common_options
 def command(

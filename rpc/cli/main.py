@@ -37,24 +37,30 @@ Results go to standard output, progress and messages to standard error.
 
 
 _COMMANDS = {
-    "demo": ("quorepo.rpc.cli.demo", "Three nodes on localhost to try things with."),
+    "demo": ("quorepo.rpc.cli.demo", "Run three nodes on localhost to try quorepo."),
     "init": ("quorepo.rpc.cli.init_command", "Write the configuration and the secrets of a node."),
     "serve": ("quorepo.rpc.cli.serve_command", "Run one node in the foreground."),
-    "status": ("quorepo.rpc.cli.status", "Nodes, groups, leaders and how far each replica is."),
-    "certificate": ("quorepo.rpc.cli.certificate", "Certificates of a node: show, renew, issue."),
-    "node": ("quorepo.rpc.cli.node", "The nodes of the cluster, and new ones."),
+    "status": (
+        "quorepo.rpc.cli.status",
+        "Show nodes, groups, leaders and each replica's progress.",
+    ),
+    "certificate": ("quorepo.rpc.cli.certificate", "Show, renew and issue certificates."),
+    "node": ("quorepo.rpc.cli.node", "List, add, remove, replace and drain nodes."),
     "repo": ("quorepo.rpc.cli.repo", "Create, list, inspect and delete repositories."),
     "ref": ("quorepo.rpc.cli.ref", "List, look up, move and delete refs."),
     "file": ("quorepo.rpc.cli.file", "Read and write single files without a clone."),
-    "log": ("quorepo.rpc.cli.log", "The history of a repository without a clone."),
-    "diff": ("quorepo.rpc.cli.diff", "What changed between two revisions."),
-    "transfer": ("quorepo.rpc.cli.transfer", "git through the API, as git's core.sshCommand."),
-    "cluster": ("quorepo.rpc.cli.cluster_command", "The cluster as a whole: is it well?"),
-    "doctor": ("quorepo.rpc.cli.doctor", "Is this machine fit, and do the nodes hear each other?"),
+    "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
+    "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
+    "transfer": ("quorepo.rpc.cli.transfer", "Connect git to the API, as git's core.sshCommand."),
+    "cluster": ("quorepo.rpc.cli.cluster_command", "Check and repair the whole cluster."),
+    "doctor": ("quorepo.rpc.cli.doctor", "Check this machine and the links between the nodes."),
     "config": ("quorepo.rpc.cli.config", "Show, check and describe a node's configuration."),
-    "context": ("quorepo.rpc.cli.context", "Which cluster commands talk to, by name."),
-    "completion": ("quorepo.rpc.cli.completion", "Completion for bash, zsh or fish."),
-    "version": ("quorepo.rpc.cli.version", "The version of this program."),
+    "context": ("quorepo.rpc.cli.context", "Choose the cluster that commands talk to."),
+    "completion": (
+        "quorepo.rpc.cli.completion",
+        "Print a completion script for bash, zsh or fish.",
+    ),
+    "version": ("quorepo.rpc.cli.version", "Print the version of this program."),
 }
 
 
@@ -72,12 +78,12 @@ _COMMANDS = {
     "endpoints",
     metavar="HOST:PORT",
     multiple=True,
-    help="A node's gRPC API; may be repeated, they are tried in turn.  [default: 127.0.0.1:7421]",
+    help="A node's gRPC API. Repeat it to try several nodes in turn.  [default: 127.0.0.1:7421]",
 )
 @click.option(
     "--token-file",
     type=click.Path(dir_okay=False),
-    help="File with the access token, nothing else.",
+    help="File that contains only the access token.",
 )
 @click.option(
     "--ca-file",

@@ -1,4 +1,4 @@
-"""`quorepo node`: the nodes of the cluster, and new ones."""
+"""`quorepo node`: the commands that manage the cluster's nodes."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ __all__ = ["command"]
 
 @click.group("node", cls=CommandGroup)
 def command() -> None:
-    """The nodes of the cluster, and new ones.
+    """List, add, remove, replace and drain the nodes of the cluster.
 
     \b
     Example:

@@ -1,8 +1,8 @@
-"""One connection of the CLI to one node, and what each way it fails means.
+"""One connection of the CLI to one node, and what its failures mean.
 
 Owns the choice among several endpoints and the mapping of gRPC statuses to failures. A call that
-changes something is only made once the connection stands, so "cannot reach" is certain; one that
-breaks afterwards is unknown.
+changes something is only made once the connection is established, so "cannot reach" is certain; a
+call that breaks afterwards has an unknown outcome.
 """
 
 from __future__ import annotations
@@ -93,7 +93,7 @@ def connected(settings: Settings) -> Iterator[Client]:
     Of several endpoints, the first that answers and serves; else the first that answers.
 
     Raises:
-        Failure: nobody answers there; nothing was changed.
+        Failure: no node answers there; nothing was changed.
     """
     settings.token()  # what is missing is told before anything is tried
     credentials = _credentials(settings)

@@ -22,7 +22,7 @@ _REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID
 def _change_options(function: Callable[..., Any]) -> Callable[..., Any]:
     for option in (
         click.option("--dry-run", is_flag=True, help="Show the plan, change nothing."),
-        click.option("--yes", is_flag=True, help="Answer the safe question with yes."),
+        click.option("--yes", is_flag=True, help="Do not ask when the plan is safe."),
         click.option("--force", is_flag=True, help="Do it although the plan is refused."),
         click.option("--cluster-name", help="The cluster's name, for --force without a terminal."),
         click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP),
@@ -34,7 +34,7 @@ def _change_options(function: Callable[..., Any]) -> Callable[..., Any]:
 @click.command("list")
 @common_options
 def node_list(settings: Settings) -> None:
-    """The members, newcomers, and a change that is under way.
+    """Lists the members, the newcomers and any running change.
 
     \b
     Example:
@@ -90,7 +90,7 @@ def node_list(settings: Settings) -> None:
 @click.argument("node")
 @common_options
 def info(settings: Settings, node: str) -> None:
-    """All that is known of one node: addresses, version, its part in every group, what it lacks.
+    """Shows a node's addresses, its version, its role in every group and what it lacks.
 
     \b
     Example:
@@ -146,8 +146,8 @@ def info(settings: Settings, node: str) -> None:
 
 
 def _phase(node: Any) -> str:
-    """What a node of an answer does. One that takes part in all groups and serves nobody misses a
-    leader, or what was written while it was away."""
+    """Describes what a node does. A node that takes part in all groups but does not serve lacks
+    either a leader or the writes that it missed."""
     if node.phase == "serving" and not node.ready:
         return "no leader, or behind"
     return str(node.phase) or "not reachable"
@@ -171,7 +171,9 @@ def _run(settings: Settings, method: str, request: Any, **how: Any) -> None:
 
 @click.command("add")
 @click.argument("node")
-@click.option("--peer-address", default="", metavar="HOST:PORT", help="Where the newcomer waits.")
+@click.option(
+    "--peer-address", default="", metavar="HOST:PORT", help="The newcomer's peer address."
+)
 @click.option(
     "--wait",
     "wait_s",
@@ -183,7 +185,7 @@ def _run(settings: Settings, method: str, request: Any, **how: Any) -> None:
 @_change_options
 @common_options
 def add(settings: Settings, node: str, peer_address: str, learner: bool, **how: Any) -> None:
-    """Takes in a node that was started and waits: a learner until it has caught up, then a voter.
+    """Adds a started, waiting node. It is a learner until it has caught up, and then a voter.
 
     \b
     Examples:
@@ -230,11 +232,16 @@ def remove(settings: Settings, node: str, **how: Any) -> None:
 
 @click.command("replace")
 @click.argument("node")
-@click.option("--peer-address", default="", metavar="HOST:PORT", help="If it moved.")
+@click.option(
+    "--peer-address",
+    default="",
+    metavar="HOST:PORT",
+    help="The node's new peer address, if it moved.",
+)
 @_change_options
 @common_options
 def replace(settings: Settings, node: str, peer_address: str, **how: Any) -> None:
-    """Takes a node back that runs on an empty disk; its old replica never votes again.
+    """Readmits a node that runs on an empty disk; its old replica never votes again.
 
     \b
     Example:
@@ -250,10 +257,10 @@ def replace(settings: Settings, node: str, peer_address: str, **how: Any) -> Non
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def cancel(settings: Settings, request_id: uuid.UUID | None) -> None:
-    """Takes the running `node add` or `node replace` back, or gives a `node promote` up.
+    """Undoes the running `node add` or `node replace`, or abandons a `node promote`.
 
-    After a `node promote` that was given up, the learner votes once it has caught up, as after
-    `node add`; other changes no longer wait for that. A `node remove` can't be taken back.
+    After an abandoned `node promote`, the learner votes once it has caught up, as after `node add`;
+    other changes no longer wait for that. A `node remove` cannot be undone.
 
     \b
     Example:
@@ -313,7 +320,7 @@ def _drain(
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def drain(settings: Settings, node: str, dry_run: bool, request_id: uuid.UUID | None) -> None:
-    """The node hands over what it leads and takes no pushes; it stays a member.
+    """Makes a node hand over its leaderships and refuse pushes; it stays a member.
 
     \b
     Example:
@@ -328,7 +335,7 @@ def drain(settings: Settings, node: str, dry_run: bool, request_id: uuid.UUID | 
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def undrain(settings: Settings, node: str, dry_run: bool, request_id: uuid.UUID | None) -> None:
-    """The node may lead and takes pushes again.
+    """Lets a node lead and take pushes again.
 
     \b
     Example:
@@ -339,11 +346,17 @@ def undrain(settings: Settings, node: str, dry_run: bool, request_id: uuid.UUID 
 
 @click.command("transfer-leader")
 @click.option("--group", type=click.IntRange(min=0), help="One group; default: all.")
-@click.option("--to", "to_node", default="", metavar="NODE", help="Default: who is furthest.")
+@click.option(
+    "--to",
+    "to_node",
+    default="",
+    metavar="NODE",
+    help="The new leader; default: the most up-to-date voter.",
+)
 @click.option("--dry-run", is_flag=True, help="Show the plan, change nothing.")
 @common_options
 def transfer_leader(settings: Settings, group: int | None, to_node: str, dry_run: bool) -> None:
-    """Hands the leadership over.
+    """Hands the leadership to another node.
 
     \b
     Example:
@@ -381,7 +394,7 @@ def transfer_leader(settings: Settings, group: int | None, to_node: str, dry_run
 @click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True)
 @common_options
 def history(settings: Settings, limit: int) -> None:
-    """The configurations of every group: when they came, by whom, and what changed.
+    """Lists the configurations of every group, each with its time, its actor and what changed.
 
     \b
     Example:

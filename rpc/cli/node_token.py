@@ -1,4 +1,4 @@
-"""`quorepo node token`: lets one more node in, tells who was, and takes a token back."""
+"""`quorepo node token`: creates, lists and revokes join tokens."""
 
 from __future__ import annotations
 
@@ -24,24 +24,31 @@ _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
     "--node",
     default="",
     metavar="NAME",
-    help="Only for a node of this name; also one that is taken: the node comes back on a new disk.",
+    help="Admit only a node of this name. A member's name lets that node return on a new disk.",
 )
-@click.option("--ttl", default="1h", show_default=True, metavar="TIME", help="30m, 4h, 7d at most.")
+@click.option(
+    "--ttl",
+    default="1h",
+    show_default=True,
+    metavar="TIME",
+    help="Lifetime, such as 30m or 4h; at most 7d.",
+)
 @click.option(
     "--file",
     "path",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Write it there, mode 0600, instead of printing it; must not exist.",
+    help="Write the token to this new file, mode 0600, instead of printing it.",
 )
 @common_options
 @click.pass_context
 def token(
     context: click.Context, /, node: str, ttl: str, path: Path | None, settings: Settings
 ) -> None:
-    """Makes a token with which one node may join, once; lists and revokes them.
+    """Creates a token that lets one node join once. Subcommands list and revoke tokens.
 
-    Save it as cluster.join_token_file (mode 0600) on the new machine; whoever has it can become a
-    member of the cluster. Needs a node that has the CA's key (cluster.tls.ca_key_file).
+    Save it as cluster.join_token_file (mode 0600) on the new machine; any machine with the token
+    can become a member of the cluster. Needs a node that has the CA's key
+    (cluster.tls.ca_key_file).
 
     \b
     Examples:
@@ -107,7 +114,7 @@ def _document(token: Any) -> dict[str, Any]:
 @token.command("list")
 @common_options
 def list_tokens(settings: Settings) -> None:
-    """The tokens that were made, and who came with them; never the tokens themselves.
+    """Lists the join tokens and the nodes that used them. It never shows the secrets.
 
     \b
     Example:
@@ -140,7 +147,7 @@ def list_tokens(settings: Settings) -> None:
 )
 @common_options
 def revoke(settings: Settings, token_id: str, request_id: uuid.UUID | None) -> None:
-    """Makes a token worthless that nobody used; the id is that of `quorepo node token list`.
+    """Revokes an unused token, by the id that `quorepo node token list` shows.
 
     \b
     Example:

@@ -27,14 +27,14 @@ _KNOWN_AFTER_S = 15.0  # one that joins has been heard of by then
     default=_DEFAULT_S,
     show_default=True,
     metavar="SECONDS",
-    help="How long at most.",
+    help="Longest time to wait.",
 )
 @common_options
 def wait(settings: Settings, node: str, limit_s: float) -> None:
-    """Returns when the node serves: it belongs to the cluster, has a leader and has caught up.
+    """Waits until the node serves: it belongs to the cluster, has a leader and has caught up.
 
-    Nodes that are still starting are asked again. Exit code 3: it does not serve in time; 1: no
-    node has this name, 15 seconds after the first answer.
+    Nodes that are still starting are asked again. Exit code 3: the node does not serve in time; 1:
+    no node has this name, 15 seconds after the first answer.
 
     \b
     Example:
@@ -73,8 +73,8 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
 
 
 def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:
-    """The node as the cluster sees it now, what it does instead of serving, and whether anybody
-    answered. Raises Failure where waiting is no use."""
+    """The node as the cluster sees it now, what it does instead of serving, and whether any node
+    answered. Raises Failure when waiting cannot help."""
     from quorepo.rpc.cli.status import ask_status, node_state, status_document
 
     try:

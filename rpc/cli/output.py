@@ -1,10 +1,10 @@
 """Printing results: tables for people, JSON and YAML for programs.
 
-Results go to standard output only; what is said beside them goes to standard error. No colours
-where nobody looks, or with NO_COLOR.
+Only results go to standard output; messages go to standard error. Colours need a terminal, and
+NO_COLOR turns them off.
 
-Owns that no text of others commands a terminal: what may hold some is printed by `say` and `note`,
-or passes `visible`. Content that was asked for as it is, such as a file or a patch, does neither.
+Ensures that foreign text cannot control a terminal: such text is printed by `say` or `note`, or
+passes `visible`. Raw content that the user asked for, such as a file or a patch, is not filtered.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
-"""Progress on standard error: a bar where somebody looks, a line now and then where a log is kept.
+"""Progress on standard error: a bar on a terminal, otherwise an occasional line.
 
-Must not know what it is that progresses.
+Must not know which work it reports on.
 """
 
 from __future__ import annotations

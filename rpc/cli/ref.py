@@ -29,7 +29,7 @@ def command() -> None:
 
 @command.command("list")
 @click.argument("repository", shell_complete=complete_repository)
-@click.option("--prefix", default="", help="Only names that start so, such as refs/tags/.")
+@click.option("--prefix", default="", help="Only names with this prefix, such as refs/tags/.")
 @click.option("--containing", default="", help="Only refs whose history has this commit.")
 @common_options
 def list_(repository: str, prefix: str, containing: str, settings: Settings) -> None:
@@ -74,9 +74,9 @@ def get(repository: str, name: str, settings: Settings) -> None:
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("name")
 @click.argument("oid")
-@click.option("--expect", metavar="OID", help="What the ref has to be now.")
+@click.option("--expect", metavar="OID", help="The value that the ref must have now.")
 @click.option("--create", is_flag=True, help="The ref must not exist.")
-@click.option("--force", is_flag=True, help="Whatever the ref is now.")
+@click.option("--force", is_flag=True, help="Ignore the ref's current value.")
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def update(
@@ -91,8 +91,8 @@ def update(
 ) -> None:
     """Points a ref to an object that the repository has.
 
-    Needs one of --expect, --create and --force: two who move a ref do not overwrite each other
-    by mistake.
+    Needs one of --expect, --create and --force, so that two writers do not overwrite each other by
+    mistake.
 
     \b
     Examples:
@@ -128,7 +128,7 @@ def delete(
     request_id: uuid.UUID | None,
     settings: Settings,
 ) -> None:
-    """Deletes refs, all or none; with --yes one that does not exist is no error.
+    """Deletes refs, all or none. With --yes, a missing ref is not an error.
 
     \b
     Example:

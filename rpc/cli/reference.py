@@ -19,7 +19,7 @@ _INTRODUCTION = """\
 
 Generated from the `--help` texts by `python -m quorepo.rpc.cli.reference`; do not edit.
 
-## What holds for every command
+## Rules for every command
 
 - **Results** go to standard output, and nothing else does. Progress, warnings and errors go to
   standard error.
@@ -28,9 +28,9 @@ Generated from the `--help` texts by `python -m quorepo.rpc.cli.reference`; do n
   3339 in UTC, sizes are bytes, what is not known is `null`. `table` is for people and may change.
 - **An error** says what happened, whether anything was changed, and after `next:` the command to
   try.
-- **`ls`, `rm`, `get`, `show`**, the verbs of other tools, are taken for the command that does it.
-- **Questions** are asked only where somebody can answer; elsewhere the command ends with code 5
-  and nothing was changed. `--yes` answers those that lose nothing but what was named. What may
+- **`ls`, `rm`, `get`, `show`**, the verbs of other tools, work as aliases of the matching command.
+- **Questions** are asked only on a terminal; elsewhere the command ends with code 5
+  and nothing was changed. `--yes` confirms changes that lose only what you named. A change that may
   lose the quorum or data needs `--force` and the cluster's name, typed or with `--cluster-name`.
 - **A change whose outcome is not known** (code 4) prints a request id; the same command with
   `--request-id` is harmless: it is applied once, or found to be applied.
@@ -38,7 +38,7 @@ Generated from the `--help` texts by `python -m quorepo.rpc.cli.reference`; do n
   context: `HOST:PORT` of its gRPC API, a host alone (port 7421) or a URL. Of several, the first
   that answers and serves is used. Nodes on other machines are asked over TLS only (`--ca-file`).
 - **Which token**: `--token-file`, else `QUOREPO_TOKEN`, else the context's file. A token is never
-  an argument. That of a context goes to the nodes of that context only.
+  an argument. A context's token goes to the nodes of that context only.
 - **Colours and bars** appear on a terminal only, and not with `NO_COLOR`.
 
 ## Exit codes

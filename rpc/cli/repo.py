@@ -48,7 +48,11 @@ for _part in (*_MOVES, archive, bundle, unbundle, import_, imports, cancel_impor
 
 @command.command("create")
 @click.argument("path")
-@click.option("--default-branch", default="", help="What HEAD points to; default: the first push.")
+@click.option(
+    "--default-branch",
+    default="",
+    help="The branch that HEAD points to; default: set by the first push.",
+)
 @click.option(
     "--object-format",
     type=click.Choice(["sha1", "sha256"]),
@@ -86,8 +90,12 @@ def create(
 @command.command("list")
 @click.option("--prefix", default="", help="Only paths that start with this.")
 @click.option("--contains", default="", help="Only paths with this text.")
-@click.option("--read-only/--writable", default=None, help="Only those; default: both.")
-@click.option("--forks/--no-forks", default=None, help="Only those; default: both.")
+@click.option(
+    "--read-only/--writable",
+    default=None,
+    help="Only read-only or only writable repositories; default: both.",
+)
+@click.option("--forks/--no-forks", default=None, help="Only forks or no forks; default: both.")
 @common_options
 def list_(
     prefix: str, contains: str, read_only: bool | None, forks: bool | None, settings: Settings
@@ -143,10 +151,10 @@ def info(path: str, settings: Settings) -> None:
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def delete(path: str, yes: bool, request_id: uuid.UUID | None, settings: Settings) -> None:
-    """Deletes a repository; for a while it can be had back, with all that it had.
+    """Deletes a repository. For a while you can restore it completely.
 
-    The path is free at once. How long it is kept says storage.undelete_retention_s of the node
-    that is asked; `quorepo repo deleted` lists what can be had back.
+    The path is free at once. The repository is kept for the storage.undelete_retention_s of the
+    node that you ask; `quorepo repo deleted` lists what you can restore.
 
     \b
     Example:

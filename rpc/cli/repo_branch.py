@@ -15,7 +15,7 @@ __all__ = ["default_branch"]
 @click.argument("branch", default="")
 @common_options
 def default_branch(path: str, branch: str, settings: Settings) -> None:
-    """Shows the branch that a clone checks out, or makes BRANCH that one.
+    """Shows the branch that a clone checks out, or sets it to BRANCH.
 
     BRANCH need not exist yet.
 

@@ -52,7 +52,7 @@ def rename(path: str, new_path: str, request_id: uuid.UUID | None, settings: Set
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def fork(path: str, new_path: str, request_id: uuid.UUID | None, settings: Settings) -> None:
-    """Copies a repository; the copy shares the files of packs until either side consolidates.
+    """Copies a repository; the copy shares the pack files until either side consolidates.
 
     \b
     Example:
@@ -77,7 +77,7 @@ def fork(path: str, new_path: str, request_id: uuid.UUID | None, settings: Setti
 @click.command("deleted")
 @common_options
 def deleted(settings: Settings) -> None:
-    """Lists deleted repositories that can still be had back.
+    """Lists deleted repositories that can still be restored.
 
     \b
     Example:
@@ -102,13 +102,13 @@ def deleted(settings: Settings) -> None:
 
 @click.command("undelete")
 @click.argument("repository", metavar="PATH|REPOSITORY_ID")
-@click.option("--to", "path", default="", help="Another path than the one it was deleted at.")
+@click.option("--to", "path", default="", help="Restore it at this path instead of its old path.")
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def undelete(repository: str, path: str, request_id: uuid.UUID | None, settings: Settings) -> None:
-    """Brings a deleted repository back, with all that it had.
+    """Restores a deleted repository completely.
 
-    A path will do where one deleted repository had it; `quorepo repo deleted` lists ids.
+    A path is enough if only one deleted repository had it; `quorepo repo deleted` lists the ids.
 
     \b
     Examples:

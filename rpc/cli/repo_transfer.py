@@ -41,7 +41,9 @@ _REQUEST_ID = click.option(
     type=click.Path(dir_okay=False),
     help="File with the value of the Authorization header for URL, and nothing else.",
 )
-@click.option("--no-wait", is_flag=True, help="Only begin it; quorepo repo imports shows it.")
+@click.option(
+    "--no-wait", is_flag=True, help="Start the import and return; quorepo repo imports shows it."
+)
 @_REQUEST_ID
 @common_options
 def import_(
@@ -52,7 +54,7 @@ def import_(
     request_id: uuid.UUID | None,
     settings: Settings,
 ) -> None:
-    """Makes a repository of the branches and tags of another git server.
+    """Creates a repository from the branches and tags of another git server.
 
     The node fetches them itself, over https from a public address unless its configuration says
     otherwise. Interrupting this command does not end the import.
@@ -111,7 +113,7 @@ def imports(settings: Settings) -> None:
 @click.argument("name")
 @common_options
 def cancel_import(name: str, settings: Settings) -> None:
-    """Stops an import by the name that it was given; nothing of it is left.
+    """Stops an import, given by its name. It leaves nothing behind.
 
     \b
     Example:
@@ -160,7 +162,7 @@ def unbundle(path: str, file: str, request_id: uuid.UUID | None, settings: Setti
     from quorepo.rpc.cli.output import emit_done
 
     with api_client(settings) as client:
-        client.repositories.exists(path)  # whether anybody answers at all is told soon
+        client.repositories.exists(path)  # fails early if no node answers
         revision = client.imports.from_bundle(
             path, Path(file), request_id=str(request_id) if request_id else None
         )
@@ -174,8 +176,8 @@ def unbundle(path: str, file: str, request_id: uuid.UUID | None, settings: Setti
 @click.option(
     "--kind", type=click.Choice(["tar", "tar.gz", "zip"]), default="tar.gz", show_default=True
 )
-@click.option("--folder", default="", help="Only what is below this folder.")
-@click.option("--prefix", default="", help="Before every path, such as project-1.0/.")
+@click.option("--folder", default="", help="Only files below this folder.")
+@click.option("--prefix", default="", help="Prefix for every path, such as project-1.0/.")
 @common_options
 def archive(
     path: str,

@@ -1,4 +1,4 @@
-"""`quorepo repo optimize` and `quorepo repo prune`: what stores a repository, not what is in it."""
+"""`quorepo repo optimize` and `quorepo repo prune`: upkeep of a repository's packs."""
 
 from __future__ import annotations
 
@@ -59,17 +59,18 @@ def optimize(
     "grace_s",
     type=click.FloatRange(min=0),
     metavar="SECONDS",
-    help="Keep what came, or what a ref led to, in this time; default: the node's configuration.",
+    help="Keep objects that arrived or were reachable within this time; default: the node's "
+    "configuration.",
 )
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def prune(
     path: str, grace_s: float | None, request_id: uuid.UUID | None, settings: Settings
 ) -> None:
-    """Removes objects that no ref leads to, and none has for the grace time.
+    """Removes objects that no ref has reached during the grace time.
 
-    The cluster does so by itself where they are many ([storage] of the configuration). Pushes go on
-    meanwhile; a prune gives way to them, and is tried again.
+    The cluster prunes by itself when there are many such objects ([storage] of the configuration).
+    Pushes go on meanwhile; a prune gives way to them, and is tried again.
 
     \b
     Examples:

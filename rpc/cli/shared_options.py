@@ -1,8 +1,8 @@
 """Options that stand before or after a subcommand, and what they resolve to.
 
-`quorepo --endpoint E status` and `quorepo status --endpoint E` are the same; the one nearer to the
-end wins, then the environment, then the context, then the default. A context's token goes to the
-endpoints of that context only, unless it was named with --context.
+`quorepo --endpoint E status` and `quorepo status --endpoint E` are the same; the later option wins,
+then the environment, then the context, then the default. A context's token goes to the endpoints of
+that context only, unless it was named with --context.
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ def common_options(
         "endpoints",
         metavar="HOST:PORT",
         multiple=True,
-        help="A node's gRPC API; may be repeated, they are tried in turn.",
+        help="A node's gRPC API. Repeat it to try several nodes in turn.",
     )
     @click.option("--token-file", type=click.Path(dir_okay=False), help="File with the token.")
     @click.option("--ca-file", type=click.Path(dir_okay=False), help="CA certificates: use TLS.")
@@ -181,7 +181,7 @@ def common_options(
 
 
 def addresses(endpoints: Iterable[str]) -> tuple[str, ...]:
-    """`HOST:PORT` of endpoints as somebody wrote them.
+    """`HOST:PORT` of endpoints as the user wrote them.
 
     Raises:
         Failure: one is none.

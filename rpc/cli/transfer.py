@@ -19,10 +19,12 @@ _READ_BYTES = 256 * 1024
 
 
 @click.command("transfer")
-@click.option("-G", "probe", is_flag=True, help="Answer git's question: speaks as OpenSSH does.")
-@click.option("-o", "ssh_options", multiple=True, metavar="OPTION", help="Taken and not used.")
-@click.option("-p", "port", metavar="PORT", help="Taken and not used.")
-@click.option("-4", "-6", "family", is_flag=True, help="Taken and not used.")
+@click.option(
+    "-G", "probe", is_flag=True, help="Tell git that this command takes OpenSSH's options."
+)
+@click.option("-o", "ssh_options", multiple=True, metavar="OPTION", help="Ignored.")
+@click.option("-p", "port", metavar="PORT", help="Ignored.")
+@click.option("-4", "-6", "family", is_flag=True, help="Ignored.")
 @click.argument("host")
 @click.argument("git_command", nargs=-1)
 @click.pass_context
@@ -36,9 +38,9 @@ def command(
 ) -> None:
     """Carries git's protocol through the gRPC API, in place of ssh.
 
-    Which nodes and which token: options before `transfer`, the environment or the context, as for
-    every command. HOST is not looked at, so that no URL can send the token elsewhere. Fetches
-    need protocol 2, git's default.
+    As for every command, the nodes and the token come from options (before `transfer`), the
+    environment or the context. HOST is ignored, so that no URL can send the token elsewhere.
+    Fetches need protocol 2, git's default.
 
     \b
     Example:

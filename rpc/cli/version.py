@@ -15,7 +15,7 @@ __all__ = ["command"]
 @click.command("version")
 @output_option
 def command(output: str) -> None:
-    """The version of this program; `quorepo status` shows those of the nodes.
+    """Prints the version of this program; `quorepo status` shows the nodes' versions.
 
     \b
     Example:

@@ -1,6 +1,6 @@
 """Messages as dataclasses whose fields have the names of the message's own.
 
-Must not know any message. `codecs.py` has those that are told otherwise than the API tells them.
+Must not know any message. `codecs.py` converts the types whose shape differs from the API's.
 """
 
 from __future__ import annotations

@@ -235,7 +235,7 @@ class GroupProgress:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class MembershipChange:
-    """A recorded change of the members; whoever leads carries it out.
+    """A recorded change of the members; the current leader carries it out.
 
     Attributes:
         kind: "add", "promote", "remove" or "replace".

@@ -1,5 +1,5 @@
-"""Between the messages of quorepo.v1 and the types of the client. Must not know how calls are
-made."""
+"""Converts between the messages of quorepo.v1 and the types of the client. Must not know how calls
+are made."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What calls of the client return of commits, trees, blobs and diffs; see `types.py`."""
+"""The client's types for commits, trees, blobs and diffs; see `types.py`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ __all__ = [
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Signature:
-    """Who and when; without a time: now, by the clock of the node."""
+    """A person and a time. Without a time, the node uses its own clock."""
 
     name: str | bytes
     email: str | bytes

@@ -1,7 +1,7 @@
-"""The first message of a stream, or its end, for as long as the node is at work.
+"""Waits for the first message of a stream, or its end, as long as the node is working.
 
-gRPC's deadline is that of the whole stream, which may last an hour; a node that is frozen or gone
-is left much sooner.
+gRPC's deadline covers the whole stream, which may last an hour; the client leaves a frozen or dead
+node much sooner.
 """
 
 from __future__ import annotations

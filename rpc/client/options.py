@@ -27,8 +27,8 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
     ("grpc.keepalive_timeout_ms", 10_000),
     # This client repeats calls itself (attempts.py); gRPC's way to keep them for that costs 3 %.
     ("grpc.enable_retries", 0),
-    # Of the sync client alone: a stream is read by who iterates it, not by a thread of its own,
-    # which takes longer than a small answer.
+    # For the sync client only: the iterating thread reads the stream, because a separate thread
+    # costs more time than a small answer.
     ("SingleThreadedUnaryStream", 1),  # of grpc.experimental.ChannelOptions
 ]
 # Calls that may work for long (quick_calls.py) wait in silence, on a connection of their own. Its

@@ -1,8 +1,8 @@
-"""Which calls a node answers at once; every other one may work for long.
+"""The calls that a node answers at once. All other calls may take long.
 
-A node that says nothing to a quick call is left for another one after `attempt_timeout_s`. The
-others may keep a worker process busy, or wait for one: begun anew they would take as long again, so
-one attempt gets all the time there is, for as long as its node is there.
+If a node does not answer a quick call within `attempt_timeout_s`, the client tries another node.
+Other calls may occupy a worker process, or wait for a worker. A new attempt would take as long
+again, so one attempt gets all the remaining time while its node is alive.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """What a client streams to a node, and the error of the caller's own data that ended it.
 
-Inside gRPC such an error would look like one of the network, and be repeated.
+Inside gRPC such an error would look like a network error, and the call would be repeated.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """What a client has seen of each repository, so that its reads show at least that.
 
-A path at which this client made, deleted or moved a repository, or heard of a new one, is read
-linearizably from then on: revisions of two repositories that were at one path after another can't
+A path at which this client made, deleted or moved a repository, or heard of a new repository, is
+read linearizably from then on: revisions of two repositories that had the same path in turn can't
 be compared.
 """
 

@@ -1,7 +1,7 @@
 """The `[api]` section: limits of the public gRPC API.
 
-Owns names, defaults and bounds. Exceeding one is RESOURCE_EXHAUSTED and names the key, or, where
-the answer can be cut, a cut answer that names it.
+Owns names, defaults and bounds. Exceeding a limit gives RESOURCE_EXHAUSTED and names the key, or,
+where the answer can be cut, a cut answer that names it.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class ApiSection(Section):
         1 * MIB,
         ge=1,
         description="Largest file, and largest patch of one file, that a diff compares line by "
-        "line; the file is marked otherwise.",
+        "line; a larger file is only marked.",
     )
     blame_lines_max: int = Field(100_000, ge=1, description="Most lines that one Blame explains.")
     blame_file_bytes_max: int = Field(
@@ -81,8 +81,8 @@ class ApiSection(Section):
     branch_turn_s: float = Field(
         10.0,
         gt=0,
-        description="Seconds after which a commit, merge or the like that is not done no longer "
-        "keeps others that wait for the same branch; whichever is done first goes first then.",
+        description="Seconds after which an unfinished commit, merge or the like stops blocking "
+        "other writers of its branch. The first to finish is then applied first.",
     )
     calls_max: int = Field(
         1000,
@@ -94,7 +94,7 @@ class ApiSection(Section):
         64, ge=1, le=500, description="Most calls of Watch that one node serves at a time."
     )
     watch_heartbeat_s: float = Field(
-        10.0, gt=0, description="Seconds without an event after which Watch tells its progress."
+        10.0, gt=0, description="Seconds without an event after which Watch reports its progress."
     )
     bundle_bytes_max: int = Field(4 * GIB, ge=1, description="Largest pack in one bundle.")
     fsck_problems_max: int = Field(
@@ -108,5 +108,6 @@ class ApiSection(Section):
     )
     channelz: bool = Field(
         False,
-        description="Serve grpc.channelz.v1, which tells of connections, to authenticated callers?",
+        description="Whether authenticated callers may use grpc.channelz.v1, which describes "
+        "connections.",
     )

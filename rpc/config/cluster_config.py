@@ -13,7 +13,8 @@ __all__ = ["ClusterSection", "TlsSection"]
 
 
 class TlsSection(Section):
-    """How this node proves to the others who it is. A CA serves one cluster and no other."""
+    """How this node proves its identity to the other nodes. A CA serves one cluster and no
+    other."""
 
     ca_file: AbsolutePath = Field(
         description="CA certificates (PEM) that sign the nodes of this cluster and nothing else."
@@ -33,8 +34,9 @@ class TlsSection(Section):
 
 
 class ClusterSection(Section):
-    """The cluster that this node belongs to, and how it gets there: one of `peers`, `bootstrap`,
-    `bootstrap_expect` with `join`, or `join` alone. A node that is a member looks at none of it."""
+    """The cluster that this node belongs to, and how it becomes a member: one of `peers`,
+    `bootstrap`, `bootstrap_expect` with `join`, or `join` alone. A node that is a member ignores
+    these keys."""
 
     peers: dict[NodeName, ReachableAddress] = Field(
         default_factory=dict,
@@ -43,21 +45,21 @@ class ClusterSection(Section):
     )
     bootstrap: bool = Field(
         False,
-        description="Does this node begin a new cluster by itself? Others join it. Ignored once "
-        "it is a member; refused when its disk was emptied afterwards.",
+        description="Whether this node founds a new cluster alone, which others then join. "
+        "Ignored once the node is a member; refused if its disk was emptied afterwards.",
     )
     bootstrap_expect: int | None = Field(
         None,
         ge=1,
         le=9,
-        description="As many nodes as begin a new cluster together: exactly those at `join`, this "
-        "one included, with the same configuration and the same bootstrap_secret_file.",
+        description="Number of nodes that found a new cluster together: exactly those at `join`, "
+        "this node included, with the same configuration and the same bootstrap_secret_file.",
     )
     bootstrap_secret_file: AbsolutePath | None = Field(
         None,
-        description="Secret that the nodes of bootstrap_expect share, made by `quorepo init`; mode "
-        "0600. The CA of the cluster follows from it: keep it as you keep a CA's key, or delete it "
-        "everywhere once the cluster is formed.",
+        description="Secret that the nodes of bootstrap_expect share, made by `quorepo init`; "
+        "mode 0600. The CA of the cluster is derived from it: protect it like a CA's key, or "
+        "delete it everywhere once the cluster is formed.",
     )
     join: list[ReachableAddress] = Field(
         default_factory=list,
@@ -72,8 +74,8 @@ class ClusterSection(Section):
     tls: TlsSection
     rejoin_empty: bool = Field(
         False,
-        description="May this node come back by itself as a new replica when its disk is empty? If "
-        "not, it waits for `quorepo node replace` on another node.",
+        description="Whether this node may come back by itself as a new replica when its disk is "
+        "empty. If not, it waits for `quorepo node replace` on another node.",
     )
 
     @model_validator(mode="after")

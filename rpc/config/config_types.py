@@ -1,6 +1,6 @@
 """Values of the configuration file that several sections share: addresses, names, paths.
 
-Owns their rules and what is said when one is broken. Must not know any section.
+Owns their rules and their error messages. Must not know any section.
 """
 
 from __future__ import annotations
@@ -98,6 +98,6 @@ AbsolutePath = Annotated[Path, AfterValidator(_absolute)]
 
 
 class Section(BaseModel):
-    """A section of the file: frozen, and no key but its own."""
+    """A section of the file. It is frozen and refuses unknown keys."""
 
     model_config = ConfigDict(frozen=True, extra="forbid")

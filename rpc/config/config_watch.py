@@ -1,7 +1,7 @@
 """What a running node takes from its configuration file when that changes: `[git.fsck]`.
 
-Owns noticing the change, and telling what needs a restart. A file that a node would not start with
-is told once, and what was in force stays. Must not know what the settings mean.
+Owns noticing the change, and reporting what needs a restart. An invalid file is reported once, and
+the previous settings stay. Must not know what the settings mean.
 
 Everything else stays as it was at the start, because parts of it are remembered in many places:
 half of a change would be in force.
@@ -36,7 +36,7 @@ class ConfigWatch:
         """`path`: what `edge.config` was read from."""
         self._edge = edge
         self._path = path
-        # Nobody saw the file when it was read: so the first look reads it again.
+        # The file's state at its first reading is unknown, so the first check reads it again.
         self._look: tuple[object, ...] = ()
         self._problem = ""
         self._told: list[str] = []  # that needs a restart

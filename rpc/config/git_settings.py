@@ -28,7 +28,7 @@ def _check_prefix(prefix: str) -> str:
     return prefix
 
 
-# Flaws that the histories of well-known old projects have for ever, and that harm nobody.
+# Harmless flaws that stay in the histories of well-known old projects for ever.
 _OLD_HISTORY = {
     "badTimezone": "ignore",
     "missingSpaceBeforeDate": "ignore",
@@ -62,30 +62,31 @@ class GitSection(BaseModel):
 
     hidden_refs: tuple[Annotated[str, AfterValidator(_check_prefix)], ...] = Field(
         (),
-        description="Starts of ref names (`refs/internal`) that git clients neither see, fetch nor "
-        "push, nor what only such refs reach (git's transfer.hideRefs). In the API only tokens "
-        "with the role admin see and change them.",
+        description="Prefixes of ref names (`refs/internal`) that git clients neither see, fetch "
+        "nor push (git's transfer.hideRefs). They cannot fetch objects that only such refs reach "
+        "either. In the API only tokens with the role admin see and change them.",
     )
 
     bundle_uri: bool = Field(
         True,
-        description="Are clients offered the largest pack of a repository as a file at a signed "
-        "URL (git's bundle-uri, for those with transfer.bundleURI)?",
+        description="Whether clients are offered the largest pack of a repository as a file at a "
+        "signed URL (git's bundle-uri, for clients with transfer.bundleURI).",
     )
 
     serve_without_majority: bool = Field(
         False,
-        description="Are clones and fetches served while no majority of the cluster is there, from "
-        "what this node has? A warning tells clients how old that may be. Pushes stay refused.",
+        description="Whether this node serves clones and fetches from its own data while the "
+        "cluster has no majority. A warning tells clients how old the data may be. Pushes stay "
+        "refused.",
     )
 
     fsck: Annotated[dict[str, dict[str, str]], AfterValidator(_check_fsck)] = Field(
         default_factory=dict,
-        description='By repository path, "team/*" for all below a path, "*" for all: fsck message '
-        "ids and what to do about them in pushes, ignore, warn or error (git's "
-        "receive.fsck.<msg-id>); the most exact path decides. badTimezone, missingSpaceBeforeDate "
-        "and zeroPaddedFilemode, which old histories have, are ignored unless it says otherwise. "
-        "The same on every node. Taken within seconds when the file changes, without a restart.",
+        description="How pushes treat each fsck message id: ignore, warn or error (git's "
+        'receive.fsck.<msg-id>). The keys are repository paths, "team/*" for all below a path, or '
+        '"*" for all; the most exact path decides. By default badTimezone, missingSpaceBeforeDate '
+        "and zeroPaddedFilemode, which old histories have, are ignored. Set the same on every "
+        "node. A change of the file takes effect within seconds, without a restart.",
     )
 
     def fsck_policy(self, path: str) -> FsckPolicy:

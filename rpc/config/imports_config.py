@@ -19,12 +19,14 @@ class ImportsSection(Section):
     """Imports from other git servers over HTTP(S). Sizes in bytes, times in seconds."""
 
     allow_http: bool = Field(
-        False, description="May the source be asked over http:// too, which anyone can change?"
+        False,
+        description="Whether a source may use http://, whose traffic can be altered on the way.",
     )
     allow_private: bool = Field(
         False,
-        description="May the source have an address that is not public (loopback, link-local, "
-        "private networks)? Whoever may create repositories then reaches what this node reaches.",
+        description="Whether a source may have an address that is not public (loopback, "
+        "link-local, private networks). Every user that may create repositories then reaches what "
+        "this node reaches.",
     )
     ca_file: AbsolutePath | None = Field(
         None, description="CA certificates (PEM) of sources, instead of this machine's."
@@ -39,7 +41,7 @@ class ImportsSection(Section):
         3600.0, gt=0, description="Longest time that one import may take to receive its objects."
     )
     idle_timeout_s: float = Field(
-        60.0, gt=0, description="Longest time that the source may say nothing."
+        60.0, gt=0, description="Longest time that the source may send nothing."
     )
     redirects_max: int = Field(
         3, ge=0, le=20, description="Most redirects that one request to the source follows."
@@ -50,8 +52,11 @@ class ImportsSection(Section):
         description="Private memory of the process of one import, in bytes (RLIMIT_DATA).",
     )
     kept_s: float = Field(
-        3600.0, gt=0, description="How long an import that is over is told of by GetOperation."
+        3600.0, gt=0, description="How long GetOperation reports a finished import."
     )
     kept_max: int = Field(
-        1000, ge=1, le=10_000, description="Most imports that are told of, the oldest go first."
+        1000,
+        ge=1,
+        le=10_000,
+        description="Most imports that the node remembers; it forgets the oldest first.",
     )

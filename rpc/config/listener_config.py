@@ -26,16 +26,19 @@ __all__ = [
 
 
 class ListenSection(Section):
-    """Where this node listens. Off loopback: peers always, the others with TLS of their own."""
+    """Where this node listens. The peer listeners may use any address. The others need their own
+    TLS unless they are on loopback."""
 
     http: Address = Field(
-        description="HOST:PORT of git over HTTP; off loopback with [http.tls]. `[::]`, here and "
-        "below, is every address of the machine, IPv4 too."
+        description="HOST:PORT of git over HTTP; needs [http.tls] unless on loopback. `[::]`, "
+        "here and below, is every address of the machine, IPv4 too."
     )
     grpc: Address = Field(
-        description="HOST:PORT of the public gRPC API; off loopback with [grpc.tls]."
+        description="HOST:PORT of the public gRPC API; needs [grpc.tls] unless on loopback."
     )
-    metrics: Address = Field(description="HOST:PORT of /metrics; off loopback with [metrics.tls].")
+    metrics: Address = Field(
+        description="HOST:PORT of /metrics; needs [metrics.tls] unless on loopback."
+    )
     peer: Address = Field(description="HOST:PORT for the other nodes; mutual TLS.")
     raft: Address | None = Field(
         None,
@@ -70,22 +73,22 @@ class ListenerTls(Section):
 
     certificate_file: AbsolutePath | None = Field(
         None,
-        description="Certificate (PEM), with its chain; read again when it changes. Not set: "
-        "signed by the cluster's CA, and again in time.",
+        description="Certificate (PEM), with its chain; read again when it changes. Not set: the "
+        "cluster's CA signs a certificate and renews it in time.",
     )
     key_file: AbsolutePath | None = Field(
         None, description="The private key (PEM, not encrypted) of the certificate; mode 0600."
     )
     client_ca_file: AbsolutePath | None = Field(
         None,
-        description="CA certificates (PEM): who has no certificate of one of them is not heard. "
-        "Tokens are needed all the same. For gRPC put the cluster's CA beside the others: nodes "
-        "ask each other for `quorepo status`.",
+        description="CA certificates (PEM). The listener refuses clients without a certificate "
+        "from one of these CAs. Clients still need tokens. For gRPC put the cluster's CA beside "
+        "the others: nodes ask each other for `quorepo status`.",
     )
     ca_file: AbsolutePath | None = Field(
         None,
-        description="CA certificates (PEM) by which this node knows such listeners of the others; "
-        "default: the cluster's CA, or the system's when certificate_file is set.",
+        description="CA certificates (PEM) with which this node verifies the same listener of "
+        "other nodes; default: the cluster's CA, or the system's when certificate_file is set.",
     )
     names: list[str] = Field(
         default_factory=list,
@@ -114,7 +117,7 @@ class GrpcSection(Section):
 
 
 class MetricsSection(Section):
-    """/metrics. Off loopback it is given to users with a token only."""
+    """/metrics. Unless it is on loopback, it requires a token."""
 
     tls: ListenerTls | None = Field(None)
 
@@ -134,13 +137,14 @@ def check_listeners(
 
 
 class AdvertiseSection(Section):
-    """What this node tells others about itself; what is missing follows from [listen]. A node that
-    starts with other addresses than before registers them, and is reached there."""
+    """The addresses that this node announces; the defaults follow from [listen]. A node that starts
+    with other addresses than before registers them, and is reached there."""
 
     host: str = Field(
         "",
-        description="Host name or address of this node for what is not set below; default: that "
-        "of the listener, or the machine's host name where a listener has every address.",
+        description="Host name or address of this node for the keys below that are not set; "
+        "default: that of the listener, or the machine's host name where a listener has every "
+        "address.",
     )
     http_url: str = Field(
         "", description="URL base of git over HTTP; default `http(s)://` and listen.http."

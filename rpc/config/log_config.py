@@ -15,7 +15,7 @@ class LogSection(Section):
 
     level: LogLevel = Field(
         "info",
-        description="The least important lines that are written. `info` has the record of changes "
+        description="The lowest level that is logged. `info` has the record of changes "
         "(docs/logs.md), `warning` and `error` do not; `debug` tells what each node did with a "
         "request.",
     )

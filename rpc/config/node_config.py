@@ -69,7 +69,7 @@ __all__ = [
 
 
 class NodeSection(Section):
-    """Who this node is."""
+    """This node's name and files."""
 
     name: NodeName = Field(
         default_factory=machine_name,
@@ -84,13 +84,13 @@ class NodeSection(Section):
 
 
 class AuthSection(Section):
-    """Who may do what."""
+    """The users and their roles."""
 
     tokens_file: AbsolutePath = Field(
-        description="TOML file, outside data_dir, mode 0600, of lines "
-        '`user = { role = "read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with '
-        '`ssh_keys = ["ssh-ed25519 …"]` beside the digest or in its place, or `user = "token"` for '
-        "an admin whose token may stand there."
+        description="TOML file, outside data_dir, mode 0600, of lines `user = { role = "
+        '"read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with `ssh_keys = '
+        '["ssh-ed25519 …"]` beside the digest or in its place, or `user = "token"` for an admin '
+        "whose token may be stored in plain text."
     )
 
 
@@ -99,8 +99,8 @@ class PushSection(Section):
 
     create_on_push: bool = Field(
         False,
-        description="Does a push to an unknown path create the repository? It gets the client's "
-        "object format; for SHA-256 over SSH that takes git 2.41 or newer.",
+        description="Whether a push to an unknown path creates the repository. It gets the "
+        "client's object format; for SHA-256 over SSH that takes git 2.41 or newer.",
     )
 
 
@@ -111,8 +111,8 @@ class WorkersSection(Section):
         2,
         ge=1,
         le=256,
-        description="Worker processes of this node. Of three or more no user has all. "
-        "Questions about history that would wait for long may start two more.",
+        description="Worker processes of this node. With three or more, a single user never "
+        "occupies all of them. History queries that would wait long may start two more.",
     )
     queue_max: int = Field(
         64, ge=1, le=65536, description="Jobs waiting for a worker before new ones are refused."

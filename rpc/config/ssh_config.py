@@ -15,16 +15,16 @@ class SshSection(Section):
 
     host_key_file: AbsolutePath | None = Field(
         None,
-        description="Private key (OpenSSH or PEM, not encrypted), mode 0600, by which clients know "
-        "this node; give all nodes the same. Default: derived from `cluster.tls.ca_key_file`, and "
-        "so the same by itself.",
+        description="Private key (OpenSSH or PEM, not encrypted), mode 0600, by which clients "
+        "recognize this node; give all nodes the same. Default: derived from "
+        "`cluster.tls.ca_key_file`, which gives all nodes the same key.",
     )
     login_s: float = Field(
-        20.0, gt=0, le=600, description="How long a client may take to prove who it is, seconds."
+        20.0, gt=0, le=600, description="Seconds that a client may take to authenticate."
     )
     logins_max: int = Field(
         100,
         ge=1,
         le=65536,
-        description="Connections that have not proved it yet; one more is ended.",
+        description="Most connections that have not authenticated yet; the node closes any more.",
     )

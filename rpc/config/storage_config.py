@@ -16,9 +16,9 @@ class StorageSection(BaseModel):
     reserve_bytes: int = Field(
         256 * 1024**2,
         ge=0,
-        description="With less free below node.data_dir, this node takes no pushes and hands over "
-        "what it leads; with less than half of it, it takes over nothing from others. Reads go on, "
-        "and so does everything once there is room again. 0: no reserve.",
+        description="With fewer free bytes under node.data_dir, this node refuses pushes and "
+        "hands over its leaderships. Below half of the reserve, it also stores nothing from other "
+        "nodes. Reads continue, and everything resumes once there is room again. 0: no reserve.",
     )
     reserve_inodes: int = Field(
         1000,
@@ -28,8 +28,8 @@ class StorageSection(BaseModel):
     )
     sweep: bool = Field(
         True,
-        description="Are packs and deleted repositories removed from disk once nothing refers to "
-        "them and their retention is over? Off: only abandoned uploads are removed.",
+        description="Whether packs and deleted repositories are removed from disk once nothing "
+        "refers to them and their retention is over. Off: only abandoned uploads are removed.",
     )
     retired_retention_s: float = Field(
         14 * 86_400.0,
@@ -40,8 +40,8 @@ class StorageSection(BaseModel):
         14 * 86_400.0,
         ge=0,
         le=100 * 366 * 86_400.0,
-        description="How long a deleted repository can be taken back with UndeleteRepository, "
-        "seconds, as the node that is asked to delete it has it configured; 0: not at all.",
+        description="Seconds during which UndeleteRepository can restore a deleted repository. "
+        "The value of the node that received the deletion applies. 0: never.",
     )
     quarantine_retention_s: float = Field(
         3600.0,
@@ -49,26 +49,27 @@ class StorageSection(BaseModel):
         description="How long packs are kept that no transaction refers to, seconds.",
     )
     sweep_interval_s: float = Field(
-        600.0, gt=0, description="Seconds between two looks for files that may go."
+        600.0, gt=0, description="Seconds between two searches for files to remove."
     )
     scrub_interval_s: float = Field(
         7 * 86_400.0,
         ge=0,
-        description="Seconds from one pass over all stored packs, which re-reads them against "
-        "their SHA-256, to the next; 0: only when `quorepo cluster verify` asks for one.",
+        description="Seconds between two scrubs, which check all stored packs against their "
+        "SHA-256; 0: only `quorepo cluster verify` starts a scrub.",
     )
     scrub_bytes_per_s: int = Field(
         16 * 1024**2,
         ge=0,
-        description="How fast such a pass reads and fetches, bytes per second; 0: no limit.",
+        description="How fast a scrub reads and fetches, bytes per second; 0: no limit.",
     )
     consolidate: bool = Field(
-        True, description="Are the packs of pushes merged automatically while this node leads?"
+        True,
+        description="Whether the packs of pushes are merged automatically while this node leads.",
     )
     consolidation_interval_s: float = Field(
         30.0,
         gt=0,
-        description="Seconds between two looks for repositories to consolidate or prune.",
+        description="Seconds between two searches for repositories to consolidate or prune.",
     )
     packs_max: int = Field(
         50, ge=2, description="A repository with more packs than this is consolidated."
@@ -77,8 +78,8 @@ class StorageSection(BaseModel):
         0.5,
         gt=0,
         le=1,
-        description="So is one whose packs repeat each other's objects in more than this part "
-        "of their bytes (pushes are stored with the objects that their deltas need).",
+        description="A repository is also consolidated when duplicate objects exceed this "
+        "fraction of its packs' bytes (pushes are stored with the objects that their deltas need).",
     )
     consolidation_bytes_max: int = Field(
         4 * 1024**3,
@@ -88,31 +89,31 @@ class StorageSection(BaseModel):
     )
     prune: bool = Field(
         True,
-        description="Are objects that no ref leads to removed automatically while this node leads, "
-        "once prune_grace_s is over?",
+        description="Whether unreachable objects are removed automatically after prune_grace_s "
+        "while this node leads.",
     )
     prune_interval_s: float = Field(
         86_400.0,
         gt=0,
-        description="Seconds between two looks for such objects in a repository; one reads all its "
-        "commits and trees, in a process of low priority.",
+        description="Seconds between two searches for unreachable objects in a repository. A "
+        "search reads all its commits and trees, in a process of low priority.",
     )
     dead_fraction_max: float = Field(
         0.1,
         gt=0,
         le=1,
-        description="They are removed when they take up more than this part of a repository's "
-        "packs.",
+        description="Unreachable objects are removed when they take up more than this fraction of "
+        "a repository's packs.",
     )
     prune_attempts_max: int = Field(
         100,
         ge=1,
-        description="A prune gives way to pushes: so often it is tried again when one came in "
-        "between, before it waits for the next look.",
+        description="How often a prune is tried again when pushes overtake it. After that it "
+        "waits for the next search.",
     )
     prune_grace_s: float = Field(
         14 * 86_400.0,
         ge=0,
-        description="A prune keeps objects that came, or that a ref led to, in this time; "
-        "`quorepo repo prune --grace` may say another one.",
+        description="A prune keeps objects that arrived or were reachable within this time; "
+        "`quorepo repo prune --grace` overrides it.",
     )

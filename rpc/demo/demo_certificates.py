@@ -1,8 +1,8 @@
 """The certificates of a demo: a CA of its own, and one certificate per node.
 
-Owns the files ca.pem, ca.key, <node>.pem and <node>.key. They are made once and kept; one that is
-missing, unusable or ends soon is made again. Must not know where the demo keeps its secrets, or
-which node runs.
+Owns the files ca.pem, ca.key, <node>.pem and <node>.key. They are made once and kept; a file that
+is missing, unusable or expires soon is made again. Must not know where the demo keeps its secrets,
+or which node runs.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 Owns the life of the demo. Every node is a session of its own, so that a Ctrl-C reaches the demo
 alone, which then stops the nodes in order. A node that ends is reported and never started again:
-killing one is what the demo is for. One that a user started again by hand is found by its pid
+killing a node is what the demo is for. A node that a user started again by hand is found by its pid
 file and stopped too.
 """
 

@@ -1,4 +1,5 @@
-"""Checks of the data directory and its disk. They leave nothing behind and lock nobody out."""
+"""Checks of the data directory and its disk. They leave nothing behind and block no other
+process."""
 
 from __future__ import annotations
 
@@ -39,7 +40,7 @@ _FILES_BESIDE_PACKS = 512  # connections, databases, journal
 
 
 def core_process(data_dir: Path) -> int | None:
-    """The process that uses a data directory now; None when nobody does."""
+    """The process that uses a data directory now; None if it is unused."""
     try:
         descriptor = os.open(data_dir / "lock", os.O_RDONLY | os.O_CLOEXEC)
     except OSError:

@@ -1,7 +1,7 @@
-"""Checks that need the network: who listens where, who hears whom, versions, clocks.
+"""Checks that need the network: listeners, links between nodes, versions, clocks.
 
 The addresses of the others come from this node's own disk, or from the configuration before it has
-one; so everything but "do the others hear me" works on a stopped node.
+a state; so everything but "do the others hear me" works on a stopped node.
 """
 
 from __future__ import annotations
@@ -234,8 +234,9 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
 
 
 def _not_asked(machine: Machine, other: Other) -> Finding | None:
-    """Why another node is not sent the token; None: it may have it. Without TLS that never leaves
-    the machine, and loopback of another machine is somebody else here."""
+    """Why the token is not sent to another node; None: it may be sent. Without TLS the token never
+    leaves the machine, and another machine's loopback address would reach an unrelated process
+    here."""
     there = f"on {other.name}: quorepo cluster health tells whom it has no connection with"
     if not other.grpc:
         return Finding(12, "skipped", f"the gRPC address of {other.name} is not known here")

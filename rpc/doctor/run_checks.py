@@ -1,4 +1,4 @@
-"""The order of the doctor's checks. One that fails stops no other."""
+"""The order of the doctor's checks. A failing check does not stop the others."""
 
 from __future__ import annotations
 

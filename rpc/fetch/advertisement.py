@@ -79,8 +79,8 @@ async def advertise_fetches(
 async def advertise_pushes(
     edge: EdgeContext, path: str, version: int, preamble: bytes = b"", client: PushClient = "any"
 ) -> Advertisement:
-    """The refs for a push. Who asks for protocol 2 gets 0: git has no 2 for pushes. Nothing is
-    created here. `client` decides what is offered where there is no repository yet.
+    """The refs for a push. A client that asks for protocol 2 gets 0: git has no 2 for pushes.
+    Nothing is created here. `client` decides what is offered where there is no repository yet.
 
     Raises:
         NotFound: no such repository, and a push may not create it.

@@ -4,8 +4,8 @@
           -> fetch:   local view -> negotiate -> finished answer -> send it
                                     (worker)     (worker, or one that was finished before)
 
-Owns that order and how failures are told. Must not know HTTP: bytes come from an `Incoming` and go
-to a `Reply`.
+Owns that order and how failures are reported. Must not know HTTP: bytes come from an `Incoming` and
+go to a `Reply`.
 
 `ls-refs` is linearizable. A fetch after it names exact objects, so it is answered from what this
 node has; only what is not known here waits for the read index before it is refused (the requests of
@@ -85,7 +85,7 @@ log = logging.getLogger(__name__)
 
 # A request of that size is parsed in less time than a thread takes to begin.
 _PARSED_AT_ONCE_BYTES = 8 * 1024
-_FORMER_WANTS_MAX = 1000  # looked for in history; who wants more of them is refused
+_FORMER_WANTS_MAX = 1000  # searched for in history; a request with more is refused
 _T = TypeVar("_T")
 
 
@@ -128,7 +128,7 @@ async def upload_pack(
         body = await incoming.read_all(
             limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
         )
-        # What is kept for all who ask the same has no warning in it.
+        # A cached reply, which other clients share, contains no warning.
         asked: tuple[int, bytes] | None = None if warning else (version, body)
         if asked and has_digest(view):
             known = edge.small_replies.get((view_digest(view), version, body))
@@ -204,7 +204,7 @@ def _arguments(request: FetchRequest, view: RepositoryView) -> dict[str, Any]:
 
 
 def _silence(_text: str) -> None:
-    """Nobody is told how far a negotiation is."""
+    """Discards the progress of a negotiation."""
 
 
 class _Fetch:
@@ -337,8 +337,8 @@ class _Fetch:
     def _small_reply(
         self, seen: bytes, data: bytes, pack_bytes: int, *, is_whole: bool
     ) -> SmallReply:
-        """What this client gets, kept for all who ask the same if it is whole: a preamble that was
-        sent before, to tell of the work, is missing in it."""
+        """This client's reply. It is cached for identical requests only if it is complete: it lacks
+        a preamble that was sent earlier to report progress."""
         reply = SmallReply(self._request, data, pack_bytes)
         if is_whole and self._asked is not None:
             self._edge.small_replies.put((seen, *self._asked), reply)
@@ -380,13 +380,14 @@ class _Fetch:
         except NotFound:
             if not (former := await self._former_tips()):
                 if self._edge.old_reads.age_ms is not None:
-                    await self._edge.reads.confirm()  # others may have it, and nobody could tell
+                    # others may have it, and this node cannot tell
+                    await self._edge.reads.confirm()
                 raise
             return await self._negotiate_with(self._view, former)
 
     async def _former_tips(self) -> list[bytes]:
-        """Wants that a branch named until somebody forced it: by a client that was told of them
-        before, or a job that was queued for them. They are there as long as a prune spares them."""
+        """Wants that were branch tips before a forced push. A client may have seen them earlier, or
+        a job was queued for them. They exist until a prune removes them."""
         grace_s = self._edge.config.storage.prune_grace_s
         others = set(self._request.wants[:_FORMER_WANTS_MAX])
         return await self._edge.reads.named_before(self._view, others, grace_s)
@@ -453,7 +454,7 @@ class _Fetch:
             )
 
     async def _run(self, job: str, arguments: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
-        # Only those who need a worker take a slot: a hundred clients may wait for one build.
+        # Only requests that need a worker take a slot: a hundred clients may wait for one build.
         with self._edge.fetch_slots.take():
             return await self._edge.workers.run(
                 job, arguments, self._edge.config.limits.worker_timeout_s, tell

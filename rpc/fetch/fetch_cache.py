@@ -4,9 +4,9 @@ Owns which answers are kept, the files they lie in and their total size. A key h
 an answer depends on, what the client may see included (`fetch_keys.py`); then nothing here needs to
 know about clients. Must not know how an answer is built or sent.
 
-An answer consists of parts of files: of stored packs, which cost nothing here, and of a file of
-its own. A file is removed when the answer is dropped, whether or not somebody still sends it: who
-sends has it open.
+An answer consists of parts of files: of stored packs, which cost nothing here, and of a file of its
+own. A file is removed when the answer is dropped, even while a request still sends it, because that
+request has the file open.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Answer:
     file_bytes: int
     object_format: ObjectFormat
     is_sealed: bool
-    users: int = 0  # who send it now
+    users: int = 0  # requests that are sending it now
     _trailer: asyncio.Task[bytes] | None = field(default=None, repr=False)
 
     @contextlib.contextmanager
@@ -72,7 +72,8 @@ class Answer:
             yield files
 
     def start_trailer(self) -> None:
-        """Begins to compute what `trailer` waits for, once for all who send this answer."""
+        """Begins to compute what `trailer` waits for, once for all requests that send this
+        answer."""
         if not self.is_sealed and (self._trailer is None or _has_failed(self._trailer)):
             self._trailer = asyncio.create_task(asyncio.to_thread(self._hash))
 
@@ -132,7 +133,7 @@ class FetchCache:
         return answer
 
     def is_building(self, key: bytes) -> bool:
-        """Whether this answer is being made for somebody now."""
+        """Whether this answer is being built now."""
         return key in self._builds
 
     def drop(self, key: bytes) -> None:
@@ -144,7 +145,7 @@ class FetchCache:
     async def build(
         self, key: bytes, object_format: ObjectFormat, build: Build, listener: Tell
     ) -> Answer:
-        """The finished answer, or the one that `build` makes now for all who ask meanwhile.
+        """The finished answer, or the answer that `build` makes now for all concurrent requests.
 
         `listener` hears of its progress. Raises what `build` raises.
         """
@@ -177,7 +178,7 @@ class FetchCache:
     async def negotiation(
         self, key: bytes, negotiate: Callable[[], Awaitable[Negotiation]]
     ) -> Negotiation:
-        """The outcome for this key, remembered, or found out now for all who ask meanwhile."""
+        """The outcome for this key: cached, or computed now for all concurrent requests."""
         known = self._negotiations.get(key)
         if known is not None:
             self._negotiations.move_to_end(key)
@@ -229,13 +230,14 @@ class FetchCache:
             raise
         self._answers[key] = answer
         self._bytes += answer.file_bytes
-        # Room is made when the first of those who wait is done with it: now nobody uses it yet.
+        # Room is made when the first waiting request has finished with the answer; it has no user
+        # yet.
         return answer
 
     def _check_room(self, disk: DiskReserve, file: Path) -> None:
-        """Reads go on when the disk is full: a quarter of its reserve is there for the files of all
-        answers together. More is taken only while as much again as the reserve is free, so that
-        clients who only read never stop the pushes of others.
+        """Reads go on when the disk is full: a quarter of its reserve is available to the files of
+        all answers together. More is taken only while as much again as the reserve is free, so that
+        clients that only read never stop the pushes of others.
         """
         try:
             size = file.stat().st_size

@@ -24,5 +24,5 @@ class FetchFiles:
             shutil.rmtree(folder)
 
     def new(self) -> Path:
-        """A name that nothing has. Who takes it removes the file."""
+        """An unused file name. The caller removes the file."""
         return self._folder / f"fetch-{uuid.uuid4().hex}.pack"

@@ -1,10 +1,10 @@
 """Clones and fetches without a majority, where `git.serve_without_majority` allows them.
 
-Owns when a git client is given what this node has, and what it is told of its age. Whether this
-replica is fit for it, the core says. Must not know how anything is sent to a client.
+Owns when a git client is given what this node has, and what it is told of its age. The core decides
+whether this replica is fit for that. Must not know how anything is sent to a client.
 
-Everybody else asks `Reads`, which refuses what may be old: pushes, and the API, whose callers say
-themselves which they want.
+Pushes and the API use `Reads`, which refuses possibly stale data. Callers of the API choose their
+consistency themselves.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Small replies to fetches, for whoever sends the same bytes again, as a fleet of clients does.
+"""Caches small replies to fetches for clients that send identical requests, as a fleet does.
 
 Such a request is neither parsed nor negotiated, and no file is opened for it: that is most of what
-a small fetch costs. Owns which replies are kept, and their total size. Whoever asks names in the
-key all that the reply depends on, what the client may see included.
+a small fetch costs. Owns which replies are kept, and their total size. The caller's key must name
+all that the reply depends on, what the client may see included.
 """
 
 from __future__ import annotations

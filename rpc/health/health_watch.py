@@ -1,7 +1,7 @@
 """Judges the cluster every few seconds, as this node sees it: for its metrics, its log, and for
 what it refuses because its own clock is off.
 
-Must not know the rules; those are `judgement.py`'s.
+Must not know the rules, which are in `judgement.py`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class HealthWatch:
             await asyncio.sleep(_INTERVAL_S)
 
     async def look(self) -> None:
-        """One judgement, for all who want to know."""
+        """Judges the cluster once, for all consumers."""
         status = await self._edge.picture.take()
         judgement = judge(status)
         kinds = collections.Counter(problem.kind for problem in judgement.problems)
@@ -60,7 +60,7 @@ class HealthWatch:
         )
 
     def _tell(self, judgement: Judgement) -> None:
-        """In the log, when it has changed for two looks: an election is nobody's matter."""
+        """Logs a change once it has lasted for two checks, so that an election causes no line."""
         serious = [p for p in judgement.problems if p.severity != "info"]
         told = (judgement.verdict, [(p.kind, p.severity) for p in serious])
         before, self._seen = self._seen, told

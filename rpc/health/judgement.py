@@ -1,4 +1,4 @@
-"""What is wrong with a cluster: who is served what now, what the next failure costs, what to do.
+"""What is wrong with a cluster: what each node serves now, what the next failure costs, what to do.
 
 One pure function of a picture of the cluster. `quorepo cluster health`, `status` and `doctor`, the
 answer of /readyz, the metrics and so the alerts all come from here, so that they never disagree.
@@ -56,7 +56,7 @@ _CLOCK_AHEAD_S_MAX = FIRST_SEEN_AHEAD_MS_MAX / 1000
 class Problem:
     """One thing that an operator should know.
 
-    `severity`: critical (something is not served, or data is at stake), warning (somebody has to
+    `severity`: critical (something is not served, or data is at stake), warning (an operator has to
     act before the next failure) or info.
     """
 
@@ -96,7 +96,7 @@ class Judgement:
 
     @property
     def served(self) -> str:
-        """Who is served what now, in a line."""
+        """One line that says what each node serves now."""
         alike: dict[str, list[str]] = {}
         for service in self.services:
             got = "pushes and clones" if service.pushes else "clones only"
@@ -129,7 +129,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
 
 
 def _verdict(problems: Iterable[Problem]) -> Verdict:
-    """`degraded`: everything is served, but somebody should act."""
+    """`degraded`: everything is served, but an operator should act."""
     if any(p.severity == "critical" and p.kind in _NOT_SERVED for p in problems):
         return "unavailable"
     return "degraded" if any(p.severity != "info" for p in problems) else "healthy"
@@ -139,7 +139,7 @@ def _member(node: cluster_pb2.NodeStatus) -> bool:
     return node.member != "removed"
 
 
-# ---- who is served
+# ---- what each node serves
 
 
 def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Service:

@@ -1,8 +1,8 @@
 """The picture of the whole cluster that one node can take: what GetStatus answers, and what health
 is judged by.
 
-The core asks the other cores how far they are; whether a node serves clients is asked of the
-others' edges here, through the same health check that a load balancer uses. All under one short
+The core asks the other cores how far they are; this module asks the other edges whether they serve
+clients, through the same health check that a load balancer uses. All calls share one short
 deadline: a node that does not answer is shown as not reachable. Must not know what is wrong with
 what it shows.
 """
@@ -80,7 +80,7 @@ class ClusterPicture:
         )
 
     async def own_node(self) -> cluster_pb2.NodeStatus:
-        """This node alone. Asks no other node, so that one that hangs delays nobody here."""
+        """This node alone. Asks no other node, so that a hanging node delays no caller here."""
         return self._own_node(await self.core_status(CORE_TIMEOUT_S, this_node_only=True))
 
     async def core_status(
@@ -97,8 +97,9 @@ class ClusterPicture:
     async def _find_strangers(
         self, nodes: list[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus
     ) -> None:
-        """Who serves clients, and whose core tells this one nothing, may be of another cluster:
-        after `quorepo cluster recover`, when somebody started a node of the old one."""
+        """A node that serves clients, but whose core does not answer this core, may belong to
+        another cluster. That happens when a node of the old cluster is started after `quorepo
+        cluster recover`."""
         heard = {view.node for view in status.views}
         silent = [node for node in nodes if node.reachable and node.name not in heard]
         if not status.cluster_id or not heard:

@@ -1,4 +1,4 @@
-"""What the processes of this node take of its machine, for /metrics.
+"""The resources that this node's processes use, for /metrics.
 
 The names are those of every Prometheus client, with a label `process`: supervisor, core, edge, and
 workers, which are all those that check and build packs. The edge reads them from /proc, of itself

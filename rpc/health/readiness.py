@@ -1,8 +1,8 @@
-"""Whether what is sent to this node now is served: for load balancers, probes and gRPC clients.
+"""Whether this node serves requests now: for load balancers, probes and gRPC clients.
 
-Two answers, because two kinds of programs listen. gRPC's health check keeps the meaning that
-released clients rely on, which give up when no node is ready: a core that takes part, and a leader;
-and the node has caught up since it came back. /readyz tells all that a git client would meet here.
+There are two answers, for two kinds of callers. gRPC's health check means that the core takes part,
+knows a leader, and has caught up since it came back. Released clients rely on that meaning, and
+give up when no node is ready. /readyz reports every obstacle that a git client would meet here.
 
 A node that was away, stopped or paused, still knows a leader and has not heard yet what was
 committed meanwhile. So it counts as caught up only once a read index was confirmed and applied.
@@ -33,7 +33,7 @@ _AWAY_S = 5.0  # without a look: this process was paused
 
 
 class Readiness:
-    """Of one node. Somebody has to look regularly."""
+    """The readiness of one node. Its owner has to check it regularly."""
 
     def __init__(
         self, edge: EdgeContext, *, monotonic: Callable[[], float] = time.monotonic
@@ -53,7 +53,7 @@ class Readiness:
         return self._caught_up and not self.was_away()
 
     def was_away(self) -> bool:
-        """Whether nobody looked for so long that what is known is old."""
+        """Whether the last check was so long ago that its result is stale."""
         return self._monotonic() > self._looked_at + _AWAY_S
 
     async def look(self) -> bool:
@@ -77,8 +77,8 @@ class Readiness:
         return ready
 
     async def service(self) -> Service:
-        """What git clients get here now. Anybody may ask, without a credential, so all who do so
-        within half a second share one look."""
+        """What git clients get here now. Asking needs no credential, so all requests within half a
+        second share one check."""
         async with self._asking:
             if self._answer is None or self._monotonic() > self._answered_at + _KEPT_S:
                 self._answer = await self._ask()
@@ -86,7 +86,7 @@ class Readiness:
             return self._answer
 
     async def _ask(self) -> Service:
-        """Answers before whoever asks gives up."""
+        """Answers before the caller gives up."""
         name = self._edge.config.node.name
         if self._edge.stopping:
             return Service(name, clones=False, pushes=False, why="it is stopping")

@@ -1,8 +1,8 @@
 """Connections to servers that a client of ours has named: to allowed addresses only.
 
 Owns which addresses these are. A name is resolved once for each connection, all its addresses are
-judged, and the connection goes to one that was judged, so an answer of DNS that changes in between
-changes nothing. Redirects connect in the same way. Must not know git.
+checked, and the connection goes to a checked address, so a DNS answer that changes in between has
+no effect. Redirects connect in the same way. Must not know git.
 """
 
 from __future__ import annotations

@@ -69,7 +69,8 @@ class Source:
         return urlsplit(self.url).hostname or ""
 
     def check(self, config: ImportsSection) -> None:
-        """Raises InvalidArgument, SourceNotAllowed: in what can be seen without asking anybody."""
+        """Raises InvalidArgument or SourceNotAllowed for faults that show without a network
+        request."""
         if len(self.url) > _URL_CHARACTERS_MAX or not self.url.isascii():
             raise InvalidArgument(f"url must be at most {_URL_CHARACTERS_MAX} ASCII characters")
         try:

@@ -1,5 +1,4 @@
-"""Imports in the background: started, told of, cancelled; each ends in one transaction or in
-nothing.
+"""Starts, reports and cancels background imports. Each ends in one transaction or changes nothing.
 
 Owns what a name of an operation means: the node that runs it, its start and the request. While the
 node runs it knows the operation; afterwards, and on every other node, what the log keeps of the

@@ -1,8 +1,8 @@
-"""Changes of the members, for whoever talks to a client: plan, refuse or record, and say how far.
+"""Changes of the members for the API: plans a change, refuses or records it, and reports its
+progress.
 
-Owns what has to be known before a change is recorded in the directory. Carrying it out is the
-leaders' matter (cluster/members/membership.py); a change that was recorded goes on without this
-node.
+Owns what has to be known before a change is recorded in the directory. The leaders carry it out
+(cluster/members/membership.py); a change that was recorded goes on without this node.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ _TOKEN_ID_CHARS_MIN = 8
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Asked:
-    """Who wants a change, and how much they insist."""
+    """The user that asks for a change, and whether the change is forced."""
 
     actor: str
     request_id: bytes = b""
@@ -130,8 +130,8 @@ class Members:
         return await self._read(GROUP_DIRECTORY, join_tokens)
 
     async def revoke(self, token_id: str, asked: Asked) -> JoinTokenRow:
-        """Makes a token that nobody used worthless; a repeat knows its id alone, since nothing is
-        kept of it. Raises NotFound, Rejected.
+        """Revokes an unused token. A repeat returns only the id, since nothing of the token is
+        kept. Raises NotFound, Rejected.
         """
         if await self._kept(asked) is not None:
             return JoinTokenRow(_digest_start(token_id), "", 0, "", 0, "", 0)
@@ -243,8 +243,8 @@ class Members:
     async def cancel(self, change_id: bytes, asked: Asked) -> ChangeRow:
         """Takes a running change back. Raises NotFound, Rejected.
 
-        With a promotion nobody comes or goes, so it ends where it is: as done, which the oldest
-        program applies too. The learner is then one like any other, and votes once it has caught up
+        A promotion adds and removes no replica, so it ends where it is: as done, which the oldest
+        program applies too. The learner is then like any other, and votes once it has caught up
         (cluster/members/membership_steps.py); no other change waits for that any more.
         """
         if (kept := await self._kept(asked)) is not None:

@@ -1,8 +1,8 @@
 """What a membership step would do to every group's quorum: the arithmetic, and why it is refused.
 
-Pure, over a picture of the cluster (CoreStatus, every reachable node's own view in it). Whoever
-carries the step out looks again (cluster/members/membership_steps.py): a plan is a promise about
-now only.
+Pure, over a picture of the cluster (CoreStatus, every reachable node's own view in it). The leader
+that carries the step out checks again (cluster/members/membership_steps.py): a plan holds only for
+the present moment.
 """
 
 from __future__ import annotations
@@ -57,7 +57,8 @@ def members_of(status: core_pb2.CoreStatus, group: core_pb2.CoreGroupStatus) -> 
                 reachable=replica.reachable,
                 may_lead=replica.may_lead,
                 leads=replica.role == "leader",
-                # At most a thousand missing packs are named: who lacks more is not counted on.
+                # At most a thousand missing packs are named: a replica that lacks more is not
+                # counted on.
                 full=near and view is not None and view.packs_missing <= len(view.missing_digests),
                 missing=frozenset(() if view is None else view.missing_digests),
             )
@@ -116,7 +117,7 @@ def forget_plan(
     """A node that a recovery removed from every group is no longer listed.
 
     Args:
-        found: who answers at its address now.
+        found: the replica that answers at its address now.
     """
     plan = _plan(status, "remove", node, list)
     if found.cluster_id and found.cluster_id != status.cluster_id:
@@ -223,7 +224,7 @@ def drain_plan(
 def transfer_plan(
     status: core_pb2.CoreStatus, groups: Iterable[int], to_node: str
 ) -> cluster_pb2.MembershipPlan:
-    """Another replica leads; nobody comes or goes."""
+    """The plan of a leader transfer, which leaves the members unchanged."""
     plan = _plan(status, "transfer", to_node, list)
     if to_node and not _replicas(status, to_node):
         del plan.impossible[:]
@@ -292,7 +293,7 @@ def _quorum(members: Sequence[MemberOf]) -> cluster_pb2.QuorumState:
 
 
 def _lost(before: Sequence[MemberOf], after: Sequence[MemberOf]) -> frozenset[bytes]:
-    """Packs that nobody who stays is known to hold. Unreachable replicas are not counted on."""
+    """Packs that no remaining replica is known to hold. Unreachable replicas are not counted on."""
     staying = {m.replica_id for m in after}
     full = [m for m in before if m.replica_id in staying and m.reachable and m.full]
     named = frozenset(digest for m in before for digest in m.missing)

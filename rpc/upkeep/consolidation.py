@@ -7,13 +7,12 @@ Owns what is merged when, the order of the steps and the retries:
     copy      to every replica that can be reached; each checks it before it acknowledges it
     switch    ReplacePacks; refused when the packs changed meanwhile, and then all over
 
-How unreachable objects are removed is pruning.py's matter; when it is looked for them is decided
-here too.
+pruning.py removes unreachable objects; this module also decides when to look for them.
 
 The node that was asked builds; the automatic runs are those of the node that leads the storage
-group, so that normally one node does them. Nothing depends on that: two that consolidate one
-repository at a time waste work, and the log refuses the second. Pushes go on all the while: what
-they add is not among the packs that are replaced. Must not know HTTP or gRPC, nor what is in a
+group, so that normally one node does them. Nothing depends on that: two nodes that consolidate one
+repository at the same time waste work, and the log refuses the second. Pushes go on all the while:
+what they add is not among the packs that are replaced. Must not know HTTP or gRPC, nor what is in a
 pack.
 """
 

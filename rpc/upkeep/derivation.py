@@ -1,9 +1,9 @@
 """Derived files of large packs are made before a client waits for them.
 
-Owns when: as soon as this node reads a repository with a large pack whose table of changes is not
-there, which is after each push of one, each consolidation and on every node. One pack at a time, in
-a worker process of its own, below everything else in priority. Nothing depends on it: until the
-files are there fetches are answered in another way. Must not know what is in the files.
+Owns when: as soon as this node reads a repository with a large pack whose table of changes is
+missing. That happens on every node, after each large push and each consolidation. A separate worker
+process of the lowest priority handles one pack at a time. Nothing depends on it: until the files
+are there fetches are answered in another way. Must not know what is in the files.
 """
 
 from __future__ import annotations

@@ -73,7 +73,7 @@ class Run:
 
 
 def silent(_message: str) -> None:
-    """Nobody listens."""
+    """Discards the report."""
 
 
 @contextlib.contextmanager
@@ -148,7 +148,7 @@ async def prove(
     """Every replica that can be reached gets the new pack and checks `command` with it.
 
     Raises:
-        PacksChanged: packs that it removes went meanwhile: nobody could say more.
+        PacksChanged: packs that it removes disappeared meanwhile, so no replica can check it.
         Unavailable: no majority checked it in `limits.worker_timeout_s`.
         Rejected: a replica finds it wrong.
     """

@@ -1,4 +1,4 @@
-"""Prune: objects that no ref leads to, and none has for the grace time, leave every replica.
+"""Prune: every replica removes the objects that no ref has reached during the grace time.
 
 Owns when a repository is looked at, and the steps:
 
@@ -8,9 +8,9 @@ Owns when a repository is looked at, and the steps:
     order    the command, for the revision of this moment; again when a push came in between
 
 The log refuses a prune when any transaction came since the revision it was computed from: the new
-one may need what was dead. In a repository that is pushed to all the time the first three steps are
-always overtaken. But they need not be repeated: what they found stays true of everything that was
-there, and only what came since has to be looked at. Each replica does that in milliseconds
+transaction may need what was dead. In a repository that is pushed to all the time the first three
+steps are always overtaken. But they need not be repeated: what they found stays true of everything
+that was there, and only what came since has to be looked at. Each replica does that in milliseconds
 (cluster/packs/replacements.py), so the last step is short and is tried many times. Must not know
 HTTP or gRPC, nor what is in a pack.
 """

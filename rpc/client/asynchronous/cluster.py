@@ -1,4 +1,4 @@
-"""`client.cluster`: how the nodes are, and who is a member."""
+"""`client.cluster`: the status of the nodes, and changes of the members."""
 
 from __future__ import annotations
 
@@ -49,7 +49,7 @@ class Cluster:
         return taken(ClusterStatus, await self._call(pb.GetStatusResponse, "GetStatus", request))
 
     async def groups(self) -> tuple[GroupStatus, ...]:
-        """The Raft groups: who leads, and how far each replica is."""
+        """The Raft groups, with their leaders and each replica's progress."""
         return (await self.status()).groups
 
     async def nodes(self) -> tuple[NodeStatus, ...]:
@@ -167,12 +167,12 @@ class Cluster:
         answer = await self._call(pb.TransferLeaderResponse, "TransferLeader", request)
         return taken(LeaderTransfers, answer)
 
-    # ---- who may join, and what is stored
+    # ---- join tokens and verification
 
     async def create_join_token(self, node: str = "", *, lifetime_s: int = 3600) -> NewJoinToken:
         """A secret with which one node may join, once; `node`: only one of that name.
 
-        Each call makes another one; what nobody uses expires.
+        Each call makes a new token; unused tokens expire.
         """
         request = pb.CreateJoinTokenRequest(node=node, lifetime_s=lifetime_s)
         answer = await self._call(pb.CreateJoinTokenResponse, "CreateJoinToken", request)
@@ -185,7 +185,7 @@ class Cluster:
         return tuple(taken(JoinToken, token) for token in answer.tokens)
 
     async def revoke_join_token(self, token_id: str, *, request_id: str | None = None) -> None:
-        """Makes a token that nobody used worthless.
+        """Revokes an unused token.
 
         Raises:
             NotFound

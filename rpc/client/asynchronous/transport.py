@@ -1,4 +1,4 @@
-"""Calls over several endpoints: which one is asked, and what happens when it does not answer.
+"""Calls over several endpoints: which endpoint is asked, and what happens when it does not answer.
 
 Owns channels, health and the loop of attempts. Must not know any method of the API.
 """
