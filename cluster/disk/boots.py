@@ -22,7 +22,7 @@ from quorepo.storage.failpoints import failpoint
 
 __all__ = ["FORMER_MAX", "Boot", "begin_boot"]
 
-# Starts that a peer may miss and still see that the history is the one it knows.
+# How many starts a peer may miss and still recognize the history.
 FORMER_MAX = 512
 _NONCE_BYTES = 8
 _FORMAT_VERSION = 1
@@ -37,7 +37,7 @@ class Boot:
     former: tuple[bytes, ...] = ()
 
     def message(self) -> peer_pb2.BootRecord:
-        """As peers are told of it, without what the disk holds."""
+        """The record that peers get, without what the disk holds."""
         return peer_pb2.BootRecord(counter=self.counter, nonce=self.nonce, former=self.former)
 
 

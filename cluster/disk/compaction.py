@@ -60,8 +60,8 @@ class Compactor:
             await self.look()
 
     def _sync_packs(self) -> None:
-        """So that a sync of the state, which must have these packs, does not wait for many, and a
-        start has few to write again."""
+        """Syncs packs early, so that a sync of the state, which must have these packs, does not
+        wait for many, and a start has few to write again."""
         for group, store in sorted(self._stores.items()):
             sync_packs_now(self._layouts[group], store)
 

@@ -79,14 +79,14 @@ class Contact:
         try:
             answer = await self._clients.identify(peer, request, _ASK_TIMEOUT_S)
         except (grpc.RpcError, OSError, TimeoutError) as error:
-            log.debug("not answered", extra=fields(peer=str(peer), error=str(error)[:200]))
+            log.debug("peer did not answer", extra=fields(peer=str(peer), error=str(error)[:200]))
             return b""
         return answer.boot_nonce if answer.replica_id == replica_id else b""
 
     def refused(self, reason: str, detail: str, peer: str) -> None:
         """A peer says that this disk is the wrong one: the end of this process."""
         if reason == "other-cluster":
-            return  # which of the two is wrong can't be told by two; neither hears the other
+            return  # two nodes cannot decide which is wrong; they refuse each other
         record_wrong_disk(self._data_dir, reason, detail, node_of_replica(peer))
         self.on_change()
         error = FatalError(

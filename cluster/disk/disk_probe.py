@@ -21,7 +21,7 @@ __all__ = ["DiskProbe"]
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 2.0
-_OVERDUE_S = 3.0  # every push waits for such a write: one that takes longer hangs
+_OVERDUE_S = 3.0  # every push waits for such a write: a slower write hangs
 _BLOCK = bytes(512)
 
 

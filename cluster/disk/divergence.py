@@ -34,8 +34,8 @@ _Revision = tuple[int, str, int, int]  # group, repository, incarnation, counter
 def fingerprints(
     layouts: Mapping[int, GroupLayout], asked: core_pb2.CoreVerifyRequest | None = None
 ) -> list[core_pb2.CoreFingerprint]:
-    """Of the repositories on this node that are `asked` for, by group and id, each read in one
-    snapshot. Blocks; for a thread."""
+    """Fingerprints of the repositories on this node that are `asked` for, by group and id, each
+    read in one snapshot. Blocks; for a thread."""
     asked = asked or core_pb2.CoreVerifyRequest()
     with contextlib.ExitStack() as stack:
         readers = {
@@ -141,7 +141,7 @@ async def watch_divergence(
 ) -> None:
     """Compares what `now` names when it is set, and everything every `interval_s`; 0: only then.
 
-    `on_found` is told of a difference that a second look confirms.
+    `on_found` is called with a difference that a second comparison confirms.
     """
     loop, due = asyncio.get_running_loop(), None
     while True:

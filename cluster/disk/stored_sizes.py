@@ -82,7 +82,7 @@ def _sizes(connection: sqlite3.Connection) -> tuple[int, int]:
 
 
 def _state_bytes(layout: GroupLayout) -> int:
-    """Of SQLite's files: the state, and what was not written back into it yet."""
+    """The size of SQLite's files: the state, and what was not written back into it yet."""
     total = 0
     for path in layout.state_dir.glob("state.*"):
         with contextlib.suppress(FileNotFoundError):

@@ -62,7 +62,7 @@ def record_wrong_disk(data_dir: Path, reason: str, detail: str, told_by: str) ->
 
 
 def read_wrong_disk(data_dir: Path) -> WrongDisk | None:
-    """None when nothing was found. Whatever the file holds, that it is there counts."""
+    """None when nothing was found. The file's existence counts, whatever it holds."""
     try:
         raw = (data_dir / FILE_NAME).read_bytes()
     except FileNotFoundError:

@@ -57,7 +57,9 @@ async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress
             try:
                 found = await calls.identify(place, peer_pb2.IdentifyRequest(), _CALL_TIMEOUT_S)
             except grpc.RpcError as error:
-                log.debug("not found", extra=fields(peer=str(place), error=str(error)[:200]))
+                log.debug(
+                    "no member answers", extra=fields(peer=str(place), error=str(error)[:200])
+                )
                 continue
             if found.replica_id in links.unreached():
                 links.tell(found.replica_id, place.address)
@@ -140,5 +142,8 @@ async def announce_address(
                 try:
                     await calls.rejoin(peer, request, _CALL_TIMEOUT_S)
                 except grpc.RpcError as error:
-                    log.debug("not announced", extra=fields(peer=str(peer), error=str(error)[:200]))
+                    log.debug(
+                        "new address not announced",
+                        extra=fields(peer=str(peer), error=str(error)[:200]),
+                    )
         await sleep(interval_s)

@@ -65,7 +65,7 @@ class AuthorityFiles:
 
 
 class Admission:
-    """Of one member; runs in the core's event loop."""
+    """The admissions of one member; runs in the core's event loop."""
 
     def __init__(
         self,
@@ -192,7 +192,9 @@ class Admission:
         try:
             return self._files.user_tokens.read_bytes()
         except OSError as error:  # the newcomer needs another way then; its start says so
-            log.warning("cannot hand on the users' tokens", extra=fields(error=str(error)))
+            log.warning(
+                "cannot pass the users' tokens to the new node", extra=fields(error=str(error))
+            )
             return b""
 
     def _authority(self) -> Issued:

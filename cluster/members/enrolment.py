@@ -57,7 +57,7 @@ class TlsFiles:
 
     @contextlib.contextmanager
     def locked(self) -> Iterator[None]:
-        """One process at a time writes them. Raises ConfigError when another one does."""
+        """One process at a time writes them. Raises ConfigError when another process does."""
         for path in (self.ca, self.certificate, self.key, self.ca_key):
             if path is not None:
                 path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
@@ -156,7 +156,8 @@ def _issue(files: TlsFiles, authority: Issued, now: datetime.datetime) -> None:
 
 
 def renewal_is_due(files: TlsFiles, now: datetime.datetime) -> bool:
-    """Does the certificate end soon, or has ended, and can this node sign another one?"""
+    """Whether the certificate expires soon or has expired, and this node can sign a new
+    certificate."""
     if files.ca_key is None or not files.ca_key.exists():
         return False
     certificate = read_certificates(files.certificate, "certificate_file")[0]

@@ -23,7 +23,7 @@ from quorepo.storage.errors import FatalError
 
 __all__ = ["FORMAT_VERSION", "NodeIdentity"]
 
-# Raised when a data directory written by this version can't be read by the one before.
+# Increased when a data directory written by this version can't be read by the previous version.
 FORMAT_VERSION = 1
 _NOT_STARTED = Boot(0, b"")
 

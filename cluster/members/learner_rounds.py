@@ -33,7 +33,7 @@ class Rounds:
         self._rounds: dict[tuple[int, str], _Round] = {}
 
     def caught_up(self, status: GroupStatus) -> frozenset[str]:
-        """The learners that ended a round in time; the others are given another one."""
+        """The learners that ended a round in time; the others are given another round."""
         now = self._monotonic()
         ready = []
         seen = {r.replica_id: r for r in status.replicas if not r.votes}

@@ -103,7 +103,7 @@ class Survivor:
 
 
 def furthest(survivors: Sequence[Survivor]) -> Survivor:
-    """The one whose log goes furthest in every group. Raises Rejected when there is none such."""
+    """The survivor whose log goes furthest in every group. Raises Rejected when there is none."""
     best = max(survivors, key=lambda survivor: survivor.reach)
     for other in survivors:
         if other.cluster_id != best.cluster_id:

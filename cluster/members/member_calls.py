@@ -32,7 +32,7 @@ _STATUS_TIMEOUT_S = 1.0
 _VERIFY_TIMEOUT_S = 2.0
 _PAGE = 500  # repositories compared in one call: some 60 ms, more where they have many refs
 _PAGE_TIMEOUT_S = 10.0
-_FAULTS_MAX = 1000  # of a node that are told
+_FAULTS_MAX = 1000  # reported per node
 _TIMEOUT_S_MAX = 30.0
 _ATTEMPT_INTERVAL_S = 0.1
 _CALLERS_MAX = 100  # newcomers that called and are remembered
@@ -109,7 +109,7 @@ class MemberCalls:
             answer.problem = f"node {request.node!r} has not called here"
             return answer
         timeout_s = min(request.timeout_ms / 1000 or _STATUS_TIMEOUT_S, _TIMEOUT_S_MAX)
-        # One that was asked in vain a moment ago, for the cluster's health, may be there by now.
+        # A node that did not answer a health check a moment ago may be up by now.
         self._clients.revive(request.node)
         try:
             found = await self._clients.identify(
@@ -159,7 +159,7 @@ class MemberCalls:
         return answer
 
     async def _compare_and_start(self) -> None:
-        """In this order: what a node finds once it was started may end it."""
+        """Compares first, because a node may exit over what it finds once its pass has started."""
         assert self.verify_here is not None
         self._diverged, self._missed = {}, {self._node}  # unless it comes to an end
         found, missed = await self._compare()

@@ -229,8 +229,8 @@ class Membership:
             self._wait(group, f"replica {step.target!r} did not take the leadership over")
 
     async def _take(self, group: int, step: Step) -> None:
-        """One configuration entry. What becomes of it when this node dies is Raft's matter: it is
-        in force or it is not, and the next leader sees which."""
+        """Proposes one configuration entry. If this node dies, Raft either keeps or drops the
+        entry, and the next leader sees which."""
         assert step.configuration is not None
         step.configuration.change_id = step.change_id
         step.configuration.actor = step.actor or f"node:{self._own_node()}"
@@ -294,7 +294,7 @@ class Membership:
             **kind,
         )
 
-    # ---- a node that lost its disk, and one that is new
+    # ---- new nodes, and nodes that lost their disk
 
     def expects(self, node: str) -> bool:
         """Whether a node may come as another replica without being asked for."""
@@ -303,7 +303,7 @@ class Membership:
     async def rejoin(
         self, request: peer_pb2.RejoinRequest, *, by_itself: bool = True
     ) -> peer_pb2.RejoinResponse:
-        """Whether the replica that asks stands in the configuration of every group.
+        """Whether the replica that asks is in the configuration of every group.
 
         With `by_itself` a replica that does not is taken in, in place of the node's old replica, in
         every group that this node leads; the caller asks the other members too, since the groups

@@ -66,8 +66,8 @@ def without(configuration: log_pb2.Configuration, replica_id: str) -> log_pb2.Co
 def expects(configuration: log_pb2.Configuration, node: str) -> bool:
     """Whether a node has a replica in the group, or had one that went to make room for another.
 
-    A leader that dies between those two steps leaves nothing else that tells of the other one. If
-    it happened in every group, the node would be a stranger.
+    A leader that dies between those two steps leaves no other trace of the new replica. If it
+    happened in every group, the node would be a stranger.
     """
     if any(replica.node == node for replica in configuration.replicas):
         return True
@@ -141,7 +141,8 @@ def _step_of_change(
     caught_up: frozenset[str],
 ) -> Step:
     if change.cancelling or change.kind == log_pb2.MEMBERSHIP_KIND_REMOVE:
-        # The one that goes hands over at once: it does not hear when the other groups let it go.
+        # A leader that is being removed hands over at once: it does not hear when the other groups
+        # let it go.
         if not others_done and change.replica_id != me:
             return Step("wait", change.node, reason="the other groups go first")
         # A newcomer that is taken back was never needed for the majority, or not for long.
@@ -212,7 +213,7 @@ def _promote(
 
 
 def _mark_drained(status: GroupStatus, wanted: Intentions, me: str) -> Step | None:
-    """A drained replica must not be elected; one that is not drained any more may be again.
+    """A drained replica must not be elected; an undrained replica may be elected again.
 
     A drained leader hands over. While no replica can take over, the others are marked anyway: one
     of them may be able to then.

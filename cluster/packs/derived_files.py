@@ -15,7 +15,7 @@ from quorepo.storage.git.derived import stage_derived
 
 __all__ = ["IncomingDerived", "derived_chunks"]
 
-# Of all files of one pack, which both sides hold in memory. 80,000 commits take 14 MiB.
+# The limit for all files of one pack, which both sides hold in memory. 80,000 commits take 14 MiB.
 _BYTES_MAX = 64 * 1024 * 1024
 
 

@@ -98,7 +98,7 @@ class PackExchange:
         `check_replacement(header)` returns once a staged pack that is to replace others was found
         right, and raises a QuorepoError otherwise; without it such packs are refused.
 
-        `on_fatal` is told of disk errors after which this process must not go on.
+        `on_fatal` is called for disk errors after which this process must not go on.
         """
         self._clients = clients
         self._layouts = dict(layouts)

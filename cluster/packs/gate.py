@@ -202,7 +202,7 @@ class StagedPackGate:
             return
         except QuorepoError as error:
             log.error(
-                "a replacement does not pass, and the log of this replica waits behind it",
+                "a replacement pack failed its check and blocks the log of this replica",
                 extra=fields(group=group, repository=replacement.repository_id, error=str(error)),
             )
             await asyncio.sleep(_REFUSED_INTERVAL_S)

@@ -46,7 +46,7 @@ class HeldPacks:
             self._coming.get(group, {}).pop(digest, None)
 
     def expect(self, group: int, digest: bytes) -> None:
-        """The pack comes with an entry that is about to stand in the journal; apply adds it."""
+        """The pack comes with an entry that is about to enter the journal; apply adds it."""
         if not self.has(group, digest):
             with self._lock:
                 coming = self._coming.setdefault(group, {})

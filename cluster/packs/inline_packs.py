@@ -56,9 +56,9 @@ def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> s
     them or some of their files exist. Runs at a start, before any other code reads the folders.
     Blocks.
 
-    Files are written again without a look at them: after a sync that failed, a lost page still
-    reads well until the power goes. Those of entries that the state does not have yet count too:
-    the log may be replaced by a snapshot, which takes a pack that is there for granted.
+    Files are written again without being checked: after a sync that failed, a lost page still reads
+    well until the power goes. The files of entries that the state does not have yet count too: the
+    log may be replaced by a snapshot, which trusts every pack that exists.
 
     Returns the digests that come with entries which the state does not have yet.
 

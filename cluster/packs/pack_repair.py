@@ -124,7 +124,7 @@ class PackRepair:
         try:
             known = await self._in_thread(self._compare, group)
         except QuorepoError as error:
-            log.info("packs not looked for", extra=fields(group=group, error=str(error)))
+            log.info("search for missing packs failed", extra=fields(group=group, error=str(error)))
             return
         self._known[group] = known
         self._metrics.packs_missing.labels(group).set(len(known.missing))
@@ -209,7 +209,8 @@ def _places(connection: sqlite3.Connection) -> tuple[list[PackPlace], set[str]]:
 
 
 def _there(layout: GroupLayout, place: PackPlace, deleted: Container[str]) -> bool:
-    """In the folder of its repository; one that is deleted or taken back just now is in either."""
+    """Whether the pack is in its repository's folder. A repository that is being deleted or
+    undeleted may be in either place."""
     found = all(p.exists() for p in layout.pack_paths(place.repository_id, place.digest))
     if found or place.repository_id not in deleted:
         return found

@@ -44,7 +44,7 @@ log = logging.getLogger(__name__)
 
 _PASSED_MAX = 4096
 _PROOFS_MAX = 64
-# So long a revision is waited for that is being applied just now.
+# How long a check waits for a revision that is being applied.
 _REVISION_WAIT_S, _REVISION_POLL_S = 0.25, 0.005
 
 Replacement = log_pb2.ReplacePacks | log_pb2.Prune
@@ -274,8 +274,8 @@ class ReplacementChecks:
                 packs = frozenset(row.digest for row in roots.packs)
                 if not ahead and not packs.issuperset(body.removed):
                     return "stale"  # apply refuses it at this revision too
-                # One that goes and is not here must not count as one that stays: its dead objects
-                # would need what goes with the others.
+                # A removed pack that is missing here must not count as staying: its dead objects
+                # would need objects of the other removed packs.
                 here = sorted(packs.difference(absent))
                 retain = await asyncio.to_thread(roots.retained)
                 await self._compare(group, body, absent, here, {"retain": retain})

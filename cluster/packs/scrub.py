@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 _READ_BYTES = 4 * 1024 * 1024
 _FAULTS_MAX = 1000  # in a report
 _SUSPECTS_INTERVAL_S = 5.0  # between two looks for packs that could not be read
-_SUSPECT_AGAIN_S = 600.0  # before one that was checked is checked again
+_SUSPECT_AGAIN_S = 600.0  # before a pack is checked again
 _HEALED = ".healed.tmp"
 _HEALING = "healing"  # in damaged/: a pack is known to be damaged and was not healed yet
 
@@ -88,8 +88,8 @@ class Scrubber:
         self._report = core_pb2.CoreNodeVerification(node=node)
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
-        """How far the pass is; with `start` one begins unless one is running. The caller's own
-        copy: what it adds must not come back with the next question."""
+        """The progress of the pass; `start` begins a pass unless one is running. Returns a copy, so
+        that the caller's additions do not appear in the next answer."""
         if request.start and not self._report.running:
             self._begin()
             self._asked.set()
@@ -161,7 +161,7 @@ class Scrubber:
         )
 
     async def _check_suspects(self) -> None:
-        """Their faults stand in the report of the running pass, or of the last one."""
+        """Checks suspect packs. Their faults go into the report of the running or the last pass."""
         now_s = time.monotonic()
         if now_s < self._suspects_looked_s + _SUSPECTS_INTERVAL_S:
             return
@@ -176,7 +176,7 @@ class Scrubber:
             try:
                 places = await self._in_thread(self._places, group)
             except QuorepoError as error:
-                log.info("suspects not checked", extra=fields(group=group, error=str(error)))
+                log.info("suspect packs not checked", extra=fields(group=group, error=str(error)))
                 continue
             for place in places:
                 if place.digest in due:
@@ -285,7 +285,7 @@ class Scrubber:
 
 
 def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> tuple[Path, Path]:
-    """The .pack and .idx; one that is deleted and can be undeleted has them in retired/."""
+    """The .pack and .idx; a deleted repository that can be undeleted has them in retired/."""
     if layout.repository(repository_id).is_dir():
         return layout.pack_paths(repository_id, digest)
     return layout.deleted_pack_paths(repository_id, digest)

@@ -165,7 +165,7 @@ class Sweeper:
         found = [
             _Found("quarantine", frozenset({digest}), tuple(files))
             for digest, files in sorted(staged.items())
-            # One that is in force and in its place is here a second time.
+            # This is a duplicate of a pack that is in force and in its place.
             if digest not in needed or digest in in_repositories
         ]
         for digest in sorted(retired_packs(layout) - needed - kept):
@@ -195,8 +195,8 @@ class Sweeper:
     def _let_go(
         self, raft: RaftGroup, found: list[_Found], elsewhere: set[bytes], scanned: int
     ) -> list[_Found]:
-        """The last look at the log, and the end of the packs in `HeldPacks`: one errand, so that no
-        entry that names one comes between."""
+        """Checks the log a last time and drops the packs from `HeldPacks`, in one task, so that no
+        entry that names such a pack comes between."""
         records = _read_log(raft, scanned, _READ_BYTES)
         if records and records[-1][1] < raft.log.last_index:
             return []  # too much is new; the next sweep tries again

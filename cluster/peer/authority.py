@@ -54,7 +54,7 @@ _P256_ORDER = 0xFFFFFFFF00000000FFFFFFFFFFFFFFFFBCE6FAADA7179E84F3B9CAC2FC632551
 
 
 def load_authority(ca_file: Path, ca_key_file: Path) -> Issued:
-    """The CA whose key `ca_key_file` holds; its certificate stands in `ca_file`.
+    """The CA whose key `ca_key_file` holds; its certificate is in `ca_file`.
 
     Raises:
         ConfigError: a file is missing, unusable or open to others, or they do not fit.
@@ -129,7 +129,8 @@ def issue_listener_certificate(
 ) -> Issued:
     """A certificate for servers only, for host names and IP addresses.
 
-    Raises ValueError when there is no host, or one that is neither, or that nodes are known by.
+    Raises ValueError when there is no host, or a host is neither a name nor an address, or is a
+    node's name.
     """
     names: list[x509.GeneralName] = []
     for host in dict.fromkeys(hosts):

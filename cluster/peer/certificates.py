@@ -64,7 +64,7 @@ _USES = (ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH)
 
 
 def node_dns_name(node: str) -> str:
-    """The name that stands in a node's certificate, and that its callers verify."""
+    """The name in a node's certificate, which its callers verify."""
     return node + _DOMAIN
 
 
@@ -218,12 +218,12 @@ def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
 
 
 def certificate_pem(certificate: x509.Certificate) -> bytes:
-    """As it stands in a file."""
+    """The certificate as a PEM file."""
     return certificate.public_bytes(serialization.Encoding.PEM)
 
 
 def key_pem(key: ec.EllipticCurvePrivateKey) -> bytes:
-    """As it stands in a file of mode 0600."""
+    """The key as a PEM file, to be stored with mode 0600."""
     return key.private_bytes(
         serialization.Encoding.PEM,
         serialization.PrivateFormat.PKCS8,
@@ -256,7 +256,7 @@ def as_file(content: bytes) -> Iterator[str]:
 def load_credentials(
     node: str, ca_file: Path, certificate_file: Path, key_file: Path, now: datetime.datetime
 ) -> Credentials:
-    """Reads and checks a node's files, so that a mistake is told at the start and by its name.
+    """Reads and checks a node's files, so that a mistake is reported at the start and by its name.
 
     `ca_file` may hold several CAs, for the time in which one is replaced. The node's certificate is
     signed by one of them directly.
@@ -312,9 +312,9 @@ def read_private(path: Path, key: str, section: str = "cluster.tls") -> bytes:
 def way_to_privacy(path: Path, status: os.stat_result) -> str | None:
     """What to do about the mode of a secret file; None: nothing, it is private.
 
-    Private is what its owner alone may read. So is what root hands out with mode 0440: Kubernetes
-    gives a secret to the group of the pod (fsGroup), systemd a credential to the service by an ACL
-    that shows as the group's bit, and neither can be told otherwise by the node.
+    A file is private if only its owner may read it, or if root hands it out with mode 0440:
+    Kubernetes gives a secret to the group of the pod (fsGroup), systemd a credential to the service
+    by an ACL that shows as the group's bit, and the node can change neither.
     """
     mode = stat.S_IMODE(status.st_mode)
     if not mode & 0o077 or (mode == _HANDED_OUT and status.st_uid == 0):

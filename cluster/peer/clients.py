@@ -65,8 +65,9 @@ class Keepalive:
             ("grpc.keepalive_time_ms", int(self.interval_s * 1000)),
             ("grpc.keepalive_timeout_ms", int(self.timeout_s * 1000)),
             ("grpc.keepalive_permit_without_calls", 1),
-            # The one that works: up to core 1.85 the keepalive timeout's own timer is never armed
-            # (chttp2 writing.cc starts it only where it already runs), and a ping waits 60 s.
+            # This is the option that works: up to core 1.85 the keepalive timeout's own timer is
+            # never armed (chttp2 writing.cc starts it only where it already runs), and a ping waits
+            # 60 s.
             ("grpc.http2.ping_timeout_ms", int(self.timeout_s * 1000)),
             ("grpc.http2.max_pings_without_data", 0),
         ]
@@ -143,8 +144,8 @@ _HANDSHAKE = re.compile(r"(?:Tls|Ssl) handshake failed.*?(\w+)(?::\s*([^:]+))?(?
 def tls_problem(peer: PeerAddress, details: str) -> str:
     """What is wrong between two certificates, in words; empty when gRPC's `details` tell no such.
 
-    Only this side's verdict is told by gRPC. A peer that does not accept our certificate closes
-    the connection without a word and writes why into its own log.
+    gRPC reports only this side's verdict. A peer that does not accept our certificate closes the
+    connection without a word and writes why into its own log.
     """
     if "Hostname Verification Check failed" in details:
         if not peer.node:

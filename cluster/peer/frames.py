@@ -36,7 +36,8 @@ class _End:
     """One end of a connection, as `raft.poller.Connection` has it."""
 
     def __init__(self, socket: ssl.SSLSocket, on_lost: OnLost) -> None:
-        """`on_lost` is told why the connection is over, once, unless `stop` ended it."""
+        """`on_lost` is called once with the reason when the connection ends, unless `stop` ended
+        it."""
         self._socket = socket
         self._on_lost = on_lost
 

@@ -191,7 +191,10 @@ class KnownDisks:
                 told = False
             except StorageFull as error:
                 if not told:
-                    log.warning("promises not saved, tried again", extra=fields(error=str(error)))
+                    log.warning(
+                        "cannot save the peers' promises, will retry",
+                        extra=fields(error=str(error)),
+                    )
                 told = True
 
     async def save_promises(self) -> None:

@@ -136,7 +136,7 @@ class PeerLink:
                 self._queue_bytes > self._limits.queue_bytes_max
                 or len(self._queue) > self._limits.queue_messages_max
             ):
-                # A peer this far behind is better told so by a lost connection.
+                # A peer this far behind should lose its connection and so notice it.
                 self._overflowed = True
                 self._accepting = False
                 self._drop_queue()

@@ -64,9 +64,9 @@ class PeerTransport:
         Args:
             address: where this node listens for peers, as others reach it.
             disks: checks the caller's disk; None: every caller's claim is accepted.
-            on_wrong_disk: told when a peer refuses this node's disk: (reason, why for people, the
+            on_wrong_disk: called when a peer refuses this node's disk: (reason, why for people, the
                 peer's replica id).
-            on_connected: told the name of a node once messages flow both ways.
+            on_connected: called with the name of a node once messages flow both ways.
         """
         self._replica_id = replica_id
         self._node = node
@@ -318,7 +318,7 @@ class PeerTransport:
         return accepted
 
     async def _check_disk(self, first: peer_pb2.RaftFrame, context: Context) -> None:
-        """Ends the stream of a disk that is not the one that this replica was."""
+        """Ends the stream if the caller's disk is not this replica's known disk."""
         if self._disks is None:
             return
         replica_id = first.from_replica
@@ -346,7 +346,8 @@ class PeerTransport:
         await context.abort(grpc.StatusCode.FAILED_PRECONDITION, problem, trailing)
 
     def _admit(self, first: peer_pb2.RaftFrame) -> Incoming:
-        """The stream that began with `first`, as the one of its replica; sees to a way back."""
+        """Makes the stream that began with `first` its replica's stream, and ensures a link
+        back."""
         replica_id = first.from_replica
         older = self._incoming.get(replica_id)
         if older is not None:

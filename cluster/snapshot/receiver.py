@@ -84,7 +84,7 @@ class SnapshotReceiver:
         metrics: ClusterMetrics,
         on_fatal: Callable[[BaseException], None],
     ) -> None:
-        """`stores` gets the new store of a group; `locks` keep others from the one that goes.
+        """`stores` gets the new store of a group; `locks` keep others away from the old store.
 
         The code that creates the engine sets `host` later, because the engine needs this object
         first.
@@ -198,7 +198,7 @@ class SnapshotReceiver:
             return await asyncio.shield(switch)
 
     def _sources(self, offer: _Offer) -> list[PeerAddress]:
-        """The leader first: it is the one that keeps its log for us."""
+        """The leader first, because it keeps its log for us."""
         others = [r for r in offer.configuration.replicas if r.replica_id != self._replica_id]
         others.sort(key=lambda r: r.replica_id != offer.leader)
         if not others or others[0].replica_id != offer.leader:
@@ -266,8 +266,8 @@ class SnapshotReceiver:
     async def _fetch_packs(
         self, group: int, sources: Sequence[PeerAddress], packs: Sequence[PackPlace], pace: Pace
     ) -> frozenset[bytes]:
-        """Returns the digests of those that no node has. To wait for them would bring none back,
-        and the cluster would take in no replica any more."""
+        """Returns the digests of the packs that no node has. Waiting for them would bring none
+        back, and the cluster would take in no replica any more."""
         missing = {p.digest: p for p in packs if not self._held.has(group, p.digest)}
         size = sum(map(_pack_size, missing.values()))
         progress = self._progress[group]

@@ -48,7 +48,7 @@ from quorepo.storage.failpoints import failpoint
 
 __all__ = ["FORMAT_VERSION", "StagedSnapshot", "finish_interrupted"]
 
-# Of the manifest and of what it stands for; a newer one is refused.
+# The format of the manifest and of the files that it describes; a newer format is refused.
 FORMAT_VERSION = 1
 
 _HASH_BYTES = 1024 * 1024

@@ -37,6 +37,6 @@ class Changes:
         return self._number[0]
 
     def count(self) -> None:
-        """To be called after a change and before it is told. Thread-safe."""
+        """Call it after a change and before reporting the change. Thread-safe."""
         with self._lock:
             self._number[0] = (self._number[0] + 1) % (1 << 64)

@@ -91,7 +91,8 @@ _QUERIES = (
 
 
 def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
-    """The dump's lines. The caller opened a transaction, so that all tables are of one moment."""
+    """The dump's lines. The caller opened a transaction, so that all tables show the same
+    moment."""
     for table, query in _QUERIES:
         for row in connection.execute(query):
             line = json.dumps([table, *row], default=_hex, separators=(",", ":"))

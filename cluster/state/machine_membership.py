@@ -33,7 +33,7 @@ _KINDS = (*_COMES, log_pb2.MEMBERSHIP_KIND_PROMOTE, log_pb2.MEMBERSHIP_KIND_REMO
 
 
 def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Applied:
-    """Records a change of the members, unless another one is under way."""
+    """Records a change of the members, unless another change is under way."""
     if command.kind not in _KINDS or not command.node or not command.replica_id:
         return _invalid("a change of the members needs a kind, a node and a replica id")
     if command.kind in _COMES and not command.peer_address:

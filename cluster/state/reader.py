@@ -73,7 +73,7 @@ class StateReader:
         self._closed = False
 
     def close(self) -> None:
-        """Closes idle connections; one that is in use is closed by its user."""
+        """Closes idle connections; a connection in use is closed by its user."""
         with self._lock:
             self._closed = True
             idle, self._idle = self._idle, []

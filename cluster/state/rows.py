@@ -68,7 +68,7 @@ class PruneRoots:
     packs: tuple[PackRow, ...]  # the oldest first
 
     def retained(self) -> dict[str, list[str]]:
-        """The ids as a worker is told them. Takes a second for a few million refs."""
+        """The ids in the form that a worker gets. Takes a second for a few million refs."""
         return {
             "tips": [oid.hex() for oid in self.tips],
             "recent": [oid.hex() for oid in self.recent],

@@ -97,7 +97,8 @@ def carry_out(
 
     Args:
         wait_s: for a newcomer that does not answer yet.
-        request_id: of an earlier attempt whose outcome was not known; what it began is waited for.
+        request_id: the id of an earlier attempt with an unknown outcome; this waits for the change
+            that it began.
 
     Raises:
         Failure

@@ -33,7 +33,7 @@ __all__ = ["Scrubber", "debug_bundle"]
 _LOG_BYTES_MAX = 4 * 1024 * 1024  # of the end of each log
 _METRICS_TIMEOUT_S = 5.0
 _METRICS_BYTES_MAX = 8 * 1024 * 1024
-_SECRET_CHARS_MIN = 8  # what is shorter stands in texts by chance
+_SECRET_CHARS_MIN = 8  # shorter strings occur in texts by chance
 _SECRET_BYTES_MAX = 256 * 1024
 _HISTORY = 100
 _REMOVED = "[removed]"
@@ -47,7 +47,7 @@ _PATTERNS = (
 
 
 class Scrubber:
-    """Takes secrets out of a text: those that it was told, and what looks like one."""
+    """Removes the given secrets from a text, and anything that looks like a secret."""
 
     def __init__(self, secrets: Iterable[str] = ()) -> None:
         known = {secret.strip() for secret in secrets}
@@ -128,7 +128,7 @@ class _Bundle:
         self.problems: dict[str, str] = {}
 
     def ask(self, name: str, question: Callable[[], Any]) -> Any:
-        """Adds an answer; one that fails is told and stops nothing. Gives the answer back."""
+        """Adds an answer and returns it. A failure is reported and stops nothing."""
         from quorepo.storage.errors import QuorepoError
 
         try:

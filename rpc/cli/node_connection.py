@@ -42,7 +42,7 @@ _OPTIONS = [
     # A proxy of the environment must not get to see the token, nor keep a node out of reach.
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", 16 * 1024 * 1024),
-    # A node that is gone without a word is noticed; the last is the one that works
+    # Keepalives detect a node that vanished; the last option is the one that works
     # (cluster/peer/clients.py).
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
@@ -55,7 +55,7 @@ class Client:
 
     def __init__(self, channel: grpc.Channel, settings: Settings, endpoint: str) -> None:
         self.channel = channel
-        self.endpoint = endpoint  # the one that answered
+        self.endpoint = endpoint  # the endpoint that answered
         self.repositories = repository_pb2_grpc.RepositoryServiceStub(channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)
         self._settings = settings
@@ -95,7 +95,7 @@ def connected(settings: Settings) -> Iterator[Client]:
     Raises:
         Failure: no node answers there; nothing was changed.
     """
-    settings.token()  # what is missing is told before anything is tried
+    settings.token()  # reports a missing token before anything is tried
     credentials = _credentials(settings)
     alone = len(settings.endpoints) == 1
     timeout_s = min(

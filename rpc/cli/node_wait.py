@@ -15,7 +15,7 @@ __all__ = ["wait"]
 
 _POLL_INTERVAL_S = 0.3
 _DEFAULT_S = 300.0
-_KNOWN_AFTER_S = 15.0  # one that joins has been heard of by then
+_KNOWN_AFTER_S = 15.0  # the cluster has heard of a joining node by then
 
 
 @click.command("wait")

@@ -184,7 +184,7 @@ def addresses(endpoints: Iterable[str]) -> tuple[str, ...]:
     """`HOST:PORT` of endpoints as the user wrote them.
 
     Raises:
-        Failure: one is none.
+        Failure: an endpoint is not valid.
     """
     try:
         return tuple(dict.fromkeys(parse_endpoint(endpoint) for endpoint in endpoints))

@@ -149,7 +149,7 @@ def _condition(condition: Any) -> dict[str, Any]:
 
 
 def _serving_lines(document: dict[str, Any]) -> str:
-    """A line for each node that told how it serves, which is the one that was asked."""
+    """A line for each node that reported how it serves, which only the asked node does."""
     lines = [
         "Serving at {name}: {answers_kept} answers kept ({kept_mib:.1f} of {max_mib:.0f} MiB), "
         "{jobs_running} of {workers} workers busy, {jobs_waiting} of {jobs_waiting_max} jobs wait, "

@@ -406,7 +406,7 @@ def long_running_operation(message: import_pb2.LongRunningOperation) -> types.Lo
 
 
 def timestamp(value: datetime | None) -> Timestamp | None:
-    """A time as a field of a message; one without a zone is in UTC."""
+    """A time as a field of a message; a time without a zone is in UTC."""
     if value is None:
         return None
     message = Timestamp()

@@ -42,9 +42,9 @@ class Signature:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Commit:
-    """A commit; times have the offset that was recorded. `message_size` is that of the whole
-    message when `message` is only its beginning, else 0. `is_cut`: something else is absurdly long
-    and ends early, a name, an email, the encoding, the signature or the list of parents."""
+    """A commit; times have the offset that was recorded. `message_size` is the size of the whole
+    message when `message` is only its beginning, else 0. `is_cut`: a name, an email, the encoding,
+    the signature or the list of parents was too long and was cut."""
 
     oid: str
     tree_oid: str

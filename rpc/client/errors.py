@@ -116,7 +116,7 @@ class AppliedBefore(ApiError):
 
 
 class AlreadyExists(ApiError):
-    """The thing to create is there already."""
+    """The thing to create already exists."""
 
 
 class Unauthenticated(ApiError):

@@ -57,7 +57,7 @@ class Session:
                 self._seen.popitem(last=False)
 
     def heard(self, path: str, revision: common_pb2.Revision, *, is_new: bool) -> None:
-        """An event told of this revision; `is_new`: of another repository than was there before.
+        """Records the revision of an event. `is_new`: the path now has another repository.
 
         A path that was not read yet stays unknown, so that its first read is linearizable.
         """

@@ -319,7 +319,7 @@ class FileAction:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CommitResult:
-    """Of operations that make a commit; `branch_created` of `commit_files` only."""
+    """The result of operations that make a commit; only `commit_files` sets `branch_created`."""
 
     commit_oid: str
     tree_oid: str
@@ -372,8 +372,8 @@ class MergeCheck:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LongRunningOperation:
-    """An import in the background. `state`: "running", "done", "failed" or "cancelled"; nothing was
-    made by one that failed, unless `error_reason` is "OUTCOME_UNKNOWN": then repeat it with
+    """An import in the background. `state`: "running", "done", "failed" or "cancelled"; a failed
+    import created nothing, unless `error_reason` is "OUTCOME_UNKNOWN": then repeat it with
     `request_id`. Times are None when they are not known."""
 
     name: str

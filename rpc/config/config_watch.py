@@ -63,7 +63,7 @@ class ConfigWatch:
             if str(error) != self._problem:
                 self._problem = str(error)
                 log.error(
-                    "the changed configuration file is not usable, what was in force stays; the "
+                    "the changed configuration file is not usable, the previous settings stay; the "
                     "node would not start with it",
                     extra=fields(error=str(error)),
                 )

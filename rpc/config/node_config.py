@@ -242,8 +242,8 @@ def _read_toml(path: Path) -> dict[str, Any]:
 
 
 def _problems(error: ValidationError, variables: Mapping[str, str]) -> Iterator[str]:
-    """One line per problem, in the words of the file: section, key, what is wrong. What came from
-    the environment is said to have come from there."""
+    """One line per problem, in the words of the file: section, key, what is wrong. Values from the
+    environment are marked as such."""
     for detail in error.errors():
         location = [str(part) for part in detail["loc"]]
         where = ".".join(location)

@@ -102,7 +102,7 @@ def _over_ssh(node: DemoNode, name: str) -> str:
 
 
 def _free_name(layout: DemoLayout) -> str:
-    """Of a folder and a repository that are not there: the demo's data may be of another day."""
+    """A name that no folder or repository has yet: the demo's data may come from an earlier run."""
     pushed = len(list(layout.nodes[0].data_dir.glob("groups/*/repositories/*.git")))
     if not pushed and not Path("hello").exists():
         return "hello"

@@ -233,7 +233,8 @@ class _Demo:
         return f"{node.name!r} ended with {how} before it was ready{_tail(node)}"
 
     async def _is_drained(self, node: DemoNode) -> bool:
-        """One that was drained before the last stop still is: it serves clones, and no pushes."""
+        """A node that was drained before the last stop still is: it serves clones, and no
+        pushes."""
         status = await self._status(node, this_node_only=True)
         return any(found.phase == "drained" for found in status.nodes)
 

@@ -69,7 +69,7 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
 
 
 def _own_token(path: Path) -> str:
-    """A token that stands in the node's own file; empty when only digests do."""
+    """A token from the node's own file; empty if the file has only digests."""
     try:
         return next((t for t in load_tokens(path).values() if isinstance(t, str)), "")
     except ConfigError:

@@ -27,7 +27,7 @@ def check_secret_files(machine: Machine) -> Iterator[Finding]:
             status = path.stat()
             path.open("rb").close()
         except FileNotFoundError:
-            continue  # one that must be there is missed by the checks that use it
+            continue  # the checks that need the file report that it is missing
         except OSError as error:
             yield Finding(
                 6,

@@ -40,7 +40,7 @@ _KNOWS_FORMATS, _TAKES_BOTH = (2, 28), (2, 41)
 
 
 class Advertisement(NamedTuple):
-    """What a client is told, and the repository that it tells of; None: there is none yet."""
+    """What a client is sent, and the repository that it describes; None: it does not exist yet."""
 
     body: bytes
     view: RepositoryView | None

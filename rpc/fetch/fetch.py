@@ -289,7 +289,7 @@ class _Fetch:
             return await self._send(seen, negotiation)
         except DamagedPack:
             # Packs are replaced now and then; what was negotiated holds for their successors. If
-            # they are the same ones, the answer that was kept may be what is damaged.
+            # the packs are unchanged, the cached answer itself may be damaged.
             view = await self._edge.reads.open(self._view.path, consistency="local")
             self._view = view
             seen = await self._edge.reads.in_thread(lambda: view_digest(view))
@@ -395,7 +395,7 @@ class _Fetch:
     async def _negotiate_with(
         self, view: RepositoryView, former: Sequence[bytes] = ()
     ) -> tuple[bytes, Negotiation]:
-        """`former`: tips that are none any more, and are served all the same."""
+        """`former`: former branch tips, which are still served."""
         request = self._request
 
         def keys() -> tuple[bytes, bytes]:
@@ -429,7 +429,7 @@ class _Fetch:
         return await self._edge.reads.in_thread(function)
 
     async def _build(self, key: bytes, negotiation: Negotiation) -> Answer:
-        """The finished answer, while the client is told of the work on it."""
+        """Builds the answer, and reports the progress to the client."""
         request, view = self._request, self._view
 
         async def build(out: Path, tell: Tell) -> Mapping[str, Any]:
@@ -442,7 +442,7 @@ class _Fetch:
                 return await self._edge.fetch_cache.within_reserve(self._edge.disk, out, work)
 
         keepalive = KEEPALIVE if request.side_band else b""
-        # What stands before a pack leaves with it, unless that takes long: one packet, not three.
+        # The preamble is sent with the pack, unless that takes long: one packet, not three.
         async with Liveness(self._reply, keepalive, before=self._take_preamble) as alive:
             # A worker may wait in the queue, or derive a missing file, before it counts anything.
             alive.say(progress_frames(request, "Enumerating objects: 0\r"))

@@ -35,7 +35,7 @@ Build = Callable[[Path, Tell], Awaitable[Mapping[str, Any]]]
 _READ_BYTES = 1 << 20
 _ANSWERS_MAX = 100_000
 _NEGOTIATIONS_MAX = 4096
-# Of all kept negotiations together; about 60 bytes each.
+# The limit for all kept negotiations together; about 60 bytes each.
 _NEGOTIATED_IDS_MAX = 500_000
 _LOOK_INTERVAL_S = 0.25  # how often it is asked whether a growing file still has room
 
@@ -91,7 +91,7 @@ class Answer:
                 for file, start, end in files:
                     _update(digest, file, start, end)
         except DamagedPack as error:
-            # The parts are on their way already: this is no error to begin anew after.
+            # The parts are on their way already: the answer cannot be restarted after this error.
             raise Unavailable(error.message, next_step="try again") from error
         result: bytes = digest.digest()
         return result
@@ -118,7 +118,7 @@ class FetchCache:
 
     @property
     def bytes_held(self) -> int:
-        """Of the files of all kept answers."""
+        """The size of the files of all kept answers."""
         return self._bytes
 
     def paths(self) -> set[Path]:

@@ -26,8 +26,8 @@ _FORM = ("agent", "no_progress", "side_band", "thin_pack", "ofs_delta", "include
 
 
 def view_digest(view: RepositoryView) -> bytes:
-    """Of all that a client may see, and of the packs it lies in. Reads packs: call it off the event
-    loop.
+    """The digest of all that a client may see, and of the packs it lies in. Reads packs: call it
+    off the event loop.
     """
 
     def digest() -> bytes:
@@ -60,7 +60,7 @@ def negotiation_key(view: bytes, request: FetchRequest) -> bytes:
 
 
 def answer_key(view: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
-    """Of the pack. The haves count only as far as they are common."""
+    """The pack's cache key. The haves count only as far as they are common."""
     bounds = request.filter.to_json() if request.filter else None
     form = [request.ofs_delta, request.thin_pack, request.include_tag, bounds]
     return _digest(

@@ -29,13 +29,13 @@ log = logging.getLogger(__name__)
 
 # An election takes less than a second, a leader that lost its majority 1.5 s to notice.
 _PATIENCE_S = 3.0
-_PATIENCE_AGAIN_S = 0.5  # while a majority is missed already: one that is there answers in 0.01 s
+_PATIENCE_AGAIN_S = 0.5  # while the majority is missing; a live majority answers in 0.01 s
 _INTERVAL_S = 5.0
 _DIGITS = 16  # of the time in the file: it is written over in place, and never cut
 
 
 class OldReads:
-    """Of one edge; lives in its event loop."""
+    """The stale reads of one edge; lives in its event loop."""
 
     def __init__(self, edge: EdgeContext) -> None:
         self._edge = edge
@@ -65,7 +65,7 @@ class OldReads:
         )
 
     def warning(self) -> str:
-        """What a client has to know that is served now; empty: nothing, a majority is there."""
+        """The warning for a client that is served now; empty while there is a majority."""
         age_ms = self.age_ms
         if age_ms is None:
             return ""
@@ -89,7 +89,10 @@ class OldReads:
             except Unavailable as error:
                 log.debug("no majority", extra=fields(error=str(error)))
             except OSError as error:  # what stands there is older, which is no lie
-                log.warning("can't write", extra=fields(path=str(self._file), error=str(error)))
+                log.warning(
+                    "cannot record when a majority was last seen",
+                    extra=fields(path=str(self._file), error=str(error)),
+                )
             await asyncio.sleep(interval_s)
 
     async def _confirm(self) -> bool:

@@ -96,7 +96,7 @@ async def _write(reply: Reply, data: Bytes) -> bool:
 
 
 def _framed_bytes(request: FetchRequest, answer: Answer) -> int:
-    """Of what `send_pack` writes after `before`."""
+    """The size of what `send_pack` writes after `before`."""
     pieces = []
     for _, start, end in answer.parts:
         full, rest = divmod(end - start, _BATCH_BYTES)

@@ -38,7 +38,7 @@ class SmallReplies:
 
     @property
     def bytes_held(self) -> int:
-        """Of all kept replies, their requests included."""
+        """The size of all kept replies, their requests included."""
         return self._bytes
 
     def get(self, key: Key) -> SmallReply | None:

@@ -36,8 +36,8 @@ class HealthWatch:
         while True:
             try:
                 await self.look()
-            except QuorepoError as error:  # looked at again; what is told stays as it was
-                log.warning("the cluster can't be judged", extra=fields(error=str(error)))
+            except QuorepoError as error:  # the last judgement stays until the next check
+                log.warning("cannot check the cluster's health", extra=fields(error=str(error)))
             await asyncio.sleep(_INTERVAL_S)
 
     async def look(self) -> None:

@@ -46,7 +46,7 @@ WAITS_FOR_REPLACE = "waiting to be replaced"  # the phase that cluster/members/f
 _DRAINED = ("draining", "drained")
 _MAY_BE_OLD = "no majority is there: they may be old"
 
-# A clock that is off by more is told. What one made that is off by hours, the log refuses.
+# A clock that is off by more is reported. The log refuses what a clock made that is off by hours.
 _CLOCK_OFF_S = 60.0
 _CLOCK_BEHIND_S_MAX = REQUEST_WINDOW_MS / 1000
 _CLOCK_AHEAD_S_MAX = FIRST_SEEN_AHEAD_MS_MAX / 1000
@@ -434,7 +434,7 @@ def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse
 
 
 def _answers(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusResponse) -> bool:
-    """Its core is what counts: one whose edge is down still votes."""
+    """Its core is what counts: a node whose edge is down still votes."""
     return replica.reachable or replica.node == status.answered_by
 
 

@@ -53,7 +53,8 @@ class _Process:
 
 
 class ProcessMetrics(Collector):
-    """Of the node that this process belongs to. Takes some milliseconds: not for an event loop."""
+    """The metrics of the node that this process belongs to. Takes some milliseconds: not for an
+    event loop."""
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry(auto_describe=False)

@@ -90,8 +90,8 @@ def pool_manager(
     idle_timeout_s: float,
     ca_file: Path | None,
 ) -> urllib3.PoolManager:
-    """A manager whose connections, those after redirects too, go to allowed addresses only; nothing
-    of the environment (proxies) is looked at. Failures are not repeated.
+    """A manager whose connections, those after redirects too, go to allowed addresses only; it
+    ignores the environment (proxies). Failures are not repeated.
     """
     manager = urllib3.PoolManager(
         num_pools=4,

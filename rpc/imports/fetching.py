@@ -209,7 +209,7 @@ async def _converse(
                 on_progress(frame["received"], frame["objects"])
     except (asyncio.IncompleteReadError, OSError, ValueError, KeyError) as error:
         with contextlib.suppress(ProcessLookupError):
-            process.kill()  # one that sends no frames may go on
+            process.kill()  # a process that sends no frames may go on
         raise _EndedError from error
 
 

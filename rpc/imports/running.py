@@ -134,7 +134,8 @@ class Imports:
         """An operation by name, as this node knows it.
 
         Args:
-            why: of an operation of another node: why that one did not answer, for the NotFound.
+            why: for another node's operation, why that node did not answer; it goes into the
+                NotFound.
 
         Raises:
             InvalidArgument: no such name. Unavailable
@@ -179,7 +180,7 @@ class Imports:
             await asyncio.wait({operation.task}, timeout=timeout_s)
 
     async def _run(self, operation: Operation, source: Source, origin: Origin) -> None:
-        """Never raises: how it ended stands in the operation."""
+        """Never raises: the operation records how it ended."""
         try:
             with telling_the_end(self._edge, "url", operation.path) as told:
                 told["host"] = source.host

@@ -37,7 +37,7 @@ _CONTENT_TYPE = "application/x-git-upload-pack-"
 
 
 class _Failed(Exception):
-    """What is told to the parent: the class of an error, the words, a limit."""
+    """The report to the parent: the class of an error, the words, a limit."""
 
     def __init__(self, kind: str, message: str, limit: str = "") -> None:
         super().__init__(message)
@@ -45,7 +45,7 @@ class _Failed(Exception):
 
 
 class _Tally:
-    """What was received, told to the parent now and then."""
+    """What was received, reported to the parent now and then."""
 
     def __init__(self, bytes_max: int, send: Callable[[dict[str, Any]], None]) -> None:
         self._bytes_max = bytes_max
@@ -167,7 +167,7 @@ def _reason(error: BaseException, host: str, idle_timeout_s: float) -> _Failed:
 
 
 def _wrapped(error: BaseException) -> Iterator[BaseException]:
-    """An error and those that it is about, from the outermost on."""
+    """An error and its causes, outermost first."""
     seen: BaseException | None = error
     while seen is not None:
         yield seen

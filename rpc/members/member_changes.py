@@ -193,7 +193,7 @@ class Members:
     async def remove(
         self, node: str, asked: Asked
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
-        """A member, dead or alive; or the record of one that a recovery removed."""
+        """Removes a member, dead or alive, or the record of a member that a recovery removed."""
         _check_name(node)
         if (known := await self._repeated(asked)) is not None:
             return cluster_pb2.MembershipPlan(action="remove", node=node), known
@@ -365,8 +365,8 @@ class Members:
         await self._edge.core.read_index(GROUPS, _READ_TIMEOUT_S)
 
     async def _confirmed_status(self) -> core_pb2.CoreStatus:
-        """A plan must not be made on what a node that is cut off remembers. Without a majority it
-        is made all the same, and says so."""
+        """A plan must not rest on the stale state of an isolated node. Without a majority it is
+        made anyway, and says so."""
         with contextlib.suppress(Unavailable):  # the arithmetic shows it
             await self._confirm()
         return await self.status()

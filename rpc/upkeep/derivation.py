@@ -27,7 +27,8 @@ __all__ = ["Derivation"]
 
 log = logging.getLogger(__name__)
 
-# Packs that were looked at; the rest is looked at again, which costs a look into a folder.
+# How many checked packs are remembered. Other packs are checked again, which costs a look into a
+# folder.
 _SEEN_MAX = 10_000
 _QUEUE_MAX = 1000
 

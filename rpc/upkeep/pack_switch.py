@@ -128,8 +128,8 @@ async def _worker(edge: EdgeContext) -> AsyncIterator[WorkerPool]:
 def command_at(
     edge: EdgeContext, origin: Origin, counter: int, removed: Iterable[bytes]
 ) -> log_pb2.Command:
-    """A request of its own for these packs at this revision: the same one again finds them
-    replaced, and what was built anew is not told why the packs before it were refused."""
+    """A separate request for these packs at this revision. A repeat finds them replaced, and a
+    rebuilt pack does not inherit the refusal of earlier packs."""
     packs = b"".join(removed).hex()
     command = origin.step(f"replace packs at {counter}: {packs}").command()
     # Building and checking may have taken longer than requests are remembered.

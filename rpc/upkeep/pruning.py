@@ -61,7 +61,7 @@ class _Built:
     """A prune that is ready to be ordered."""
 
     roots: PruneRoots
-    before_ms: int  # log time: what came or was led to since stays
+    before_ms: int  # log time: objects that arrived or were reachable since then stay
     removed: list[PackRow]
     result: IngestResult | None  # None: nothing of them is left
     dropped: int
@@ -89,8 +89,8 @@ class Pruning:
         return await self._prune(path, origin, grace_s, progress)
 
     def is_due(self, use: PackUse, leads_since_s: float) -> bool:
-        """Whether a repository is to be looked at by itself: once per storage.prune_interval_s, at
-        a time of its own, so that a start or a new leader does not set off a look at all of them.
+        """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
+        a time of its own, so that a start or a new leader does not trigger a check of all of them.
         """
         settings = self._edge.config.storage
         if not settings.prune or self._clean.get(use.repository_id) == use.counter:
@@ -149,7 +149,7 @@ class Pruning:
                         run.outcome = await self._order(view, built, origin)
                         return run.outcome
                     except (PacksChanged, NeededAgain) as error:
-                        log.info("prune has to begin anew", extra=fields(error=str(error)))
+                        log.info("prune starts over", extra=fields(error=str(error)))
                         self._edge.metrics.upkeep_retries.labels("prune").inc()
             raise Unavailable(
                 "the packs change faster than they are pruned", next_step="try again later"
@@ -213,8 +213,8 @@ class Pruning:
         if built.result is not None:
             pack = pack_addition(built.result)
         else:
-            # None is added. One that goes stands for the command, since every replica has it; the
-            # largest, because the time that a peer is given for its answer goes by that.
+            # No pack is added, so a removed pack, which every replica has, represents the command.
+            # The largest is chosen, because a peer's time to answer depends on the size.
             row = max(built.removed, key=lambda row: row.pack_bytes)
             pack = log_pb2.PackAddition(
                 digest=row.digest,

@@ -88,15 +88,15 @@ class Blobs:
         blob_bytes_max: int | None = None,
         consistency: Consistency | None = None,
     ) -> AsyncIterator[BatchBlob]:
-        """Many blobs in one stream, each as soon as it is there.
+        """Many blobs in one stream, each as soon as it arrives.
 
         Args:
             wanted: object ids as text, paths in `commit` as bytes.
-            blob_bytes_max: what is larger comes without its content.
+            blob_bytes_max: a larger blob comes without its content.
 
         Raises:
             LimitExceeded: too many, or together too large.
-            CutStream: it came damaged or in part; what came before was right.
+            CutStream: the stream was damaged or incomplete; the earlier items were correct.
         """
         request = pb.BatchGetBlobsRequest(
             repository=repository,

@@ -34,10 +34,10 @@ _Answer = TypeVar("_Answer", bound=Message)
 class Cluster:
     """Calls of ClusterService. All raise `quorepo.errors.ApiError`.
 
-    They are answered by any node, also by one that does not serve and without a leader as far as
-    they change nothing. A change of the members is planned first: with `dry_run` nothing else
-    happens. A plan that is refused is an error, unless `force` is the id of the cluster. What began
-    goes on by itself: see `change`.
+    Any node answers the calls that change nothing, even if it does not serve or has no leader. A
+    change of the members is planned first: with `dry_run` nothing else happens. A plan that is
+    refused is an error, unless `force` is the id of the cluster. A change that has begun continues
+    by itself: see `change`.
     """
 
     def __init__(self, transport: Transport) -> None:
@@ -115,7 +115,7 @@ class Cluster:
         return await self._change("ReplaceNode", request, dry_run, force, request_id)
 
     async def change(self, change_id: str = "") -> MembershipChange:
-        """How far a change is; without an id the running one, or the one that ended last.
+        """The progress of a change; without an id, of the running change or else the last change.
 
         Raises:
             NotFound
@@ -161,8 +161,8 @@ class Cluster:
     async def transfer_leader(
         self, to_node: str = "", *, group: int | None = None, dry_run: bool = False
     ) -> LeaderTransfers:
-        """Hands the leadership of one group or of all over, to the voter that is furthest unless
-        one is named."""
+        """Hands the leadership of one group or of all to the named node, or else to the most
+        up-to-date voter."""
         request = pb.TransferLeaderRequest(group=group, to_node=to_node, dry_run=dry_run)
         answer = await self._call(pb.TransferLeaderResponse, "TransferLeader", request)
         return taken(LeaderTransfers, answer)

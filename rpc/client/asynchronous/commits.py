@@ -91,7 +91,7 @@ class Commits(Contents):
         page_size: int = 0,
         consistency: Consistency | None = None,
     ) -> Listing[Commit]:
-        """The commits that `git log` lists, page by page as they are looked at.
+        """The commits that `git log` lists, fetched page by page on demand.
 
         Args:
             revisions: where the walk begins; none: HEAD.

@@ -102,7 +102,7 @@ class Contents:
 
         Raises:
             NotFound
-            CutStream: it came damaged or in part; what came before was right.
+            CutStream: the stream was damaged or incomplete; the earlier items were correct.
         """
         request = pb.BlameRequest(
             repository=repository,

@@ -47,7 +47,7 @@ class Refs:
         page_size: int = 1000,
         consistency: Consistency | None = None,
     ) -> Listing[Ref]:
-        """Refs in order, page by page as they are looked at.
+        """Refs in order, fetched page by page on demand.
 
         Args:
             pointing_at: only refs that have, or whose tag leads to, what this revision names.
@@ -178,8 +178,8 @@ class Refs:
     ) -> tuple[RefTransactionOutcome, ...]:
         """Many transactions of `update` in one call, of one or several repositories.
 
-        Each one stands for itself, and no order is promised between them. One that was refused, or
-        whose outcome is not known, raises nothing: look at `error` of its outcome.
+        The transactions are independent, and no order is promised between them. A transaction that
+        was refused, or whose outcome is not known, raises nothing: look at `error` of its outcome.
 
         Raises:
             InvalidArgument, LimitExceeded, Unavailable: and nothing was changed.
@@ -228,7 +228,7 @@ class Refs:
     async def delete(
         self, repository: str, names: Sequence[str | bytes], *, request_id: str | None = None
     ) -> Revision:
-        """Deletes refs in one transaction; one that does not exist is no error."""
+        """Deletes refs in one transaction; a missing ref is not an error."""
         request = pb.DeleteRefsRequest(
             request_id=codecs.request_uuid(request_id),
             repository=repository,

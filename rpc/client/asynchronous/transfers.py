@@ -36,8 +36,8 @@ _RECEIVE_PACK = _Service(
 class Transfers:
     """Calls of TransferService. All raise `quorepo.errors.ApiError`.
 
-    Each is one request of git's stateless protocol, as over smart HTTP. A body is bytes, the path
-    of a file, or an iterator of pieces of any size; one that is an iterator is sent once only.
+    Each call is one request of git's stateless protocol, as over smart HTTP. A body is bytes, the
+    path of a file, or an iterator of pieces of any size; an iterator is sent once only.
     """
 
     def __init__(self, transport: Transport, session: Session) -> None:

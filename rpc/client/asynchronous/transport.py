@@ -177,7 +177,7 @@ class Transport:
         endless: bool = False,
         request_id: str = "",
     ) -> AsyncGenerator[_Answer, None]:
-        """A call that is answered by a stream; repeated only until its first message is there.
+        """A call that is answered by a stream; repeated only until its first message arrives.
 
         Args:
             request: the only message, or the first one of `messages`.

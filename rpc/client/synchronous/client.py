@@ -54,8 +54,8 @@ class Client:
             token_file: a file with the token instead, read for each call.
             ca_file: CA certificates: use TLS; default: QUOREPO_CA_FILE. Needed off loopback.
             timeout_s: of a call with all its attempts; some calls take one of their own.
-            attempt_timeout_s: after which a node that says nothing is left for another one, unless
-                the call may work for long and the node is still there.
+            attempt_timeout_s: how long the client waits for a silent node before it tries another,
+                unless the call may take long and the node is alive.
             consistency: of reads that do not say: "session", "linearizable" or "local".
 
         Raises:

@@ -131,7 +131,7 @@ class Imports:
             request.page_token = answer.next_page_token
 
     def cancel(self, name: str) -> LongRunningOperation:
-        """Stops an operation, unless a majority is agreeing on it already; what became of it.
+        """Stops an operation, unless it is already being committed, and returns its state.
 
         Raises:
             NotFound

@@ -37,7 +37,7 @@ _MODES = {
 class Operations:
     """Calls of OperationService. All raise `quorepo.errors.ApiError`.
 
-    `expected_oid`: what the branch has to be; None: as it is, empty: it must not exist.
+    `expected_oid`: what the branch has to be; None: any value, empty: it must not exist.
     """
 
     def __init__(self, transport: Transport, session: Session) -> None:
@@ -128,7 +128,7 @@ class Operations:
         expected_oid: str | None = None,
         request_id: str | None = None,
     ) -> BranchResult:
-        """Deletes a branch; the one that HEAD points to is refused.
+        """Deletes a branch; the branch that HEAD points to is refused.
 
         Raises:
             NotFound, ReferenceMismatch

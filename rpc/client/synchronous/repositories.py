@@ -115,7 +115,7 @@ class Repositories:
         page_size: int = 1000,
         consistency: Consistency | None = None,
     ) -> Listing[Repository]:
-        """Repositories in order of their paths, page by page as they are looked at.
+        """Repositories in order of their paths, fetched page by page on demand.
 
         Args:
             read_only: and the others: None or empty: any.
@@ -270,7 +270,7 @@ class Repositories:
     def list_deleted(
         self, *, page_size: int = 1000, consistency: Consistency | None = None
     ) -> Listing[DeletedRepository]:
-        """Deleted repositories that can still be had back, in order of their ids."""
+        """Deleted repositories that can still be restored, in order of their ids."""
         call = PagedCall(
             self._transport,
             self._session,

@@ -176,7 +176,7 @@ class Transport:
         endless: bool = False,
         request_id: str = "",
     ) -> Generator[_Answer, None, None]:
-        """A call that is answered by a stream; repeated only until its first message is there.
+        """A call that is answered by a stream; repeated only until its first message arrives.
 
         Args:
             request: the only message, or the first one of `messages`.

@@ -197,7 +197,9 @@ async def test_promises_that_a_full_disk_did_not_take_are_saved_later(
     assert not keeping.done(), "its end is that of the process"
     keeping.cancel()
     await asyncio.gather(keeping, return_exceptions=True)
-    assert [record.message for record in caplog.records] == ["promises not saved, tried again"]
+    assert [record.message for record in caplog.records] == [
+        "cannot save the peers' promises, will retry"
+    ]
     await peer.disks.save_promises()
     peer.restart()
     assert await peer.hear(start(tmp_path / "disk"), term=3, last=100) == "forgotten"
