@@ -1,7 +1,7 @@
-"""The first contact: how this node's disk is shown to its peers, and theirs judged here.
+"""The first contact: this node presents its disk to its peers, and checks their disks.
 
-Puts `boots.py`, `peer/known.py` and the Raft engine together. Owns what happens when a peer refuses
-this disk: it is written down, durably, and the process ends, so that nothing is voted, acknowledged
+Connects `boots.py`, `peer/known.py` and the Raft engine. Owns what happens when a peer refuses this
+disk: the refusal is recorded durably and the process ends, so that nothing is voted, acknowledged
 or served any more; the next start finds the record. Must not know how a disk is judged.
 """
 
@@ -79,14 +79,14 @@ class Contact:
         try:
             answer = await self._clients.identify(peer, request, _ASK_TIMEOUT_S)
         except (grpc.RpcError, OSError, TimeoutError) as error:
-            log.debug("not answered", extra=fields(peer=str(peer), error=str(error)[:200]))
+            log.debug("peer did not answer", extra=fields(peer=str(peer), error=str(error)[:200]))
             return b""
         return answer.boot_nonce if answer.replica_id == replica_id else b""
 
     def refused(self, reason: str, detail: str, peer: str) -> None:
         """A peer says that this disk is the wrong one: the end of this process."""
         if reason == "other-cluster":
-            return  # which of the two is wrong can't be told by two; neither hears the other
+            return  # two nodes cannot decide which is wrong; they refuse each other
         record_wrong_disk(self._data_dir, reason, detail, node_of_replica(peer))
         self.on_change()
         error = FatalError(

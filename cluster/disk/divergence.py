@@ -1,12 +1,12 @@
-"""A replica whose state is not that of the others, found by comparing repositories by revision.
+"""Finds a replica whose state differs from the others, by comparing repositories by revision.
 
 Every replica applies the same log, so a repository at one revision has one rolling checksum and one
-table of refs everywhere. Where a majority of the members agrees on another one than this node has,
-its state was changed by something else than the log: it goes out of service like a wrong disk
-(`wrong_disk.py`), since what it would answer is wrong, and as a leader it would tell wrong results.
-Whoever is not at that revision now is not judged, and nobody is judged by less than a majority.
+table of refs everywhere. If a majority of the members agrees on a value that this node does not
+have, something other than the log changed this node's state. The node goes out of service like a
+wrong disk (`wrong_disk.py`), since its answers, and its results as a leader, would be wrong. Only
+replicas at that revision are judged, and only a majority can judge a replica.
 
-Owns the comparison; must not know who asks for it or how answers travel.
+Owns the comparison; must not know its callers or how answers travel.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ _Revision = tuple[int, str, int, int]  # group, repository, incarnation, counter
 def fingerprints(
     layouts: Mapping[int, GroupLayout], asked: core_pb2.CoreVerifyRequest | None = None
 ) -> list[core_pb2.CoreFingerprint]:
-    """Of the repositories on this node that are `asked` for, by group and id, each read in one
-    snapshot. Blocks; for a thread."""
+    """Fingerprints of the repositories on this node that are `asked` for, by group and id, each
+    read in one snapshot. Blocks; for a thread."""
     asked = asked or core_pb2.CoreVerifyRequest()
     with contextlib.ExitStack() as stack:
         readers = {
@@ -141,7 +141,7 @@ async def watch_divergence(
 ) -> None:
     """Compares what `now` names when it is set, and everything every `interval_s`; 0: only then.
 
-    `on_found` is told of a difference that a second look confirms.
+    `on_found` is called with a difference that a second comparison confirms.
     """
     loop, due = asyncio.get_running_loop(), None
     while True:

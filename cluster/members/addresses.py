@@ -1,9 +1,9 @@
-"""A node that comes back at another address: the configurations of its groups follow.
+"""Updates the configurations of the groups when a node comes back at another address.
 
-Others reach it meanwhile by the address that its own streams tell (`peer/link.py`). Where all moved
-at once nobody hears anybody: they are looked for where this node's configuration says. Owns the
-change of an address, on the node that moved and on the leader that it asks, and the look for a node
-that is there already. Must not know why it moved.
+Others reach it meanwhile by the address that its own streams announce (`peer/link.py`). If all
+nodes moved at once, none reaches another, so this node tries the addresses in its own
+configuration. Owns the change of an address, on the node that moved and on the leader that it asks,
+and the search for a node that is there already. Must not know why it moved.
 """
 
 from __future__ import annotations
@@ -57,7 +57,9 @@ async def find_moved(links: _Links, calls: _Finder, places: Sequence[PeerAddress
             try:
                 found = await calls.identify(place, peer_pb2.IdentifyRequest(), _CALL_TIMEOUT_S)
             except grpc.RpcError as error:
-                log.debug("not found", extra=fields(peer=str(place), error=str(error)[:200]))
+                log.debug(
+                    "no member answers", extra=fields(peer=str(place), error=str(error)[:200])
+                )
                 continue
             if found.replica_id in links.unreached():
                 links.tell(found.replica_id, place.address)
@@ -140,5 +142,8 @@ async def announce_address(
                 try:
                     await calls.rejoin(peer, request, _CALL_TIMEOUT_S)
                 except grpc.RpcError as error:
-                    log.debug("not announced", extra=fields(peer=str(peer), error=str(error)[:200]))
+                    log.debug(
+                        "new address not announced",
+                        extra=fields(peer=str(peer), error=str(error)[:200]),
+                    )
         await sleep(interval_s)

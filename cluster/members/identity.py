@@ -1,4 +1,4 @@
-"""Who this node is: `node.json`.
+"""This node's identity: `node.json`.
 
 A disk has an id of its own, made when the data directory is first used; `<node>@<disk id>` is the
 replica id that stands in the Raft configurations. A node that lost its disk therefore never votes
@@ -23,7 +23,7 @@ from quorepo.storage.errors import FatalError
 
 __all__ = ["FORMAT_VERSION", "NodeIdentity"]
 
-# Raised when a data directory written by this version can't be read by the one before.
+# Increased when a data directory written by this version can't be read by the previous version.
 FORMAT_VERSION = 1
 _NOT_STARTED = Boot(0, b"")
 

@@ -1,8 +1,9 @@
-"""Membership work of a leader: carries what the directory wants to the groups that this node leads.
+"""Membership work of a leader: applies the directory's intentions to the groups that this node
+leads.
 
 The intention (a change of the members, a drained node) is a replicated record; every node looks at
-it, and whoever leads a group does that group's next step (membership_steps.py). So nothing depends
-on the node that was asked, and a leader that dies in the middle of a step is replaced by one that
+it, and each group's leader does that group's next step (membership_steps.py). So nothing depends on
+the node that was asked, and a leader that dies in the middle of a step is replaced by a leader that
 finds the old configuration or the new one and goes on from there.
 """
 
@@ -107,7 +108,7 @@ class Membership:
                 await self._advance(group)
         if running is not None and self._leads(DIRECTORY_GROUP):
             await self._end(running)
-        async with self._changing:  # nobody is taken in meanwhile
+        async with self._changing:  # no replica is admitted meanwhile
             await self._raise_level()
 
     async def _read(self) -> None:
@@ -228,8 +229,8 @@ class Membership:
             self._wait(group, f"replica {step.target!r} did not take the leadership over")
 
     async def _take(self, group: int, step: Step) -> None:
-        """One configuration entry. What becomes of it when this node dies is Raft's matter: it is
-        in force or it is not, and the next leader sees which."""
+        """Proposes one configuration entry. If this node dies, Raft either keeps or drops the
+        entry, and the next leader sees which."""
         assert step.configuration is not None
         step.configuration.change_id = step.change_id
         step.configuration.actor = step.actor or f"node:{self._own_node()}"
@@ -293,7 +294,7 @@ class Membership:
             **kind,
         )
 
-    # ---- a node that lost its disk, and one that is new
+    # ---- new nodes, and nodes that lost their disk
 
     def expects(self, node: str) -> bool:
         """Whether a node may come as another replica without being asked for."""
@@ -302,11 +303,11 @@ class Membership:
     async def rejoin(
         self, request: peer_pb2.RejoinRequest, *, by_itself: bool = True
     ) -> peer_pb2.RejoinResponse:
-        """Whether the replica that asks stands in the configuration of every group.
+        """Whether the replica that asks is in the configuration of every group.
 
-        With `by_itself` a replica that does not is taken in, in place of the node's old one, in
+        With `by_itself` a replica that does not is taken in, in place of the node's old replica, in
         every group that this node leads; the caller asks the other members too, since the groups
-        may have different leaders. Otherwise somebody has to ask for it: `quorepo node add`.
+        may have different leaders. Otherwise an operator has to ask for it: `quorepo node add`.
         """
         missing = [
             group

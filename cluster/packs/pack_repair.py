@@ -1,10 +1,10 @@
-"""Packs that the state names and this disk lacks: looked for from time to time, fetched from any
-node that has them.
+"""Periodically finds packs that the state names and this disk lacks, and fetches them from any node
+that has them.
 
 A replica holds the packs of every entry that it applied (cluster/DESIGN.md, invariant 2), unless
-its disk lost files. Apply reports such a pack at once. A lost pack is on record (status,
-metric) until it is back. Owns that record. Whether the bytes of a present file are right is not
-looked at here. Must not move folders of repositories that are deleted: apply does.
+its disk lost files. Apply reports such a pack at once. A lost pack is on record (status, metric)
+until it is back. Owns that record. Does not check the bytes of files that exist. Must not move
+folders of repositories that are deleted: apply does.
 """
 
 from __future__ import annotations
@@ -103,7 +103,7 @@ class PackRepair:
             self.close()
 
     def close(self) -> None:
-        """Closes what was read from; whoever calls `run` need not."""
+        """Closes the readers. A caller of `run` need not call this."""
         for reader in self._readers.values():
             reader.close()
 
@@ -124,7 +124,7 @@ class PackRepair:
         try:
             known = await self._in_thread(self._compare, group)
         except QuorepoError as error:
-            log.info("packs not looked for", extra=fields(group=group, error=str(error)))
+            log.info("search for missing packs failed", extra=fields(group=group, error=str(error)))
             return
         self._known[group] = known
         self._metrics.packs_missing.labels(group).set(len(known.missing))
@@ -209,7 +209,8 @@ def _places(connection: sqlite3.Connection) -> tuple[list[PackPlace], set[str]]:
 
 
 def _there(layout: GroupLayout, place: PackPlace, deleted: Container[str]) -> bool:
-    """In the folder of its repository; one that is deleted or taken back just now is in either."""
+    """Whether the pack is in its repository's folder. A repository that is being deleted or
+    undeleted may be in either place."""
     found = all(p.exists() for p in layout.pack_paths(place.repository_id, place.digest))
     if found or place.repository_id not in deleted:
         return found

@@ -1,15 +1,15 @@
-"""Removes files that nobody needs any more, after their retention.
+"""Removes files that are no longer needed, after their retention.
 
     upload-*.tmp, *.tmp    uploads and half-received packs whose process died
     quarantine/<digest>    packs whose transaction never came, was refused, or was applied twice;
                            halves of packs too
     retired/               deleted repositories and packs that consolidation or a prune removed
 
-Never a pack that the pack table names, that an entry in this node's journal names (replaying or
-sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a snapshot on its way waits for.
-What the journal names is read from the journal, in pieces, on the Raft thread; the last look at it
-and the removal from `HeldPacks` are one errand there, so that no entry comes between. A file that
-is staged again meanwhile is another file, and stays.
+It never removes a pack that the pack table names, that an entry in this node's journal names
+(replaying or sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a snapshot on its
+way waits for. What the journal names is read from the journal, in pieces, on the Raft thread; the
+last check and the removal from `HeldPacks` are one task there, so that no entry comes between. A
+file that is staged again meanwhile is another file, and stays.
 """
 
 from __future__ import annotations
@@ -165,7 +165,7 @@ class Sweeper:
         found = [
             _Found("quarantine", frozenset({digest}), tuple(files))
             for digest, files in sorted(staged.items())
-            # One that is in force and in its place is here a second time.
+            # This is a duplicate of a pack that is in force and in its place.
             if digest not in needed or digest in in_repositories
         ]
         for digest in sorted(retired_packs(layout) - needed - kept):
@@ -195,8 +195,8 @@ class Sweeper:
     def _let_go(
         self, raft: RaftGroup, found: list[_Found], elsewhere: set[bytes], scanned: int
     ) -> list[_Found]:
-        """The last look at the log, and the end of the packs in `HeldPacks`: one errand, so that no
-        entry that names one comes between."""
+        """Checks the log a last time and drops the packs from `HeldPacks`, in one task, so that no
+        entry that names such a pack comes between."""
         records = _read_log(raft, scanned, _READ_BYTES)
         if records and records[-1][1] < raft.log.last_index:
             return []  # too much is new; the next sweep tries again

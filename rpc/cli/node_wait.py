@@ -8,14 +8,14 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.completers import complete_node
-from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, Failure
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, CallFailure, Failure
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["wait"]
 
 _POLL_INTERVAL_S = 0.3
 _DEFAULT_S = 300.0
-_KNOWN_AFTER_S = 15.0  # one that joins has been heard of by then
+_KNOWN_AFTER_S = 15.0  # the cluster has heard of a joining node by then
 
 
 @click.command("wait")
@@ -27,14 +27,14 @@ _KNOWN_AFTER_S = 15.0  # one that joins has been heard of by then
     default=_DEFAULT_S,
     show_default=True,
     metavar="SECONDS",
-    help="How long at most.",
+    help="Longest time to wait.",
 )
 @common_options
 def wait(settings: Settings, node: str, limit_s: float) -> None:
-    """Returns when the node serves: it belongs to the cluster, has a leader and has caught up.
+    """Waits until the node serves: it belongs to the cluster, has a leader and has caught up.
 
-    Nodes that are still starting are asked again. Exit code 3: it does not serve in time; 1: no
-    node has this name, 15 seconds after the first answer.
+    Nodes that are still starting are asked again. Exit code 3: the node does not serve in time; 1:
+    no node has this name, 15 seconds after the first answer.
 
     \b
     Example:
@@ -73,16 +73,16 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
 
 
 def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:
-    """The node as the cluster sees it now, what it does instead of serving, and whether anybody
-    answered. Raises Failure where waiting is no use."""
+    """The node as the cluster sees it now, what it does instead of serving, and whether any node
+    answered. Raises Failure when waiting cannot help."""
     from quorepo.rpc.cli.status import ask_status, node_state, status_document
 
     try:
         status = ask_status(settings)
-    except Failure as failure:
-        if failure.exit_code in (EXIT_USAGE, EXIT_FAILED):  # no token, or a wrong one
+    except CallFailure as failure:
+        if failure.exit_code == EXIT_FAILED:  # a wrong token, for example
             raise
-        return None, failure.message.removesuffix("; nothing was changed"), False
+        return None, failure.cause, False
     found = next((one for one in status.nodes if one.name == node), None)
     if found is None:
         return None, "the cluster does not know it yet", True

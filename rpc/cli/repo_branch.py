@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from quorepo.rpc.cli.completers import complete_repository
-from quorepo.rpc.cli.options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["default_branch"]
 
@@ -15,7 +15,7 @@ __all__ = ["default_branch"]
 @click.argument("branch", default="")
 @common_options
 def default_branch(path: str, branch: str, settings: Settings) -> None:
-    """Shows the branch that a clone checks out, or makes BRANCH that one.
+    """Shows the branch that a clone checks out, or sets it to BRANCH.
 
     BRANCH need not exist yet.
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import re
 import textwrap
 import threading
 from typing import Any
@@ -10,31 +11,33 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.failures import Failure
-from quorepo.rpc.cli.options import OUTPUT_FORMATS, Settings, common_options
+from quorepo.rpc.cli.shared_options import OUTPUT_FORMATS, Settings, common_options
 
 __all__ = ["ask_status", "command", "node_state", "status_document"]
 
 _INTERVAL_S = 2.0
 _WIDE = "wide"  # the table, with addresses
 _COLUMNS = 80  # of the narrowest terminal that people have
+_COMMAND = re.compile(r"(quorepo|systemctl)( [^\s,;:()]+){1,6}")
+_GLUE = "\N{NO-BREAK SPACE}"
 
 
 @click.command("status")
-@click.option("-W", "--watch", is_flag=True, help="Draw it again and again until Ctrl-C.")
+@click.option("-W", "--watch", is_flag=True, help="Refresh until Ctrl-C.")
 @click.option(
     "--interval",
     "interval_s",
     type=click.FloatRange(min=0.1),
     default=_INTERVAL_S,
     show_default=True,
-    help="With --watch: seconds between two looks.",
+    help="With --watch: seconds between refreshes.",
 )
 @functools.partial(common_options, formats=(*OUTPUT_FORMATS, _WIDE))
 def command(watch: bool, interval_s: float, settings: Settings) -> None:
-    """Nodes, groups, leaders and how far each replica is; with -o wide the nodes' addresses too.
+    """Shows nodes, groups, leaders and each replica's progress; -o wide adds the addresses.
 
-    Works without a leader. A node that does not answer is shown as not reachable. What is wrong is
-    said on standard error, each with what to do; `quorepo cluster health` has an exit code for it.
+    Works without a leader. A node that does not answer is shown as not reachable. Problems go to
+    standard error, each with what to do; `quorepo cluster health` reports them in its exit code.
 
     \b
     Examples:
@@ -57,7 +60,7 @@ def command(watch: bool, interval_s: float, settings: Settings) -> None:
 
 def ask_status(settings: Settings) -> Any:
     """A node's GetStatusResponse. Raises Failure."""
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
     with connected(settings) as client:
@@ -146,7 +149,7 @@ def _condition(condition: Any) -> dict[str, Any]:
 
 
 def _serving_lines(document: dict[str, Any]) -> str:
-    """A line for each node that told how it serves, which is the one that was asked."""
+    """A line for each node that reported how it serves, which only the asked node does."""
     lines = [
         "Serving at {name}: {answers_kept} answers kept ({kept_mib:.1f} of {max_mib:.0f} MiB), "
         "{jobs_running} of {workers} workers busy, {jobs_waiting} of {jobs_waiting_max} jobs wait, "
@@ -256,8 +259,18 @@ def _warnings(status: Any) -> list[str]:
     lines = []
     for problem in judge(status).problems:
         if problem.severity != "info":
-            lines += [f"{problem.severity}: {problem.what}", f"  next: {problem.next_step}"]
+            lines += _wrapped(f"{problem.severity}: {problem.what}")
+            lines += _wrapped(f"  next: {problem.next_step}")
     return lines
+
+
+def _wrapped(text: str) -> list[str]:
+    """Breaks a hint into lines. A command stays on one line, so that it can be copied."""
+    glued = _COMMAND.sub(lambda command: command[0].replace(" ", _GLUE), text)
+    lines = textwrap.wrap(
+        glued, _COLUMNS, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False
+    )
+    return [line.replace(_GLUE, " ") for line in lines]
 
 
 def _watch(settings: Settings, interval_s: float) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNKNOWN, EXIT_USAGE, Failure
-from quorepo.rpc.cli.options import resolve_settings
+from quorepo.rpc.cli.shared_options import resolve_settings
 
 __all__ = ["command"]
 
@@ -19,10 +19,12 @@ _READ_BYTES = 256 * 1024
 
 
 @click.command("transfer")
-@click.option("-G", "probe", is_flag=True, help="Answer git's question: speaks as OpenSSH does.")
-@click.option("-o", "ssh_options", multiple=True, metavar="OPTION", help="Taken and not used.")
-@click.option("-p", "port", metavar="PORT", help="Taken and not used.")
-@click.option("-4", "-6", "family", is_flag=True, help="Taken and not used.")
+@click.option(
+    "-G", "probe", is_flag=True, help="Tell git that this command takes OpenSSH's options."
+)
+@click.option("-o", "ssh_options", multiple=True, metavar="OPTION", help="Ignored.")
+@click.option("-p", "port", metavar="PORT", help="Ignored.")
+@click.option("-4", "-6", "family", is_flag=True, help="Ignored.")
 @click.argument("host")
 @click.argument("git_command", nargs=-1)
 @click.pass_context
@@ -36,9 +38,9 @@ def command(
 ) -> None:
     """Carries git's protocol through the gRPC API, in place of ssh.
 
-    Which nodes and which token: options before `transfer`, the environment or the context, as for
-    every command. HOST is not looked at, so that no URL can send the token elsewhere. Fetches
-    need protocol 2, git's default.
+    As for every command, the nodes and the token come from options (before `transfer`), the
+    environment or the context. HOST is ignored, so that no URL can send the token elsewhere.
+    Fetches need protocol 2, git's default.
 
     \b
     Example:
@@ -57,7 +59,7 @@ def command(
     import grpc
 
     from quorepo.rpc.cli import git_bridge
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.storage.errors import InvalidArgument
     from quorepo.v1 import transfer_pb2_grpc
 

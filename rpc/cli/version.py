@@ -7,7 +7,7 @@ import platform
 import click
 
 from quorepo import __version__
-from quorepo.rpc.cli.options import output_option
+from quorepo.rpc.cli.shared_options import output_option
 
 __all__ = ["command"]
 
@@ -15,7 +15,7 @@ __all__ = ["command"]
 @click.command("version")
 @output_option
 def command(output: str) -> None:
-    """The version of this program; `quorepo status` shows those of the nodes.
+    """Prints the version of this program; `quorepo status` shows the nodes' versions.
 
     \b
     Example:

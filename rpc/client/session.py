@@ -1,7 +1,7 @@
 """What a client has seen of each repository, so that its reads show at least that.
 
-A path at which this client made, deleted or moved a repository, or heard of a new one, is read
-linearizably from then on: revisions of two repositories that were at one path after another can't
+A path at which this client made, deleted or moved a repository, or heard of a new repository, is
+read linearizably from then on: revisions of two repositories that had the same path in turn can't
 be compared.
 """
 
@@ -57,7 +57,7 @@ class Session:
                 self._seen.popitem(last=False)
 
     def heard(self, path: str, revision: common_pb2.Revision, *, is_new: bool) -> None:
-        """An event told of this revision; `is_new`: of another repository than was there before.
+        """Records the revision of an event. `is_new`: the path now has another repository.
 
         A path that was not read yet stays unknown, so that its first read is linearizable.
         """

@@ -40,7 +40,7 @@ _KNOWS_FORMATS, _TAKES_BOTH = (2, 28), (2, 41)
 
 
 class Advertisement(NamedTuple):
-    """What a client is told, and the repository that it tells of; None: there is none yet."""
+    """What a client is sent, and the repository that it describes; None: it does not exist yet."""
 
     body: bytes
     view: RepositoryView | None
@@ -79,8 +79,8 @@ async def advertise_fetches(
 async def advertise_pushes(
     edge: EdgeContext, path: str, version: int, preamble: bytes = b"", client: PushClient = "any"
 ) -> Advertisement:
-    """The refs for a push. Who asks for protocol 2 gets 0: git has no 2 for pushes. Nothing is
-    created here. `client` decides what is offered where there is no repository yet.
+    """The refs for a push. A client that asks for protocol 2 gets 0: git has no 2 for pushes.
+    Nothing is created here. `client` decides what is offered where there is no repository yet.
 
     Raises:
         NotFound: no such repository, and a push may not create it.

@@ -462,7 +462,9 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
     ) -> Built:  # fmt: skip
         ours = view.refs.get(branch)
         if ours is None:
-            raise NotFound(f"branch {branch.decode(errors='backslashreplace')!r} does not exist")
+            raise NotFound(
+                f"branch {branch.decode(errors='backslashreplace')!r} does not exist", missing="ref"
+            )
         wanted = _expected_value(view, branch, ours, expected)
         spec["ours"] = ours.hex()
         new, answer, packs = await self._operations.make(view, branch, kind, spec)
@@ -482,7 +484,7 @@ def _message(message: bytes) -> bytes:
 def _deletion(view: RepositoryView, ref: bytes, expected: PB.BranchExpectation) -> Built:
     actual = view.refs.get(ref)
     if actual is None:
-        raise NotFound(f"ref {_text(ref)!r} of {view.path!r} does not exist")
+        raise NotFound(f"ref {_text(ref)!r} of {view.path!r} does not exist", missing="ref")
     return Built(None, _expected_value(view, ref, actual, expected), {"oid": actual.hex()})
 
 

@@ -148,7 +148,9 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         else:
             row = await self._edge.reads.in_thread(lambda: view.refs_view().table.find(name))
         if row is None:
-            raise NotFound(f"ref {shown(request.name)} of {view.path!r} does not exist")
+            raise NotFound(
+                f"ref {shown(request.name)} of {view.path!r} does not exist", missing="ref"
+            )
         (ref,) = refs_message([row]).refs
         if is_head:
             ref.name, ref.symbolic_target = b"HEAD", name

@@ -1,4 +1,4 @@
-"""What the processes of this node take of its machine, for /metrics.
+"""The resources that this node's processes use, for /metrics.
 
 The names are those of every Prometheus client, with a label `process`: supervisor, core, edge, and
 workers, which are all those that check and build packs. The edge reads them from /proc, of itself
@@ -53,7 +53,8 @@ class _Process:
 
 
 class ProcessMetrics(Collector):
-    """Of the node that this process belongs to. Takes some milliseconds: not for an event loop."""
+    """The metrics of the node that this process belongs to. Takes some milliseconds: not for an
+    event loop."""
 
     def __init__(self) -> None:
         self._registry = CollectorRegistry(auto_describe=False)

@@ -1,8 +1,8 @@
 """Connections to servers that a client of ours has named: to allowed addresses only.
 
 Owns which addresses these are. A name is resolved once for each connection, all its addresses are
-judged, and the connection goes to one that was judged, so an answer of DNS that changes in between
-changes nothing. Redirects connect in the same way. Must not know git.
+checked, and the connection goes to a checked address, so a DNS answer that changes in between has
+no effect. Redirects connect in the same way. Must not know git.
 """
 
 from __future__ import annotations
@@ -90,8 +90,8 @@ def pool_manager(
     idle_timeout_s: float,
     ca_file: Path | None,
 ) -> urllib3.PoolManager:
-    """A manager whose connections, those after redirects too, go to allowed addresses only; nothing
-    of the environment (proxies) is looked at. Failures are not repeated.
+    """A manager whose connections, those after redirects too, go to allowed addresses only; it
+    ignores the environment (proxies). Failures are not repeated.
     """
     manager = urllib3.PoolManager(
         num_pools=4,

@@ -1,4 +1,4 @@
-"""Prune: objects that no ref leads to, and none has for the grace time, leave every replica.
+"""Prune: every replica removes the objects that no ref has reached during the grace time.
 
 Owns when a repository is looked at, and the steps:
 
@@ -8,9 +8,9 @@ Owns when a repository is looked at, and the steps:
     order    the command, for the revision of this moment; again when a push came in between
 
 The log refuses a prune when any transaction came since the revision it was computed from: the new
-one may need what was dead. In a repository that is pushed to all the time the first three steps are
-always overtaken. But they need not be repeated: what they found stays true of everything that was
-there, and only what came since has to be looked at. Each replica does that in milliseconds
+transaction may need what was dead. In a repository that is pushed to all the time the first three
+steps are always overtaken. But they need not be repeated: what they found stays true of everything
+that was there, and only what came since has to be looked at. Each replica does that in milliseconds
 (cluster/packs/replacements.py), so the last step is short and is tried many times. Must not know
 HTTP or gRPC, nor what is in a pack.
 """
@@ -61,7 +61,7 @@ class _Built:
     """A prune that is ready to be ordered."""
 
     roots: PruneRoots
-    before_ms: int  # log time: what came or was led to since stays
+    before_ms: int  # log time: objects that arrived or were reachable since then stay
     removed: list[PackRow]
     result: IngestResult | None  # None: nothing of them is left
     dropped: int
@@ -89,8 +89,8 @@ class Pruning:
         return await self._prune(path, origin, grace_s, progress)
 
     def is_due(self, use: PackUse, leads_since_s: float) -> bool:
-        """Whether a repository is to be looked at by itself: once per storage.prune_interval_s, at
-        a time of its own, so that a start or a new leader does not set off a look at all of them.
+        """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
+        a time of its own, so that a start or a new leader does not trigger a check of all of them.
         """
         settings = self._edge.config.storage
         if not settings.prune or self._clean.get(use.repository_id) == use.counter:
@@ -149,7 +149,7 @@ class Pruning:
                         run.outcome = await self._order(view, built, origin)
                         return run.outcome
                     except (PacksChanged, NeededAgain) as error:
-                        log.info("prune has to begin anew", extra=fields(error=str(error)))
+                        log.info("prune starts over", extra=fields(error=str(error)))
                         self._edge.metrics.upkeep_retries.labels("prune").inc()
             raise Unavailable(
                 "the packs change faster than they are pruned", next_step="try again later"
@@ -168,7 +168,7 @@ class Pruning:
         before_ms = await asyncio.to_thread(self._storage.log_time_ms) - int(grace_s * 1000)
         roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
         if roots is None or roots.deleted:
-            raise NotFound(f"repository {view.path!r} does not exist")
+            raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
         old = [row for row in roots.packs if row.arrived_ms < before_ms]
         if not old:
             return None
@@ -213,8 +213,8 @@ class Pruning:
         if built.result is not None:
             pack = pack_addition(built.result)
         else:
-            # None is added. One that goes stands for the command, since every replica has it; the
-            # largest, because the time that a peer is given for its answer goes by that.
+            # No pack is added, so a removed pack, which every replica has, represents the command.
+            # The largest is chosen, because a peer's time to answer depends on the size.
             row = max(built.removed, key=lambda row: row.pack_bytes)
             pack = log_pb2.PackAddition(
                 digest=row.digest,
@@ -232,7 +232,7 @@ class Pruning:
         for _ in range(attempts_max):
             row = await asyncio.to_thread(self._storage.repository, view.repository_id)
             if row is None or row.deleted:
-                raise NotFound(f"repository {view.path!r} does not exist")
+                raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
             command = self._command(view, built, origin, row.counter)
             try:
                 applied = check_result(

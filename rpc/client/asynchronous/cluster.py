@@ -1,4 +1,4 @@
-"""`client.cluster`: how the nodes are, and who is a member."""
+"""`client.cluster`: the status of the nodes, and changes of the members."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _Answer = TypeVar("_Answer", bound=Message)
 class Cluster:
     """Calls of ClusterService. All raise `quorepo.errors.ApiError`.
 
-    They are answered by any node, also by one that does not serve and without a leader as far as
-    they change nothing. A change of the members is planned first: with `dry_run` nothing else
-    happens. A plan that is refused is an error, unless `force` is the id of the cluster. What began
-    goes on by itself: see `change`.
+    Any node answers the calls that change nothing, even if it does not serve or has no leader. A
+    change of the members is planned first: with `dry_run` nothing else happens. A plan that is
+    refused is an error, unless `force` is the id of the cluster. A change that has begun continues
+    by itself: see `change`.
     """
 
     def __init__(self, transport: Transport) -> None:
@@ -49,7 +49,7 @@ class Cluster:
         return taken(ClusterStatus, await self._call(pb.GetStatusResponse, "GetStatus", request))
 
     async def groups(self) -> tuple[GroupStatus, ...]:
-        """The Raft groups: who leads, and how far each replica is."""
+        """The Raft groups, with their leaders and each replica's progress."""
         return (await self.status()).groups
 
     async def nodes(self) -> tuple[NodeStatus, ...]:
@@ -115,7 +115,7 @@ class Cluster:
         return await self._change("ReplaceNode", request, dry_run, force, request_id)
 
     async def change(self, change_id: str = "") -> MembershipChange:
-        """How far a change is; without an id the running one, or the one that ended last.
+        """The progress of a change; without an id, of the running change or else the last change.
 
         Raises:
             NotFound
@@ -161,18 +161,18 @@ class Cluster:
     async def transfer_leader(
         self, to_node: str = "", *, group: int | None = None, dry_run: bool = False
     ) -> LeaderTransfers:
-        """Hands the leadership of one group or of all over, to the voter that is furthest unless
-        one is named."""
+        """Hands the leadership of one group or of all to the named node, or else to the most
+        up-to-date voter."""
         request = pb.TransferLeaderRequest(group=group, to_node=to_node, dry_run=dry_run)
         answer = await self._call(pb.TransferLeaderResponse, "TransferLeader", request)
         return taken(LeaderTransfers, answer)
 
-    # ---- who may join, and what is stored
+    # ---- join tokens and verification
 
     async def create_join_token(self, node: str = "", *, lifetime_s: int = 3600) -> NewJoinToken:
         """A secret with which one node may join, once; `node`: only one of that name.
 
-        Each call makes another one; what nobody uses expires.
+        Each call makes a new token; unused tokens expire.
         """
         request = pb.CreateJoinTokenRequest(node=node, lifetime_s=lifetime_s)
         answer = await self._call(pb.CreateJoinTokenResponse, "CreateJoinToken", request)
@@ -185,7 +185,7 @@ class Cluster:
         return tuple(taken(JoinToken, token) for token in answer.tokens)
 
     async def revoke_join_token(self, token_id: str, *, request_id: str | None = None) -> None:
-        """Makes a token that nobody used worthless.
+        """Revokes an unused token.
 
         Raises:
             NotFound

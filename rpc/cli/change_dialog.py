@@ -15,7 +15,7 @@ import click
 
 from quorepo.rpc.cli.confirm import confirm, confirm_by_name
 from quorepo.rpc.cli.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
-from quorepo.rpc.cli.options import Settings
+from quorepo.rpc.cli.shared_options import Settings
 from quorepo.rpc.request_ids import new_request_uuid
 
 __all__ = ["carry_out", "change_document", "is_learner", "plan_document", "refuse_impossible",
@@ -73,10 +73,10 @@ def refuse_impossible(plan: Any) -> None:
     """Raises Failure for what can't be done, not even with --force. Comes before the plan is shown:
     there is none for a name that is wrong."""
     if plan.impossible:
-        without = any("no majority" in reason for reason in plan.impossible)
+        no_majority = any(group.before.tolerates < 0 for group in plan.groups)
         raise Failure(
             f"{'; '.join(plan.impossible)}; nothing was changed",
-            next_step="quorepo cluster health" if without else "",
+            next_step="quorepo cluster health" if no_majority else "",
             exit_code=EXIT_REFUSED,
         )
 
@@ -97,12 +97,13 @@ def carry_out(
 
     Args:
         wait_s: for a newcomer that does not answer yet.
-        request_id: of an earlier attempt whose outcome was not known; what it began is waited for.
+        request_id: the id of an earlier attempt with an unknown outcome; this waits for the change
+            that it began.
 
     Raises:
         Failure
     """
-    from quorepo.rpc.cli.client import connected
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
     again = shlex.join(["quorepo", "node", request_words(method), request.node])
@@ -144,7 +145,7 @@ def carry_out(
 
 
 def is_learner(client: Any, node: str) -> bool | None:
-    """Whether a node has no vote in some group, as a majority knows it; None: nobody answers."""
+    """Whether a node has no vote in some group, as a majority knows it; None: no node answers."""
     from quorepo.v1 import cluster_pb2
 
     request = cluster_pb2.ListMembershipChangesRequest(limit=_CONFIGURATIONS_ASKED)
@@ -173,9 +174,9 @@ def _begun_before(client: Any, request_id: uuid.UUID | None) -> Any:
 
 
 def _wait(settings: Settings, client: Any, change: Any) -> Any:
-    """Until the change ends. An interrupt leaves it running, and says so; a node that dies
-    meanwhile is waited for, and the others are asked. Raises Failure, too, when somebody cancelled
-    it."""
+    """Waits until the change ends. An interrupt leaves it running, and says so. If the node dies
+    meanwhile, this keeps asking it and the other endpoints. Also raises Failure if the change was
+    cancelled."""
     from quorepo.rpc.cli.progress import progress
     from quorepo.v1 import cluster_pb2
 
@@ -216,8 +217,8 @@ def _goes_on(change: Any, why: str) -> Failure:
 
 
 def _ask(settings: Settings, client: Any, change: Any) -> Any:
-    """The change as it is now; None: nobody answers."""
-    from quorepo.rpc.cli.client import connected
+    """The change as it is now; None: no node answers."""
+    from quorepo.rpc.cli.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
     request = cluster_pb2.GetMembershipChangeRequest(change_id=change.change_id)
