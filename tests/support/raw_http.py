@@ -17,6 +17,7 @@ PUSH_TYPE = "application/x-git-receive-pack-request"
 FETCH_TYPE = "application/x-git-upload-pack-request"
 ZERO = "0" * 40
 CAPABILITIES = "report-status side-band-64k agent=test"
+_KEEPALIVE = b"\x01"
 
 
 class Answer:
@@ -26,12 +27,16 @@ class Answer:
         self.body = response.read()
 
     def bands(self) -> dict[int, bytes]:
-        """What each side-band carried."""
+        """What each side-band carried. A keepalive carries nothing."""
         found: dict[int, bytes] = {}
         for packet in packets(self.body):
-            if packet is not None:
+            if packet is not None and packet != _KEEPALIVE:
                 found[packet[0]] = found.get(packet[0], b"") + packet[1:]
         return found
+
+    def without_progress(self) -> list[bytes | None]:
+        """The packets to compare answers by: a slow machine adds progress and keepalives."""
+        return [p for p in packets(self.body) if p is None or (p[0] != 2 and p != _KEEPALIVE)]
 
     def report(self) -> list[str]:
         """The lines of a push's report in side-band 1."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import signal
-import time
 import urllib.error
 import urllib.request
 
@@ -14,6 +13,8 @@ from support.demo import Demo
 from support.git import refs_of
 from support.small_disks import Ext4Disks, can_mount_ext4
 from support.waiting import eventually
+
+import quorepo
 
 pytestmark = pytest.mark.system
 
@@ -111,7 +112,7 @@ def test_a_node_that_was_paused_is_ready_only_once_it_has_caught_up(own_cluster:
     work.commit("first")
     work.git("push", "-q", demo.url("n1", path), "main")
     lead(demo, "n1")
-    assert readyz(demo, "n3") == (200, "ready\n")
+    eventually(lambda: readyz(demo, "n3") == (200, "ready\n"), what="n3 is ready")
     processes = [demo.nodes["n3"].pid, demo.child_pid("n3", "core"), demo.child_pid("n3", "edge")]
     for process in processes:
         os.kill(process, signal.SIGSTOP)
@@ -123,20 +124,21 @@ def test_a_node_that_was_paused_is_ready_only_once_it_has_caught_up(own_cluster:
         for process in processes:
             os.kill(process, signal.SIGCONT)
     eventually(lambda: readyz(demo, "n3")[0] == 200, timeout_s=40, what="n3 is ready again")
-    asked_at = time.monotonic()
+    with quorepo.Client(demo.nodes["n3"].grpc, token=demo.token) as client:
+        # A local read does not wait for the node to catch up.
+        assert client.refs.get(path, "refs/heads/main", consistency="local").oid == oid
     assert refs_of(demo.url("n3", path))["refs/heads/main"] == oid
-    assert time.monotonic() - asked_at < 3
 
 
 def test_a_drained_node_is_left_out_by_load_balancers(own_cluster: Demo):
     demo = own_cluster
     demo.cli("node", "drain", "n2", node="n1")
-    eventually(lambda: readyz(demo, "n2")[0] == 503, what="n2 takes no pushes")
-    assert "drained" in readyz(demo, "n2")[1]
-    assert readyz(demo, "n2", "?service=git-upload-pack")[0] == 200
+    eventually(lambda: "drained" in readyz(demo, "n2")[1], what="n2 takes no pushes")
+    assert readyz(demo, "n2")[0] == 503
+    eventually(lambda: readyz(demo, "n2", "?service=git-upload-pack")[0] == 200, what="n2 serves")
     assert urllib.request.urlopen(f"{demo.nodes['n2'].http}/healthz", timeout=10).status == 200
     demo.stop()
     demo.start()  # with the node still drained
-    assert "drained" in readyz(demo, "n2")[1]
+    eventually(lambda: "drained" in readyz(demo, "n2")[1], what="n2 is still drained")
     demo.cli("node", "undrain", "n2", node="n1")
     eventually(lambda: readyz(demo, "n2")[0] == 200, what="n2 takes pushes again")

@@ -48,7 +48,7 @@ def test_the_last_node_serves_clones_until_a_majority_is_back(demo, work, tmp_pa
     assert git("rev-parse", "HEAD", cwd=tmp_path / "old").stdout.strip() == oid
     work.commit("second")
     assert work.git("push", demo.url("n3", PATH), "main", check=False).returncode != 0
-    assert readyz(demo, "n3", "?service=git-upload-pack") == 200
+    eventually(lambda: readyz(demo, "n3", "?service=git-upload-pack") == 200, what="n3 serves")
     assert readyz(demo, "n3") == 503, "a node that is cut off gets no pushes"
     health = json.loads(demo.cli("cluster", "health", "-o", "json", node="n3", check=False).stdout)
     served = {one["node"]: one for one in health["served"]}
@@ -72,7 +72,13 @@ def test_the_last_node_serves_clones_until_a_majority_is_back(demo, work, tmp_pa
         lambda: work.git("push", demo.url("n1", PATH), "main", check=False).returncode == 0,
         what="a majority takes pushes",
     )
-    assert clone(demo, "n3", tmp_path / "new") == ""
+
+    def clones_without_warning():
+        """A node that has missed the majority waits only half a second for it."""
+        shutil.rmtree(tmp_path / "new", ignore_errors=True)
+        return clone(demo, "n3", tmp_path / "new") == ""
+
+    eventually(clones_without_warning)
     assert git("rev-parse", "HEAD", cwd=tmp_path / "new").stdout.strip() == work.head()
 
 

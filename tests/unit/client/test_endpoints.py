@@ -8,7 +8,6 @@ import ipaddress
 import socket
 import ssl
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -111,8 +110,19 @@ def answering(greeting: bytes, answer: bytes, context: ssl.SSLContext | None) ->
     thread.join()
 
 
+@pytest.fixture
+def endless_s(monkeypatch: pytest.MonkeyPatch) -> float:
+    """A timeout far above pytest's own, so a client that waits it out fails the test."""
+    day_s = 86_400.0
+    monkeypatch.setattr("quorepo.rpc.cli.client._CONNECT_TIMEOUT_S_MAX", day_s)
+    monkeypatch.setattr("quorepo.rpc.cli.client._WHY_TIMEOUT_S", day_s)
+    return day_s
+
+
 @pytest.mark.parametrize("protocol", ["http", "https", "ssh"])
-def test_the_port_of_git_is_called_that_at_once(protocol: str, tmp_path: Path) -> None:
+def test_the_port_of_git_is_called_that_at_once(
+    protocol: str, tmp_path: Path, endless_s: float
+) -> None:
     ca_file, context = None, None
     if protocol == "https":
         ca = authority()
@@ -124,26 +134,29 @@ def test_the_port_of_git_is_called_that_at_once(protocol: str, tmp_path: Path) -
     greeting = b"SSH-2.0-quorepo\r\n" if protocol == "ssh" else b""
     answer = b"" if protocol == "ssh" else b"HTTP/1.1 400 Bad Request\r\nContent-Length: 0\r\n\r\n"
     with answering(greeting, answer, context) as address:
-        run, started = runner(tmp_path, address), time.monotonic()
+        run = runner(tmp_path, address)
         options = () if ca_file is None else ("--ca-file", str(ca_file))
         for command in ("status",), ("repo", "list"), ("ref", "list", "a"):
-            result = run(*command, *options)
+            result = run(*command, *options, f"--timeout={endless_s}")
             assert result.exit_code == 3
             assert f"{address} is git's port" in result.stderr
             assert "the API is there" in result.stderr
-        assert time.monotonic() - started < 10, "each of them would wait for 15 s"
 
 
-def test_nobody_there_is_said_at_once(tmp_path: Path) -> None:
-    started = time.monotonic()
-    with (
-        quorepo.Client(["127.0.0.1:1", "127.0.0.1:2"], token=TOKEN) as client,
-        pytest.raises(errors.Unavailable, match="nothing was changed"),
-    ):
-        client.repositories.get("a")
-    assert runner(tmp_path, "127.0.0.1:1")("ref", "list", "a").exit_code == 3
-    assert runner(tmp_path, "127.0.0.1:1")("status").exit_code == 3
-    assert time.monotonic() - started < 10, "they would wait for 30, 15 and 5 s"
+def test_nobody_there_is_said_at_once(tmp_path: Path, endless_s: float) -> None:
+    with socket.socket() as one, socket.socket() as other:
+        addresses = []
+        for refusing in one, other:
+            refusing.bind(("127.0.0.1", 0))
+            addresses.append(f"127.0.0.1:{refusing.getsockname()[1]}")
+        with (
+            quorepo.Client(addresses, token=TOKEN, timeout_s=endless_s) as client,
+            pytest.raises(errors.Unavailable, match="nothing was changed"),
+        ):
+            client.repositories.get("a")
+        run = runner(tmp_path, addresses[0])
+        for command in ("ref", "list", "a"), ("status",):
+            assert run(*command, f"--timeout={endless_s}").exit_code == 3
 
 
 def test_a_node_without_a_majority_leads_to_the_health_of_the_cluster(tmp_path: Path) -> None:

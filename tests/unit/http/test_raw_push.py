@@ -363,7 +363,8 @@ def test_slow_verification_is_told_while_it_runs(
     with concurrent.futures.ThreadPoolExecutor() as threads:
         loud = threads.submit(push, server, path, GOOD)
         silent = threads.submit(push, server, path + "-quiet", quiet + pack(blob_entry(BLOB)))
-        assert loud.result().bands()[2] == b"Checking objects: 50% (1/2)\r"
+        assert loud.result().bands()[2].startswith(b"Checking objects: 50% (1/2)\r")
+        assert loud.result().bands()[2].count(b"50% (1/2)") == 1
         assert loud.result().report() == ["unpack ok", f"ok {TAG_REF}"]
         assert 2 not in silent.result().bands()
 

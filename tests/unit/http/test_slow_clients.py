@@ -117,11 +117,12 @@ def test_answers_in_files_leave_the_reserve_and_other_reads_go_on(
 ) -> None:
     oid = work.commit("large", {"noise": os.urandom(3 * MIB), "small": b"x"})
     work.git("push", "--quiet", stored.url(path), "main")
-    kept = ask(stored, path, oid, "filter blob:limit=9m").body
-    assert len(kept) > 3 * MIB
+    kept = ask(stored, path, oid, "filter blob:limit=9m")
+    assert len(kept.bands()[1]) > 3 * MIB
     request.getfixturevalue("full")
     stored.edge.small_replies = SmallReplies(0)
-    assert ask(stored, path, oid, "filter blob:limit=9m").body == kept, "it is there already"
+    again = ask(stored, path, oid, "filter blob:limit=9m")
+    assert again.without_progress() == kept.without_progress(), "it is there already"
     refused = ask(stored, path, oid).bands()
     assert 1 not in refused
     assert RESERVE_KEY.encode() in refused[3]

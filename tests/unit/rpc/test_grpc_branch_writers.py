@@ -13,10 +13,10 @@ from typing import Any
 
 import grpc
 import pytest
-from support.edge import TOKEN, edge_config
+from support.edge import edge_config
 from support.git import WorkTree, refs_of
 from support.grpc_api import Api, Refused, push_history, serving_api
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.grpc.grpc_server import GrpcServer
@@ -163,16 +163,17 @@ def test_a_repeat_goes_on_after_the_attempts_on_record(
 ) -> None:
     request_id = uuid.uuid4()
     attempts = rival(request_id, times=1_000_000)
-    with pytest.raises(grpc.RpcError) as caught:
-        api.operations.CommitFiles(
-            iter([request(pushed, "late", request_id=str(request_id))]),
-            timeout=2, metadata=(("authorization", f"Bearer {TOKEN}"),),
-        )  # fmt: skip
-    refusal = Refused(caught.value)
+    with pytest.MonkeyPatch.context() as patch, ThreadPoolExecutor(1) as writer:
+        losing = writer.submit(commit, api, pushed, "late", request_id=str(request_id))
+        eventually(lambda: len(attempts) > 1, what="a second attempt")
+        # From now on the call's deadline is too near for another attempt. A short deadline would
+        # race with the answer.
+        patch.setattr("quorepo.rpc.writes.server_commits._TIME_LEFT_S_MIN", 2 * PATIENCE_S)
+        refusal = losing.exception()
+    assert isinstance(refusal, Refused)
     assert (refusal.code, refusal.info.metadata["conclusion"]) == ("UNAVAILABLE", "rejected")
     assert "nothing was changed" in refusal.text
     lost = list(attempts)
-    assert len(lost) > 1
     attempts = rival(request_id, times=0)
     commit(api, pushed, "late", request_id=str(request_id))
     assert len(attempts) == 1
