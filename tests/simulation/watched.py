@@ -1,18 +1,17 @@
 """The product's journal and host, which here report their actions to the rules.
 
 They also skip work that costs time and tests nothing here: encoding messages in most schedules
-(`lean`), locking the inbox, and publishing the status.
+(`lean`), and publishing the status.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, cast
 
 from quorepo.cluster.raft.engine import Node as RaftNode
 from quorepo.cluster.raft.host import RaftHost, StatusBoard
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.raft.poller import Stoppable
 
 if TYPE_CHECKING:
     from simulation.node import Node
@@ -73,11 +72,6 @@ class WatchedHost(RaftHost):
         """Once it is made."""
         self.node, self.lean = node, lean
         self._status = cast(StatusBoard, _NoStatus())
-
-    def _post(
-        self, action: Callable[..., None], *arguments: Any, waiter: Stoppable | None = None
-    ) -> None:
-        self._inbox.work.append((action, arguments, waiter))
 
     def _flush(self) -> None:
         if self._outbox:
