@@ -34,8 +34,8 @@ with `fsGroup`) and systemd (`LoadCredential`) hand them out.
 
 A running node looks at the file every five seconds and takes `[git.fsck]` from it, for the pushes
 that follow. Other changes take effect at the next start; the log line `configuration file
-changed` names it as `needs_restart`. If the file is invalid, the node keeps its settings, logs the
-problem and raises the alert `QuorepoConfigurationWrong`.
+changed` names them as `needs_restart`. If the file is invalid, the node keeps its settings, logs
+the problem and raises the alert `QuorepoConfigurationWrong`.
 
 An environment variable overrides the file: `QUOREPO_STORAGE__RESERVE_BYTES=0` is `reserve_bytes` of
 `[storage]`, `QUOREPO_CLUSTER__TLS__CA_FILE=/etc/quorepo/ca.pem` is `ca_file` of `[cluster.tls]`.

@@ -150,11 +150,11 @@ def tls_problem(peer: PeerAddress, details: str) -> str:
     if "Hostname Verification Check failed" in details:
         if not peer.node:
             return (
-                f"whoever listens at {peer.address} has a certificate of no member, or of an old "
+                f"the listener at {peer.address} has a certificate of no member, or of an old "
                 "one; renew it there with `quorepo certificate renew`"
             )
         return (
-            f"whoever listens at {peer.address} has no certificate of node {peer.node!r}; "
+            f"the listener at {peer.address} has no certificate of node {peer.node!r}; "
             "correct cluster.peers or the certificate there"
         )
     if (found := _HANDSHAKE.search(details)) is not None:
