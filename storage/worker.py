@@ -2,25 +2,17 @@
 
     python -m quorepo.storage.worker <process id of the parent> <log level>
 
-Owns the process: its limits, its pipes, and what becomes of an exception. Frames (job_frames.py)
-come in on standard input and go out on what was standard output:
+Owns the process: its limits, its pipes, and what becomes of an exception. The messages of
+storage/workers/jobs.py come in on standard input and go out on what was standard output.
 
-    in     {"limits": {…}}                                once, first
-    out    {"kind": "ready"}
-    in     {"job": name, "arguments": {…}}
-    out    {"kind": "progress", "message": "…"}            any number
-    out    {"kind": "result", "result": {…}, "retire": false}
-    out    {"kind": "error", "class": "CorruptPack", "message": …, "next_step": …, "metadata": {…},
-            "retire": false}
-
-A worker that says "retire" ends by itself: its memory is used up. Must not know what a job does
-(jobs.py). Whatever a hostile pack makes happen here ends in an error frame or in the death of
-this process, and both are a clean refusal of that one job (worker_pool.py).
+Must not know what a job does. A hostile pack can cause an error or kill this process; the pool
+turns both into a refusal of that one job.
 """
 
 from __future__ import annotations
 
 import ctypes
+import importlib
 import logging
 import os
 import resource
@@ -29,21 +21,35 @@ import signal
 import sys
 import time
 from collections.abc import Iterator
-from typing import IO, Any, Final, cast
+from typing import IO, Final, cast
+
+from msgspec import Raw
 
 from quorepo.storage.errors import CorruptPack, FatalError, LimitExceeded, QuorepoError
 from quorepo.storage.garbage import spare_what_stays
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
-from quorepo.storage.workers.job_frames import encode_frame, read_frame
-from quorepo.storage.workers.jobs import preload, run_job
+from quorepo.storage.workers.job_frames import framed, read_body, read_frame
+from quorepo.storage.workers.jobs import (
+    Failed,
+    Finished,
+    JobContext,
+    Order,
+    Progressed,
+    Ready,
+    Report,
+    decode,
+    encode,
+)
 
 __all__ = ["EXIT_OUT_OF_MEMORY", "INTERNAL_ERROR", "main", "out_of_memory"]
 
 EXIT_OUT_OF_MEMORY: Final = 77
 INTERNAL_ERROR: Final = "InternalError"  # the class name of what is no QuorepoError
 
+# The first push or fetch must not wait for an import.
+_PRELOADED: Final = ("quorepo.storage.verify.ingest_job", "quorepo.storage.git.fetch_jobs")
 _NICE: Final = 10
 _PR_SET_PDEATHSIG: Final = 1
 
@@ -58,12 +64,13 @@ def main() -> int:
     first = read_frame(requests)
     if first is None:
         return 0
-    limits = StorageLimits.model_validate(first["limits"])
+    limits = StorageLimits.model_validate(first)
     _apply_limits(limits)
     configure_process_cache(limits.open_packs_max, limits.worker_cache_bytes_max)
-    preload()
+    for module in _PRELOADED:
+        importlib.import_module(module)
     spare_what_stays()
-    _send(answers, {"kind": "ready"})
+    _send(answers, Ready())
     try:
         return _serve(requests, answers, limits)
     except MemoryError:
@@ -71,16 +78,16 @@ def main() -> int:
 
 
 def _serve(requests: IO[bytes], answers: IO[bytes], limits: StorageLimits) -> int:
-    for request in _each(requests):
-        answer = _answer(request, limits, answers)
+    for order, body in _each(requests):
+        answer = _answer(order, body, limits, answers)
         _send(answers, answer)
-        if answer["retire"]:
+        if answer.retire:
             break
     return 0
 
 
-def _each(requests: IO[bytes]) -> Iterator[dict[str, Any]]:
-    """As they come. Between them, and while there are none, packs that were removed are closed."""
+def _each(requests: IO[bytes]) -> Iterator[tuple[bytes, bytes]]:
+    """Yields each order with its job. Closes removed packs between jobs and while idle."""
     look_at = time.monotonic() + REMOVED_PACKS_S
     while True:
         left_s = look_at - time.monotonic()
@@ -88,9 +95,10 @@ def _each(requests: IO[bytes]) -> Iterator[dict[str, Any]]:
             process_cache().let_removed_go()
             look_at = time.monotonic() + REMOVED_PACKS_S
         elif select.select([requests], [], [], left_s)[0]:
-            if (request := read_frame(requests)) is None:
+            order, body = read_body(requests), read_body(requests)
+            if order is None or body is None:
                 return
-            yield request
+            yield order, body
 
 
 def out_of_memory(job: str) -> QuorepoError:
@@ -101,57 +109,55 @@ def out_of_memory(job: str) -> QuorepoError:
     return LimitExceeded(f"job {job!r} needs more memory than {limit}", limit=limit)
 
 
-def _answer(request: dict[str, Any], limits: StorageLimits, answers: IO[bytes]) -> dict[str, Any]:
+def _answer(
+    header: bytes, body: bytes, limits: StorageLimits, answers: IO[bytes]
+) -> Finished | Failed:
     """Does one job; returns the frame to send."""
-    job = str(request["job"])
+    name = "unknown"
 
     def progress(message: str) -> None:
-        _send(answers, {"kind": "progress", "message": message})
+        _send(answers, Progressed(message))
 
     try:
-        result = run_job(job, request["arguments"], limits, progress)
-        retire = _data_bytes() > limits.worker_memory_bytes_max // 2
-        return {"kind": "result", "result": result, "retire": retire}
+        order: Order = decode(header, Order)
+        job = order.decode_job(body)
+        name = job.name
+        result = encode(job.run(JobContext(order.repository, limits, progress)))
+        return Finished(Raw(result), retire=_data_bytes() > limits.worker_memory_bytes_max // 2)
     except QuorepoError as error:
         return _error_frame(error)
     except MemoryError:
         # What filled the memory may still be referenced from somewhere: start afresh.
-        return _error_frame(out_of_memory(job), retire=True)
+        return _error_frame(out_of_memory(name), retire=True)
     except FatalError:
         raise
     except BaseException as error:  # noqa: BLE001  whatever it was, it ends this job only
-        return _unexpected(job, error)
+        return _unexpected(name, error)
 
 
-def _unexpected(job: str, error: BaseException) -> dict[str, Any]:
+def _unexpected(job: str, error: BaseException) -> Failed:
     """The frame for an exception that no job should let through."""
     logger.error("job failed", exc_info=error, extra={"fields": {"job": job}})
     if type(error).__name__ == "PanicException" and job == "ingest":
         # pyo3's, derived from BaseException: native code gave up on what the pack holds.
         return _error_frame(CorruptPack("pack is corrupted (its deltas cannot be decoded)"))
-    return {
-        "kind": "error",
-        "class": INTERNAL_ERROR,
-        "message": f"{type(error).__name__}: {error}",
-        "next_step": "",
-        "metadata": {},
-        "retire": False,
-    }
+    return Failed(INTERNAL_ERROR, _text(f"{type(error).__name__}: {error}"), "", {}, retire=False)
 
 
-def _error_frame(error: QuorepoError, *, retire: bool = False) -> dict[str, Any]:
-    return {
-        "kind": "error",
-        "class": type(error).__name__,
-        "message": error.message,
-        "next_step": error.next_step,
-        "metadata": error.metadata,
-        "retire": retire,
-    }
+def _error_frame(error: QuorepoError, *, retire: bool = False) -> Failed:
+    metadata = {key: _text(value) for key, value in error.metadata.items()}
+    return Failed(
+        type(error).__name__, _text(error.message), _text(error.next_step), metadata, retire
+    )
 
 
-def _send(answers: IO[bytes], frame: dict[str, Any]) -> None:
-    answers.write(encode_frame(frame))
+def _text(value: object) -> str:
+    """Valid Unicode: an error may quote a file name that is not UTF-8."""
+    return str(value).encode("utf-8", "backslashreplace").decode()
+
+
+def _send(answers: IO[bytes], report: Report) -> None:
+    answers.writelines(framed(encode(report)))
     answers.flush()
 
 

@@ -21,8 +21,8 @@ import dataclasses
 import hashlib
 import logging
 import time
-from collections.abc import Mapping, Sequence
-from typing import Any, Protocol
+from collections.abc import AsyncIterator, Mapping, Sequence
+from typing import Protocol
 
 from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.state.commands import check_command
@@ -34,7 +34,13 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import CorruptPack, InvalidArgument, QuorepoError, Unavailable
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
-from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.packs.pack_set import PackSetDescription, describe
+from quorepo.storage.upkeep.replacement import NewPack
+from quorepo.storage.upkeep.upkeep_jobs import (
+    CheckPruneAgain,
+    CheckReplacement,
+    Retain,
+)
 from quorepo.storage.workers.kept_worker import KeptWorker
 from quorepo.storage.workers.worker_pool import WorkerPool
 
@@ -177,7 +183,7 @@ class ReplacementChecks:
                 outcome = await self._check_prune(group, body, key[2], ahead)
             else:
                 present = [digest for digest in body.removed if digest not in key[2]]
-                await self._compare(group, body, key[2], present, {})
+                await self._compare(group, body, key[2], present, None)
                 outcome = "passed"
             self._passed[key] = None
             while len(self._passed) > _PASSED_MAX:
@@ -216,7 +222,7 @@ class ReplacementChecks:
         body: Replacement,
         absent: tuple[bytes, ...],
         digests: Sequence[bytes],
-        retain: Mapping[str, Any],
+        retain: Retain | None,
     ) -> None:
         """Every object of the new packs is read, and their ids compared with those of the old ones;
         `digests` are the packs in which a prune follows what it retains.
@@ -224,17 +230,18 @@ class ReplacementChecks:
         repository = self._describe(group, body, digests)
         if coming := [d for d in absent if self._held.is_expected(group, d)]:
             raise Unavailable(f"pack {coming[0].hex()} is in the log, and not applied here yet")
-        question = {
-            "repository": repository,
-            "merge": [digest.hex() for digest in body.removed if digest not in absent],
-            "added": [[pack.digest.hex(), pack.index_digest.hex()] for pack in body.added],
-            "complete": not absent,
-            **retain,
-        }
+        job = CheckReplacement(
+            old=frozenset(body.removed).difference(absent),
+            added=[NewPack(pack.digest, pack.index_digest) for pack in body.added],
+            complete=not absent,
+            retain=retain,
+        )
         async with self._one_at_a_time, self._worker() as pool:
-            await pool.run("check_replacement", question, self._limits.worker_timeout_s)
+            await pool.run(job, repository, self._limits.worker_timeout_s)
 
-    def _describe(self, group: int, body: Replacement, digests: Sequence[bytes]) -> dict[str, Any]:
+    def _describe(
+        self, group: int, body: Replacement, digests: Sequence[bytes]
+    ) -> PackSetDescription:
         object_format = object_format_of(body.object_format)
         layout = self._layouts.get(group)
         if object_format is None or layout is None:
@@ -277,8 +284,8 @@ class ReplacementChecks:
                 # One that goes and is not here must not count as one that stays: its dead objects
                 # would need what goes with the others.
                 here = sorted(packs.difference(absent))
-                retain = await asyncio.to_thread(roots.retained)
-                await self._compare(group, body, absent, here, {"retain": retain})
+                retain = Retain(roots.tips, roots.recent)
+                await self._compare(group, body, absent, here, retain)
                 if ahead:  # the next attempt may hold up this node's log as long as it is checked
                     await self._short_checks.start()
         except CorruptPack:
@@ -299,14 +306,10 @@ class ReplacementChecks:
         new = [digest for digest in news.packs if digest not in proof.packs]
         if not new and not news.roots:
             return
-        question = {
-            "repository": self._describe(group, body, news.packs),
-            "merge": [digest.hex() for digest in body.removed],
-            "added": [pack.digest.hex() for pack in body.added],
-            "packs": [digest.hex() for digest in new],
-            "roots": [oid.hex() for oid in news.roots],
-        }
-        await self._short_checks.run("check_prune_again", question, self._limits.worker_timeout_s)
+        repository = self._describe(group, body, news.packs)
+        added = [pack.digest for pack in body.added]
+        job = CheckPruneAgain(frozenset(body.removed), added, frozenset(new), news.roots)
+        await self._short_checks.run(job, repository, self._limits.worker_timeout_s)
 
     async def _news(self, group: int, body: log_pb2.Prune, since: int) -> PruneNews:
         """What came after revision `since`, at the revision that the prune was computed from or a
@@ -324,7 +327,7 @@ class ReplacementChecks:
             await asyncio.sleep(_REVISION_POLL_S)
 
     @contextlib.asynccontextmanager
-    async def _worker(self) -> Any:
+    async def _worker(self) -> AsyncIterator[WorkerPool]:
         pool = WorkerPool(1, self._limits, 1)
         try:
             await pool.start()

@@ -67,13 +67,6 @@ class PruneRoots:
     recent: tuple[bytes, ...]  # what refs pointed to after the time that was asked for
     packs: tuple[PackRow, ...]  # the oldest first
 
-    def retained(self) -> dict[str, list[str]]:
-        """The ids as a worker is told them. Takes a second for a few million refs."""
-        return {
-            "tips": [oid.hex() for oid in self.tips],
-            "recent": [oid.hex() for oid in self.recent],
-        }
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PruneNews:

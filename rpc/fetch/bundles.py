@@ -17,12 +17,14 @@ import hmac
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
-from typing import Any
 from urllib.parse import urlencode
 
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import DamagedPack, NotFound, PermissionDenied
+from quorepo.storage.git.fetch_jobs import (
+    FindBundle,
+)
 
 __all__ = ["SUFFIX", "BundleFile", "bundle_uri", "open_bundle"]
 
@@ -106,17 +108,12 @@ async def open_bundle(
 
 async def _offered(edge: EdgeContext, view: RepositoryView) -> tuple[str, BundleFile] | None:
     """The digest of the pack that is offered now, and the file."""
-
-    def prepare() -> dict[str, Any]:
-        return {"repository": view.describe(), "tips": view.git_view().tips_in_hex()}
-
     with edge.fetch_slots.take():
-        arguments = await edge.reads.in_thread(prepare)
-        answer = await edge.workers.run("bundle", arguments, edge.config.limits.worker_timeout_s)
-    if not answer:
+        job = FindBundle(await edge.reads.in_thread(lambda: view.git_view().tips()))
+        found = await edge.workers.run(job, view.describe(), edge.config.limits.worker_timeout_s)
+    if found is None:
         return None
-    header = answer["header"].encode("ascii")
-    return answer["pack"], BundleFile(header, Path(answer["path"]), answer["pack_bytes"])
+    return found.digest.hex(), BundleFile(found.header, found.path, found.pack_bytes)
 
 
 def _sign(edge: EdgeContext, view: RepositoryView, digest: str, expires_s: int) -> str:

@@ -17,9 +17,9 @@ from __future__ import annotations
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.bundles import bundle_uri
@@ -48,6 +48,12 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.git.fetch_answer import KEEPALIVE
+from quorepo.storage.git.fetch_jobs import (
+    BuildPack,
+    BuiltPack,
+    Negotiate,
+    ObjectSizes,
+)
 from quorepo.storage.git.negotiation import negotiate_at_once
 from quorepo.storage.git.small_fetch import small_pack
 from quorepo.storage.git.upload_pack import (
@@ -60,13 +66,12 @@ from quorepo.storage.git.upload_pack import (
     bundle_uri_answer,
     error_frames,
     error_packet,
+    excluded_tips,
     fetch_epilogue,
     fetch_preamble,
     included_tags,
-    job_arguments,
     ls_refs,
     object_info_answer,
-    object_info_arguments,
     pack_frames,
     parse_v0_request,
     parse_v2_request,
@@ -78,6 +83,7 @@ from quorepo.storage.git.upload_pack import (
 )
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.workers.jobs import Job
 
 __all__ = ["upload_pack"]
 
@@ -186,21 +192,12 @@ async def _ls_refs(edge: EdgeContext, request: LsRefsRequest, view: RepositoryVi
 async def _object_info(
     edge: EdgeContext, request: ObjectInfoRequest, view: RepositoryView
 ) -> bytes:
-    def prepare() -> dict[str, Any]:
-        arguments = object_info_arguments(request, view.git_view())
-        return {**arguments, "repository": view.describe()}
-
     with edge.fetch_slots.take():
-        arguments = await edge.reads.in_thread(prepare)
-        answer = await edge.workers.run(
-            "object_info", arguments, edge.config.limits.worker_timeout_s
+        tips = await edge.reads.in_thread(lambda: view.git_view().tips())
+        sizes = await edge.workers.run(
+            ObjectSizes(request.oids, tips), view.describe(), edge.config.limits.worker_timeout_s
         )
-    return object_info_answer(request, answer["sizes"])
-
-
-def _arguments(request: FetchRequest, view: RepositoryView) -> dict[str, Any]:
-    """What both jobs of a fetch need. Reads packs: call it off the event loop."""
-    return {**job_arguments(request, view.git_view()), "repository": view.describe()}
+    return object_info_answer(request, sizes)
 
 
 def _silence(_text: str) -> None:
@@ -401,21 +398,17 @@ class _Fetch:
             seen = view_digest(view)
             return seen, negotiation_key(seen, request)
 
-        def find() -> Negotiation | dict[str, Any]:
-            tips = [bytes.fromhex(tip) for tip in view.git_view().tips_in_hex()]
-            found = negotiate_at_once(view.packs, request, [*tips, *former])
-            if found is not None:
-                return found
-            arguments = _arguments(request, view)
-            arguments["tips"] = [*arguments["tips"], *(oid.hex() for oid in former)]
-            return arguments
+        def find() -> Negotiation | Negotiate:
+            refs = view.git_view()
+            tips = [*refs.tips(), *former]
+            found = negotiate_at_once(view.packs, request, tips)
+            return found or Negotiate(request, tips, excluded_tips(request, refs))
 
         async def ask() -> Negotiation:
             found = await self._off_loop(find)
             if isinstance(found, Negotiation):
                 return found
-            answer = await self._run("negotiate", found, _silence)
-            return await self._off_loop(lambda: Negotiation.from_json(answer))
+            return await self._run(found, view, _silence)
 
         seen, key = await self._off_loop(keys)
         return seen, await self._edge.fetch_cache.negotiation(key, ask)
@@ -431,13 +424,15 @@ class _Fetch:
         """The finished answer, while the client is told of the work on it."""
         request, view = self._request, self._view
 
-        async def build(out: Path, tell: Tell) -> Mapping[str, Any]:
-            arguments = await self._off_loop(
-                lambda: {**_arguments(request, view), "negotiation": negotiation.to_json()}
-            )
-            arguments |= {"out": str(out), "by_reference": True}
+        def prepare(out: Path) -> BuildPack:
+            refs = view.git_view()
+            tags = included_tags(request, refs)
+            return BuildPack(request, negotiation, refs.tips(), tags, out, by_reference=True)
+
+        async def build(out: Path, tell: Tell) -> BuiltPack:
+            job = await self._off_loop(lambda: prepare(out))
             with self._edge.metrics.build_seconds.time():
-                work = self._run("build_pack", arguments, tell)
+                work = self._run(job, view, tell)
                 return await self._edge.fetch_cache.within_reserve(self._edge.disk, out, work)
 
         keepalive = KEEPALIVE if request.side_band else b""
@@ -452,11 +447,11 @@ class _Fetch:
                 lambda text: alive.say(progress_frames(request, text)),
             )
 
-    async def _run(self, job: str, arguments: Mapping[str, Any], tell: Tell) -> dict[str, Any]:
+    async def _run(self, job: Job[_T], view: RepositoryView, tell: Tell) -> _T:
         # Only those who need a worker take a slot: a hundred clients may wait for one build.
         with self._edge.fetch_slots.take():
             return await self._edge.workers.run(
-                job, arguments, self._edge.config.limits.worker_timeout_s, tell
+                job, view.describe(), self._edge.config.limits.worker_timeout_s, tell
             )
 
     async def _tell(self, message: str) -> None:

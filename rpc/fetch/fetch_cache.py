@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
 from io import FileIO
 from pathlib import Path
@@ -24,13 +24,16 @@ from quorepo.rpc.fetch.fetch_files import FetchFiles
 from quorepo.rpc.shared_calls import SharedCalls, Tell
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
+from quorepo.storage.git.fetch_jobs import (
+    BuiltPack,
+)
 from quorepo.storage.git.fetch_request import Negotiation
 from quorepo.storage.objectformat import ObjectFormat
 
 __all__ = ["Answer", "Build", "FetchCache"]
 
 # Makes the answer in the new file, if one is needed, and returns the job's result.
-Build = Callable[[Path, Tell], Awaitable[Mapping[str, Any]]]
+Build = Callable[[Path, Tell], Awaitable[BuiltPack]]
 
 _READ_BYTES = 1 << 20
 _ANSWERS_MAX = 100_000
@@ -213,16 +216,15 @@ class FetchCache:
                 file.unlink(missing_ok=True)
                 await asyncio.sleep(_LOOK_INTERVAL_S)  # until the room that was made is seen
                 result = await build(file, tell)
-            parts = tuple((Path(path), start, end) for path, start, end in result["parts"])
-            own = any(path == file for path, _, _ in parts)
+            own = any(path == file for path, _, _ in result.parts)
             answer = Answer(
-                result["pack_bytes"],
-                result["objects"],
-                parts,
+                result.pack_bytes,
+                result.objects,
+                result.parts,
                 file,
                 file.stat().st_size if own else 0,
                 object_format,
-                result["is_sealed"],
+                result.is_sealed,
             )
         except BaseException:
             file.unlink(missing_ok=True)

@@ -7,11 +7,11 @@ a client may see is part of every key, so nothing is shown to a client that may 
 from __future__ import annotations
 
 import hashlib
-import json
 from collections.abc import Iterable
 
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.workers.jobs import encode
 
 __all__ = ["answer_key", "has_digest", "is_at_hand", "negotiation_key", "view_digest"]
 
@@ -23,6 +23,7 @@ _DIGEST = "digest"
 
 # What changes only how an answer is framed or spoken of.
 _FORM = ("agent", "no_progress", "side_band", "thin_pack", "ofs_delta", "include_tag")
+_UNREAD_BY_WORKERS = ("session_id", "sideband_all", "want_refs", "wanted_refs")
 
 
 def view_digest(view: RepositoryView) -> bytes:
@@ -55,19 +56,19 @@ def is_at_hand(view: RepositoryView, request: FetchRequest) -> bool:
 
 def negotiation_key(view: bytes, request: FetchRequest) -> bytes:
     """`view` is a `view_digest`."""
-    fields = {name: value for name, value in request.to_json().items() if name not in _FORM}
-    return _digest([b"negotiation", view, json.dumps(fields, sort_keys=True).encode()])
+    ignored = _FORM + _UNREAD_BY_WORKERS
+    fields = {name: value for name, value in vars(request).items() if name not in ignored}
+    return _digest([b"negotiation", view, encode(fields)])
 
 
 def answer_key(view: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
     """Of the pack. The haves count only as far as they are common."""
-    bounds = request.filter.to_json() if request.filter else None
-    form = [request.ofs_delta, request.thin_pack, request.include_tag, bounds]
+    form = [request.ofs_delta, request.thin_pack, request.include_tag, request.filter]
     return _digest(
         [
             b"answer",
             view,
-            json.dumps(form, sort_keys=True).encode(),
+            encode(form),
             *_sorted(request.wants),
             *_sorted(request.client_shallow),
             *_sorted(negotiation.common),

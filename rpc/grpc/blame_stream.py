@@ -7,9 +7,10 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any
 
 from quorepo.rpc.grpc.message_groups import Group
+from quorepo.storage.history.blame import BlamedLines
+from quorepo.storage.history.streams import BlameHeader, BlameHunk, Part
 from quorepo.v1 import commit_pb2, common_pb2
 
 __all__ = ["blame_messages"]
@@ -17,30 +18,32 @@ __all__ = ["blame_messages"]
 _COMMITS_PER_LOOK = 100  # read at a time
 
 _Response = commit_pb2.BlameResponse
-ReadCommits = Callable[[Sequence[str]], Awaitable[Sequence[commit_pb2.Commit]]]
+ReadCommits = Callable[[Sequence[bytes]], Awaitable[Sequence[commit_pb2.Commit]]]
 
 
 async def blame_messages(
-    parts: AsyncGenerator[dict[str, Any] | bytes, None],
+    parts: AsyncGenerator[Part, None],
     revision: common_pb2.Revision,
     read_commits: ReadCommits,
     grouped: bool,
 ) -> AsyncIterator[_Response]:
     """The header, hunks, the trailer; a commit comes with the first hunk that it explains."""
-    told: Any = await anext(parts)
+    told = await anext(parts)
+    assert isinstance(told, BlameHeader)
     header = _Response.Header(
-        commit_oid=told["commit"],
-        blob_oid=told["blob"],
-        line_count=told["line_count"],
+        commit_oid=told.commit.hex(),
+        blob_oid=told.blob.hex(),
+        line_count=told.line_count,
         revision=revision,
     )
     stream = _Grouped(header) if grouped else _OneByOne(header)
     for message in stream.begin():
         yield message
     hunks = _Hunks(read_commits)
-    batch: list[Any] = []
+    batch: list[BlamedLines] = []
     async for part in parts:
-        batch.append(part)
+        assert isinstance(part, BlameHunk)
+        batch.append(part.lines)
         if len(batch) == _COMMITS_PER_LOOK:
             for hunk in await hunks.made_of(batch):
                 for message in stream.hunk(hunk):
@@ -58,27 +61,27 @@ class _Hunks:
     def __init__(self, read_commits: ReadCommits) -> None:
         self.digest = hashlib.sha256()
         self._read_commits = read_commits
-        self._sent: set[str] = set()
+        self._sent: set[bytes] = set()
 
-    async def made_of(self, batch: Sequence[dict[str, Any]]) -> list[_Response.Hunk]:
-        oids = dict.fromkeys(part["commit"] for part in batch)
+    async def made_of(self, batch: Sequence[BlamedLines]) -> list[_Response.Hunk]:
+        oids = dict.fromkeys(part.commit for part in batch)
         new = [oid for oid in oids if oid not in self._sent]
         commits = dict(zip(new, await self._read_commits(new), strict=True)) if new else {}
         self._sent.update(new)
         hunks = []
         lines = []
         for part in batch:
-            commit, first, count = part["commit"], part["first_line"], part["line_count"]
-            original = part["original_first_line"]
+            commit, first, count = part.commit.hex(), part.first_line, part.line_count
+            original = part.original_first_line
             lines.append(f"{commit} {first} {count} {original}\n")
             hunk = _Response.Hunk(
                 commit_oid=commit,
                 first_line=first,
                 line_count=count,
                 original_first_line=original,
-                original_path=bytes.fromhex(part["original_path"]),
-                commit=commits.pop(commit, None),
-                boundary=part["boundary"],
+                original_path=part.original_path,
+                commit=commits.pop(part.commit, None),
+                boundary=part.is_boundary,
             )
             hunks.append(hunk)
         self.digest.update("".join(lines).encode())

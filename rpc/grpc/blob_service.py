@@ -24,7 +24,9 @@ from quorepo.rpc.reads import objects
 from quorepo.rpc.reads.history import HistoryReads, tree_of
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
+from quorepo.storage.history import questions
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.questions import Page
 from quorepo.storage.packs.pack_set import BLOB
 from quorepo.v1 import blob_pb2, blob_pb2_grpc
 
@@ -163,20 +165,22 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         view = await open_page(self._edge, context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.Blobs:
             start.update(tree_start(history, view, request.commit, folder, token))
-            return {
-                "tree": start["tree"],
-                "folder": folder.hex(),
-                "after": start["after"],
-                "limit": size,
-                "lfs_only": request.lfs_pointers_only,
-            }
+            return questions.Blobs(
+                tree=bytes.fromhex(start["tree"]),
+                folder=folder,
+                after=bytes.fromhex(start["after"]),
+                limit=size,
+                lfs_only=request.lfs_pointers_only,
+            )
 
-        def finish(history: History, found: dict[str, Any]) -> blob_pb2.ListBlobsResponse:
-            blobs = [_blob_info(entry) for entry in found["entries"]]
+        def finish(
+            history: History, found: Page[questions.SizedBlob]
+        ) -> blob_pb2.ListBlobsResponse:
+            blobs = [_blob_info(entry) for entry in found.items]
             count = fitting(blobs)
-            more = found["more"] or count < len(blobs)
+            more = found.more or count < len(blobs)
             following = {**start, "after": blobs[count - 1].path.hex()} if more else {}
             return blob_pb2.ListBlobsResponse(
                 blobs=blobs[:count],
@@ -186,7 +190,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "blobs", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.Blobs, prepare, finish, timeout_s)
 
     async def _chunks(self, view: RepositoryView, oid: bytes, size: int) -> AsyncIterator[bytes]:
         large = self._large if size > _LARGE_BYTES else asyncio.Semaphore(1)
@@ -250,9 +254,9 @@ def _group(group: Group[_Response.Blob]) -> _Response:
     return _Response(group=_Response.BlobGroup(blobs=group.take()))
 
 
-def _blob_info(entry: list[Any]) -> blob_pb2.BlobInfo:
-    path, mode, oid, size, pointer = entry
-    info = blob_pb2.BlobInfo(path=bytes.fromhex(path), oid=oid, mode=mode, size=size)
-    if pointer:
-        info.lfs_pointer.oid_sha256, info.lfs_pointer.size = pointer
+def _blob_info(blob: questions.SizedBlob) -> blob_pb2.BlobInfo:
+    path, mode, oid = blob.entry
+    info = blob_pb2.BlobInfo(path=path, oid=oid.hex(), mode=mode, size=blob.size)
+    if blob.pointer:
+        info.lfs_pointer.oid_sha256, info.lfs_pointer.size = blob.pointer
     return info

@@ -10,7 +10,7 @@ from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.blame_stream import blame_messages
 from quorepo.rpc.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
-from quorepo.rpc.grpc.diff_service import diff_arguments
+from quorepo.rpc.grpc.diff_service import comparison_of
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
@@ -35,9 +35,13 @@ from quorepo.rpc.reads import objects
 from quorepo.rpc.reads.history import HistoryReads, commit_named, resolve, tree_of
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
+from quorepo.storage.history import questions, streams
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery
 from quorepo.storage.history.patterns import compile_pattern
+from quorepo.storage.history.questions import Page
+from quorepo.storage.history.search import Match
+from quorepo.storage.history.trees import Listed
 from quorepo.storage.packs.pack_set import BLOB, TAG, TREE, TYPE_NAMES
 from quorepo.storage.packs.patience import TooMuchWork
 from quorepo.v1 import commit_pb2, commit_pb2_grpc, diff_pb2
@@ -136,26 +140,23 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await open_page(self._edge, context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.Tree:
             start.update(tree_start(history, view, request.commit, folder, token))
             if request.with_last_commit and not start["commit"]:
                 raise InvalidArgument("with_last_commit needs a commit, not the id of a tree")
-            return {
-                "tree": start["tree"],
-                "folder": folder.hex(),
-                "recursive": request.recursive,
-                "with_folders": request.with_folders,
-                "after": start["after"],
-                "limit": size,
-            }
+            return questions.Tree(
+                tree=bytes.fromhex(start["tree"]),
+                folder=folder,
+                recursive=request.recursive,
+                with_folders=request.with_folders,
+                after=bytes.fromhex(start["after"]),
+                limit=size,
+            )
 
-        def finish(history: History, found: dict[str, Any]) -> commit_pb2.ListTreeResponse:
-            entries = [
-                tree_entry_message(bytes.fromhex(path), mode, oid)
-                for path, mode, oid in found["entries"]
-            ]
+        def finish(history: History, found: Page[Listed]) -> commit_pb2.ListTreeResponse:
+            entries = [tree_entry_message(path, mode, oid) for path, mode, oid in found.items]
             count = fitting(entries)
-            more = found["more"] or count < len(entries)
+            more = found.more or count < len(entries)
             following = {**start, "after": entries[count - 1].path.hex()} if more else {}
             return commit_pb2.ListTreeResponse(
                 entries=entries[:count],
@@ -165,7 +166,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        response = await self._history.ask(view, "tree", prepare, finish, timeout_s)
+        response = await self._history.ask(view, questions.Tree, prepare, finish, timeout_s)
         if request.with_last_commit and response.entries:
             await self._add_last_commits(view, start["commit"], response, timeout_s)
         return response
@@ -187,7 +188,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             root = tree_of(history, view, request.commit, b"")[1]
             entry = objects.entry_at(history, root, request.path)
             response = commit_pb2.GetTreeEntryResponse(
-                entry=tree_entry_message(entry.path, entry.mode, entry.oid.hex()),
+                entry=tree_entry_message(entry.path, entry.mode, entry.oid),
                 revision=revision_message(view),
             )
             if entry.type in (BLOB, TREE):
@@ -218,7 +219,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await open_page(self._edge, context, request.repository, request.consistency, token)
         start: dict[str, Any] = {"offset": 0}
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.Log:
             if token is None:
                 tips, exclusions = _log_ends(history, view, request)
             else:
@@ -241,12 +242,12 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 topological=request.order == commit_pb2.COMMIT_ORDER_TOPOLOGICAL,
                 parents_max=request.parents_max,
             )
-            return {"query": query.to_json(), "offset": start["offset"], "limit": size}
+            return questions.Log(query=query, offset=start["offset"], limit=size)
 
-        def finish(history: History, found: dict[str, Any]) -> commit_pb2.ListCommitsResponse:
-            commits = commit_messages(view, found["oids"])
+        def finish(history: History, found: Page[bytes]) -> commit_pb2.ListCommitsResponse:
+            commits = commit_messages(view, found.items)
             count = fitting(commits)
-            more = found["more"] or count < len(commits)
+            more = found.more or count < len(commits)
             following = {**start, "offset": start["offset"] + count}
             return commit_pb2.ListCommitsResponse(
                 commits=commits[:count],
@@ -255,7 +256,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "log", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.Log, prepare, finish, timeout_s)
 
     async def CountCommits(
         self, request: commit_pb2.CountCommitsRequest, context: Context
@@ -266,7 +267,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         _check_count_max(request.count_max)
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.Count:
             tips, exclusions = _log_ends(history, view, request)
             query = LogQuery(
                 tuple(tips),
@@ -276,15 +277,13 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 until=request.until.seconds if request.HasField("until") else None,
                 first_parent=request.first_parent,
             )
-            return {"query": query.to_json(), "at_most": request.count_max}
+            return questions.Count(query=query, at_most=request.count_max)
 
-        def finish(history: History, found: dict[str, Any]) -> commit_pb2.CountCommitsResponse:
-            return commit_pb2.CountCommitsResponse(
-                count=found["count"], revision=revision_message(view)
-            )
+        def finish(history: History, found: int) -> commit_pb2.CountCommitsResponse:
+            return commit_pb2.CountCommitsResponse(count=found, revision=revision_message(view))
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "count", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.Count, prepare, finish, timeout_s)
 
     async def CountDivergingCommits(
         self, request: commit_pb2.CountDivergingCommitsRequest, context: Context
@@ -294,24 +293,24 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         _check_count_max(request.count_max)
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
-        def prepare(history: History) -> dict[str, Any]:
-            return {
-                "left": commit_named(history, view, request.left).hex(),
-                "right": commit_named(history, view, request.right).hex(),
-                "at_most": request.count_max,
-            }
+        def prepare(history: History) -> questions.Diverging:
+            return questions.Diverging(
+                left=commit_named(history, view, request.left),
+                right=commit_named(history, view, request.right),
+                at_most=request.count_max,
+            )
 
         def finish(
-            history: History, found: dict[str, Any]
+            history: History, found: tuple[int, int]
         ) -> commit_pb2.CountDivergingCommitsResponse:
             return commit_pb2.CountDivergingCommitsResponse(
-                left_count=found["left"],
-                right_count=found["right"],
+                left_count=found[0],
+                right_count=found[1],
                 revision=revision_message(view),
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "diverging", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.Diverging, prepare, finish, timeout_s)
 
     async def IsAncestor(
         self, request: commit_pb2.IsAncestorRequest, context: Context
@@ -320,19 +319,17 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self._edge.authenticator.authorize(caller(), "read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
-        def prepare(history: History) -> dict[str, Any]:
-            return {
-                "ancestor": commit_named(history, view, request.ancestor).hex(),
-                "descendant": commit_named(history, view, request.descendant).hex(),
-            }
-
-        def finish(history: History, found: dict[str, Any]) -> commit_pb2.IsAncestorResponse:
-            return commit_pb2.IsAncestorResponse(
-                is_ancestor=found["is_ancestor"], revision=revision_message(view)
+        def prepare(history: History) -> questions.IsAncestor:
+            return questions.IsAncestor(
+                ancestor=commit_named(history, view, request.ancestor),
+                descendant=commit_named(history, view, request.descendant),
             )
 
+        def finish(history: History, found: bool) -> commit_pb2.IsAncestorResponse:
+            return commit_pb2.IsAncestorResponse(is_ancestor=found, revision=revision_message(view))
+
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "is_ancestor", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.IsAncestor, prepare, finish, timeout_s)
 
     async def GetLastCommitForPath(
         self, request: commit_pb2.GetLastCommitForPathRequest, context: Context
@@ -342,25 +339,23 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         path = objects.normal_path(request.path)
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.LastCommits:
             tip = commit_named(history, view, request.commit)
-            if path:
-                return {"tip": tip.hex(), "paths": [path.hex()]}
-            return {"tip": tip.hex(), "paths": []}
+            return questions.LastCommits(tip, [path] if path else [])
 
         def finish(
-            history: History, found: dict[str, Any]
+            history: History, found: list[bytes | None]
         ) -> commit_pb2.GetLastCommitForPathResponse:
-            oids = [oid for oid in found["oids"] if oid]
+            oids = [oid for oid in found if oid]
             if not path:
-                oids = [commit_named(history, view, request.commit).hex()]
+                oids = [commit_named(history, view, request.commit)]
             commits = commit_messages(view, oids)
             return commit_pb2.GetLastCommitForPathResponse(
                 commit=commits[0] if commits else None, revision=revision_message(view)
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "last_commits", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.LastCommits, prepare, finish, timeout_s)
 
     async def Blame(
         self, request: commit_pb2.BlameRequest, context: Context
@@ -375,30 +370,30 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> streams.Blame:
             commit = commit_named(history, view, request.commit)
             entry = objects.entry_at(history, history.root_of(commit)[1], path)
             if entry.type != BLOB:
                 raise InvalidArgument(f"path {entry.path!r} is no file")
-            return {
-                "commit": commit.hex(),
-                "blob": entry.oid.hex(),
-                "path": path.hex(),
-                "first_line": request.first_line,
-                "last_line": request.last_line,
-                "blame_lines_max": api.blame_lines_max,
-                "blame_file_bytes_max": api.blame_file_bytes_max,
-            }
+            return streams.Blame(
+                commit=commit,
+                blob=entry.oid,
+                path=path,
+                first_line=request.first_line,
+                last_line=request.last_line,
+                blame_lines_max=api.blame_lines_max,
+                blame_file_bytes_max=api.blame_file_bytes_max,
+            )
 
         timeout_s = read_timeout_s(self._edge, context)
 
-        async def read_commits(oids: Sequence[str]) -> Sequence[commit_pb2.Commit]:
+        async def read_commits(oids: Sequence[bytes]) -> Sequence[commit_pb2.Commit]:
             return await self._history.read(
                 view, lambda history: commit_messages(view, oids), small=True
             )
 
         async with contextlib.aclosing(
-            self._history.stream(view, "blame", prepare, timeout_s)
+            self._history.stream(view, streams.Blame, prepare, timeout_s)
         ) as parts:
             revision = revision_message(view)
             async for message in blame_messages(parts, revision, read_commits, request.grouped):
@@ -412,26 +407,28 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await open_view(self._edge, context, request.repository, request.consistency)
         heads: list[str] = []
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.Stats:
             diff_range = diff_pb2.DiffRange(head=request.commit)
-            ends, arguments = diff_arguments(
+            ends, comparison = comparison_of(
                 history, view, self._edge.config.api, diff_range, diff_pb2.DiffOptions()
             )
             heads.append(ends.head.hex())
-            return arguments
+            return questions.Stats(comparison)
 
-        def finish(history: History, found: dict[str, Any]) -> commit_pb2.GetCommitStatsResponse:
+        def finish(
+            history: History, found: questions.DiffTotals
+        ) -> commit_pb2.GetCommitStatsResponse:
             return commit_pb2.GetCommitStatsResponse(
                 oid=heads[0],
-                files=found["files"],
-                additions=found["additions"],
-                deletions=found["deletions"],
-                truncated=bool(found["truncated_by"]),
+                files=found.files,
+                additions=found.additions,
+                deletions=found.deletions,
+                truncated=bool(found.truncated_by),
                 revision=revision_message(view),
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "stats", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.Stats, prepare, finish, timeout_s)
 
     async def CheckObjectsExist(
         self, request: commit_pb2.CheckObjectsExistRequest, context: Context
@@ -480,21 +477,21 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await open_page(self._edge, context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.Tree:
             start.update(tree_start(history, view, request.commit, folder, token))
-            return {
-                "tree": start["tree"],
-                "folder": folder.hex(),
-                "recursive": True,
-                "after": start["after"],
-                "limit": size,
-                "blobs_only": True,
-            }
+            return questions.Tree(
+                tree=bytes.fromhex(start["tree"]),
+                folder=folder,
+                recursive=True,
+                after=bytes.fromhex(start["after"]),
+                limit=size,
+                blobs_only=True,
+            )
 
-        def finish(history: History, found: dict[str, Any]) -> commit_pb2.ListFilesResponse:
-            paths = [bytes.fromhex(entry[0]) for entry in found["entries"]]
+        def finish(history: History, found: Page[Listed]) -> commit_pb2.ListFilesResponse:
+            paths = [entry.path for entry in found.items]
             count = fitting(paths)
-            more = found["more"] or count < len(paths)
+            more = found.more or count < len(paths)
             following = {**start, "after": paths[count - 1].hex()} if more else {}
             return commit_pb2.ListFilesResponse(
                 paths=paths[:count],
@@ -504,7 +501,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "tree", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.Tree, prepare, finish, timeout_s)
 
     async def SearchContent(
         self, request: commit_pb2.SearchContentRequest, context: Context
@@ -524,7 +521,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         view = await open_view(self._edge, context, request.repository, request.consistency)
         commits: list[str] = []
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.Search:
             compile_pattern(  # refused before a worker is asked
                 request.pattern,
                 regular_expression=request.regular_expression,
@@ -532,38 +529,38 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             )
             commit, tree = tree_of(history, view, request.commit, b"")
             commits.append(commit.hex() if commit else "")
-            return {
-                "tree": tree.hex(),
-                "pattern": request.pattern.hex(),
-                "regular_expression": request.regular_expression,
-                "ignore_case": request.ignore_case,
-                "paths": [path.hex() for path in paths],
-                "matches_max": request.matches_max or min(_MATCHES, api.search_matches_max),
-                "search_bytes_max": api.search_bytes_max,
-                "search_cpu_s": api.search_cpu_s,
-            }
+            return questions.Search(
+                tree=tree,
+                pattern=request.pattern,
+                regular_expression=request.regular_expression,
+                ignore_case=request.ignore_case,
+                paths=paths,
+                matches_max=request.matches_max or min(_MATCHES, api.search_matches_max),
+                search_bytes_max=api.search_bytes_max,
+                search_cpu_s=api.search_cpu_s,
+            )
 
-        def finish(history: History, found: dict[str, Any]) -> commit_pb2.SearchContentResponse:
+        def finish(history: History, found: Page[Match]) -> commit_pb2.SearchContentResponse:
             matches = [
                 commit_pb2.SearchContentResponse.Match(
-                    path=bytes.fromhex(match["path"]),
-                    line_number=match["line_number"],
-                    line=bytes.fromhex(match["line"]),
-                    column=match["column"],
-                    blob_oid=match["oid"],
+                    path=match.path,
+                    line_number=match.line_number,
+                    line=match.line,
+                    column=match.column,
+                    blob_oid=match.oid.hex(),
                 )
-                for match in found["matches"]
+                for match in found.items
             ]
             count = fitting(matches)
             return commit_pb2.SearchContentResponse(
                 matches=matches[:count],
                 commit_oid=commits[0],
-                truncated_by="matches_max" if count < len(matches) else found["truncated_by"],
+                truncated_by="matches_max" if count < len(matches) else found.truncated_by,
                 revision=revision_message(view),
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "search", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.Search, prepare, finish, timeout_s)
 
     async def _add_last_commits(
         self,
@@ -572,16 +569,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         response: commit_pb2.ListTreeResponse,
         timeout_s: float,
     ) -> None:
-        paths = [entry.path.hex() for entry in response.entries]
+        paths = [entry.path for entry in response.entries]
 
-        def finish(history: History, found: dict[str, Any]) -> list[Any]:
-            wanted = list(dict.fromkeys(oid for oid in found["oids"] if oid))
+        def finish(history: History, found: list[bytes | None]) -> list[Any]:
+            wanted = list(dict.fromkeys(oid for oid in found if oid))
             by_oid = dict(zip(wanted, commit_messages(view, wanted), strict=True))
-            return [by_oid.get(oid) for oid in found["oids"]]
+            return [by_oid[oid] if oid else None for oid in found]
 
-        arguments = {"tip": commit, "paths": paths}
+        question = questions.LastCommits(bytes.fromhex(commit), paths)
         commits = await self._history.ask(
-            view, "last_commits", lambda history: arguments, finish, timeout_s
+            view, questions.LastCommits, lambda history: question, finish, timeout_s
         )
         for entry, last in zip(response.entries, commits, strict=True):
             if last is not None:

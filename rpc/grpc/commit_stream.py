@@ -14,6 +14,7 @@ from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.grpc.byte_streams import CHUNK_BYTES_MAX
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.operations.operation_jobs import FileAction
 from quorepo.storage.verify.fsck_names import Name, classify_name
 from quorepo.v1 import operation_pb2
 
@@ -41,9 +42,7 @@ class CommitStream:
         self._limits = limits
         self._size = 0
         self._in_header: Sequence[Any] = ()
-        self.actions: list[
-            dict[str, Any]
-        ] = []  # as storage/operations/operation_jobs.py wants them
+        self.actions: list[FileAction] = []
 
     async def header(self) -> operation_pb2.CommitFilesRequest.Header:
         """The first message. Raises InvalidArgument: it is something else."""
@@ -105,7 +104,9 @@ class CommitStream:
                 f"the content exceeds api.commit_bytes_max ({self._limits.commit_bytes_max})",
                 limit="api.commit_bytes_max",
             )
-        self.actions[-1]["content"][1] = self._size
+        last = self.actions[-1]
+        assert last.content is not None
+        last.content = last.content[0], self._size
 
     def _begin(self, action: Any, object_format: ObjectFormat) -> None:
         if len(self.actions) >= self._limits.commit_files_max:
@@ -130,32 +131,32 @@ class CommitStream:
         if action.content and not has_content:
             raise InvalidArgument(f"{_shown(action.path)}: {kind} takes no content")
         self.actions.append(
-            {
-                "kind": kind,
-                "path": action.path.hex(),
-                "previous_path": action.previous_path.hex(),
-                "mode": action.mode,
-                "content": [self._size, self._size] if has_content else None,
-                "expected": _oid(action.expected_oid, object_format),
-            }
+            FileAction(
+                kind=kind,
+                path=action.path,
+                previous_path=action.previous_path,
+                mode=action.mode,
+                content=(self._size, self._size) if has_content else None,
+                expected=_oid(action.expected_oid, object_format),
+            )
         )
 
     def _continue(self, chunk: bytes) -> bytes:
-        if not self.actions or self.actions[-1]["content"] is None:
+        if not self.actions or self.actions[-1].content is None:
             raise InvalidArgument("a chunk must follow an action that takes content")
         if len(chunk) > CHUNK_BYTES_MAX:
             raise InvalidArgument(f"a chunk has {len(chunk)} bytes, at most {CHUNK_BYTES_MAX}")
         return chunk
 
 
-def _oid(text: str, object_format: ObjectFormat) -> str:
+def _oid(text: str, object_format: ObjectFormat) -> bytes:
     try:
         raw = bytes.fromhex(text)
     except ValueError:
         raw = b"?"
     if raw and len(raw) != object_format.hash_bytes:
         raise InvalidArgument(f"expected_oid must be a full object id, got {text[:80]!r}")
-    return raw.hex()
+    return raw
 
 
 def _check_path(path: bytes) -> None:

@@ -26,12 +26,15 @@ from quorepo.rpc.grpc.read_messages import (
 from quorepo.rpc.reads.history import HistoryReads, resolve
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.history import questions, streams
+from quorepo.storage.history.changed_paths import Change
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.questions import Page
 from quorepo.storage.history.revisions import peel
 from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE
 from quorepo.v1 import diff_pb2, diff_pb2_grpc
 
-__all__ = ["DiffService", "Ends", "diff_arguments"]
+__all__ = ["DiffService", "Ends", "comparison_of"]
 
 _PAGE_SIZE = 100
 _CONTEXT_LINES, _CONTEXT_LINES_MAX = 3, 100
@@ -55,24 +58,20 @@ class Ends:
     head_tree: bytes
 
 
-def diff_arguments(
+def comparison_of(
     history: History,
     view: RepositoryView,
     api: ApiSection,
     diff_range: diff_pb2.DiffRange,
     options: diff_pb2.DiffOptions,
-) -> tuple[Ends, dict[str, Any]]:
-    """The sides of a diff, and the arguments of its question.
+) -> tuple[Ends, questions.Comparison]:
+    """The sides of a diff, and how to compare them.
 
     Raises:
         InvalidArgument, NotFound, LimitExceeded
     """
     ends = _ends(history, view, diff_range)
-    return ends, {
-        "old": ends.base_tree.hex(),
-        "new": ends.head_tree.hex(),
-        **_options(api, options),
-    }
+    return ends, _comparison(ends.base_tree, ends.head_tree, api, options)
 
 
 class DiffService(diff_pb2_grpc.DiffServiceServicer):
@@ -95,20 +94,20 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         diff_range = await self._plain(context, view, request.range)
         header = diff_pb2.DiffResponse.Header(revision=revision_message(view))
 
-        def prepare(history: History) -> dict[str, Any]:
-            ends, arguments = diff_arguments(history, view, api, diff_range, request.options)
+        def prepare(history: History) -> streams.Diff:
+            ends, comparison = comparison_of(history, view, api, diff_range, request.options)
             header.base_oid, header.head_oid = ends.base.hex(), ends.head.hex()
             header.base_tree_oid, header.head_tree_oid = ends.base_tree.hex(), ends.head_tree.hex()
-            return {
-                **arguments,
-                "format": kind,
-                "context_lines": _context_lines(request.options),
-                "diff_bytes_max": api.diff_bytes_max,
-            }
+            return streams.Diff(
+                comparison,
+                format=kind,
+                context_lines=_context_lines(request.options),
+                diff_bytes_max=api.diff_bytes_max,
+            )
 
         timeout_s = read_timeout_s(self._edge, context)
         async with contextlib.aclosing(
-            self._history.stream(view, "diff", prepare, timeout_s)
+            self._history.stream(view, streams.Diff, prepare, timeout_s)
         ) as parts:
             async for message in diff_messages(parts, header, request.grouped):
                 yield message
@@ -130,52 +129,54 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             diff_range = await self._plain(context, view, request.range)
         start: dict[str, Any] = {"offset": 0}
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.Changes:
             if token is None:
-                _, arguments = diff_arguments(history, view, api, diff_range, request.options)
+                _, comparison = comparison_of(history, view, api, diff_range, request.options)
             else:
                 start["offset"] = token["offset"]
                 unhexed(history, [token[name] for name in ("old", "new") if token[name]])
-                arguments = {"old": token["old"], "new": token["new"]}
-                arguments |= _options(api, request.options)
-            start.update(old=arguments["old"], new=arguments["new"])
-            return {**arguments, "offset": start["offset"], "limit": size}
+                old, new = bytes.fromhex(token["old"]), bytes.fromhex(token["new"])
+                comparison = _comparison(old, new, api, request.options)
+            start.update(old=comparison.old.hex(), new=comparison.new.hex())
+            return questions.Changes(comparison, offset=start["offset"], limit=size)
 
-        def finish(history: History, found: dict[str, Any]) -> diff_pb2.ListChangedPathsResponse:
-            changes = [change_message(change) for change in found["changes"]]
+        def finish(history: History, found: Page[Change]) -> diff_pb2.ListChangedPathsResponse:
+            changes = [change_message(change) for change in found.items]
             count = fitting(changes)
-            more = found["more"] or count < len(changes)
+            more = found.more or count < len(changes)
             following = {**start, "offset": start["offset"] + count}
             return diff_pb2.ListChangedPathsResponse(
                 changes=changes[:count],
                 next_page_token=encoded_page(key, following, view) if more else "",
-                truncated_by=found["truncated_by"],
+                truncated_by=found.truncated_by,
                 revision=revision_message(view),
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "changes", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.Changes, prepare, finish, timeout_s)
 
     async def GetDiffStats(
         self, request: diff_pb2.GetDiffStatsRequest, context: Context
     ) -> diff_pb2.GetDiffStatsResponse:
         """The numbers alone."""
         self._edge.authenticator.authorize(caller(), "read", request.repository)
-        view, ends, arguments = await self._start(context, request, request.range, request.options)
+        view, ends, comparison = await self._start(context, request, request.range, request.options)
 
-        def finish(history: History, found: dict[str, Any]) -> diff_pb2.GetDiffStatsResponse:
+        def finish(history: History, found: questions.DiffTotals) -> diff_pb2.GetDiffStatsResponse:
             return diff_pb2.GetDiffStatsResponse(
                 base_oid=ends.base.hex(),
                 head_oid=ends.head.hex(),
-                files=found["files"],
-                additions=found["additions"],
-                deletions=found["deletions"],
-                truncated_by=found["truncated_by"],
+                files=found.files,
+                additions=found.additions,
+                deletions=found.deletions,
+                truncated_by=found.truncated_by,
                 revision=revision_message(view),
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "stats", lambda history: arguments, finish, timeout_s)
+        return await self._history.ask(
+            view, questions.Stats, lambda history: questions.Stats(comparison), finish, timeout_s
+        )
 
     async def _start(
         self,
@@ -183,16 +184,16 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         request: diff_pb2.GetDiffStatsRequest,
         diff_range: diff_pb2.DiffRange,
         options: diff_pb2.DiffOptions,
-    ) -> tuple[RepositoryView, Ends, dict[str, Any]]:
+    ) -> tuple[RepositoryView, Ends, questions.Comparison]:
         view = await open_view(self._edge, context, request.repository, request.consistency)
         diff_range = await self._plain(context, view, diff_range)
-        ends, arguments = await self._history.read(
+        ends, comparison = await self._history.read(
             view,
-            lambda history: diff_arguments(
+            lambda history: comparison_of(
                 history, view, self._edge.config.api, diff_range, options
             ),
         )
-        return view, ends, arguments
+        return view, ends, comparison
 
     async def _plain(
         self, context: Context, view: RepositoryView, diff_range: diff_pb2.DiffRange
@@ -203,19 +204,19 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         if not diff_range.base:
             raise InvalidArgument("from_merge_base needs a base")
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.MergeBases:
             sides = [_side(history, view, text)[0] for text in (diff_range.base, diff_range.head)]
             if not all(sides):
                 raise InvalidArgument("from_merge_base needs two commits, not trees")
-            return {"commits": [side.hex() for side in sides]}
+            return questions.MergeBases(commits=sides)
 
-        def finish(history: History, found: dict[str, Any]) -> diff_pb2.DiffRange:
-            if not found["oids"]:
+        def finish(history: History, found: list[bytes]) -> diff_pb2.DiffRange:
+            if not found:
                 raise InvalidArgument("base and head have no common history")
-            return diff_pb2.DiffRange(base=found["oids"][0].encode(), head=diff_range.head)
+            return diff_pb2.DiffRange(base=found[0].hex().encode(), head=diff_range.head)
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "merge_bases", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.MergeBases, prepare, finish, timeout_s)
 
 
 def _ends(history: History, view: RepositoryView, diff_range: diff_pb2.DiffRange) -> Ends:
@@ -239,18 +240,22 @@ def _side(history: History, view: RepositoryView, revision: bytes) -> tuple[byte
     return (b"", oid) if kind == TREE else (oid, history.root_of(oid)[1])
 
 
-def _options(api: ApiSection, options: diff_pb2.DiffOptions) -> dict[str, Any]:
+def _comparison(
+    old: bytes, new: bytes, api: ApiSection, options: diff_pb2.DiffOptions
+) -> questions.Comparison:
     if options.rename_similarity > 100:
         raise InvalidArgument(f"rename_similarity is {options.rename_similarity}, at most 100")
     _context_lines(options)
-    return {
-        "paths": [path.hex() for path in normal_paths(api, options.paths)],
-        "renames": not options.no_renames,
-        "similarity": options.rename_similarity or _SIMILARITY,
-        "copies": options.find_copies,
-        "diff_files_max": api.diff_files_max,
-        "diff_file_bytes_max": api.diff_file_bytes_max,
-    }
+    return questions.Comparison(
+        old,
+        new,
+        paths=normal_paths(api, options.paths),
+        renames=not options.no_renames,
+        similarity=options.rename_similarity or _SIMILARITY,
+        copies=options.find_copies,
+        diff_files_max=api.diff_files_max,
+        diff_file_bytes_max=api.diff_file_bytes_max,
+    )
 
 
 def _context_lines(options: diff_pb2.DiffOptions) -> int:

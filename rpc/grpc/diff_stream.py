@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import AsyncIterator
-from typing import Any
 
 from quorepo.rpc.grpc.message_groups import INLINE_BYTES_MAX, Group
 from quorepo.rpc.grpc.read_messages import change_message
+from quorepo.storage.history.questions import DiffTotals
+from quorepo.storage.history.streams import ChangedFile, Part
 from quorepo.v1 import diff_pb2
 
 __all__ = ["diff_messages"]
@@ -19,7 +20,7 @@ _Response = diff_pb2.DiffResponse
 
 
 async def diff_messages(
-    parts: AsyncIterator[dict[str, Any] | bytes], header: _Response.Header, grouped: bool
+    parts: AsyncIterator[Part], header: _Response.Header, grouped: bool
 ) -> AsyncIterator[_Response]:
     """The header when the first part is there, the changes, the trailer."""
     stream = _Grouped(header) if grouped else _OneByOne(header)
@@ -28,10 +29,21 @@ async def diff_messages(
         if isinstance(part, bytes):
             digest.update(part)
             messages = stream.chunk(part)
-        elif "status" in part:
-            messages = stream.change(change_message(part))
+        elif isinstance(part, ChangedFile):
+            change = change_message(part.change)
+            change.additions, change.deletions = part.additions, part.deletions
+            change.binary, change.patch_left_out = part.is_binary, part.is_left_out
+            messages = stream.change(change)
         else:
-            messages = stream.end(_Response.Trailer(**part, sha256=digest.digest()))
+            assert isinstance(part, DiffTotals)
+            trailer = _Response.Trailer(
+                files=part.files,
+                additions=part.additions,
+                deletions=part.deletions,
+                truncated_by=part.truncated_by,
+                sha256=digest.digest(),
+            )
+            messages = stream.end(trailer)
         for message in messages:
             yield message
 

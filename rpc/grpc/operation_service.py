@@ -33,6 +33,7 @@ from quorepo.rpc.reads.objects import parse_oid
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.server_commits import Built, Done, Operations
 from quorepo.rpc.writes.uploads import Incoming, Upload
+from quorepo.rpc.writes.verification import pack_addition
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
@@ -42,6 +43,8 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.names import normalize_path
+from quorepo.storage.operations import merging
+from quorepo.storage.operations.operation_jobs import CommitFiles, MakeTag, Operation
 from quorepo.v1 import commit_pb2, common_pb2, errors_pb2, operation_pb2, operation_pb2_grpc
 
 __all__ = ["OperationService"]
@@ -134,19 +137,17 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                     async def build(view: RepositoryView) -> Built:
                         tip = view.refs.get(branch)
                         base = await self._base(view, tip, header)
-                        new, answer, packs = await self._operations.make(
-                            view, branch, "files",
-                            {
-                                "base": (base or b"").hex(),
-                                "actions": stream.actions,
-                                "content": str(spool.path) if spool.size_bytes else "",
-                                "small_content": spool.held.hex(),
-                                "author": author.hex(),
-                                "committer": committer.hex(),
-                                "message": message.hex(),
-                                "allow_empty": header.allow_empty,
-                            },
-                        )  # fmt: skip
+                        files = CommitFiles(
+                            base,
+                            stream.actions,
+                            spool.path if spool.size_bytes else None,
+                            spool.held,
+                            author,
+                            committer,
+                            message,
+                            header.allow_empty,
+                        )
+                        new, answer, packs = await self._make(view, branch, files)
                         answer["created"] = tip is None
                         return Built(
                             new, _expected_value(view, branch, tip, header.expected), answer, packs
@@ -215,15 +216,8 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             )
             if not message:
                 return Built(target, None, {"oid": target.hex(), "target": target.hex()})
-            new, answer, packs = await self._operations.make(
-                view, tag, "tag",
-                {
-                    "target": target.hex(),
-                    "name": tag.removeprefix(_TAGS).hex(),
-                    "tagger": tagger.hex(),
-                    "message": message.hex(),
-                },
-            )  # fmt: skip
+            annotated = MakeTag(target, tag.removeprefix(_TAGS), tagger, message)
+            new, answer, packs = await self._make(view, tag, annotated)
             return Built(new, None, answer, packs)
 
         done = await self._change(request, tag, build, context)
@@ -263,14 +257,9 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
 
         async def build(view: RepositoryView) -> Built:
             theirs = await self._commit(view, request.source)
-            spec = {
-                "theirs": theirs.hex(),
-                "mode": mode,
-                "author": author.hex(),
-                "committer": committer.hex(),
-                "message": (message if message.endswith(b"\n") else message + b"\n").hex(),
-            }
-            return await self._build_on_tip(view, branch, "merge", spec, request.expected)
+            text = message if message.endswith(b"\n") else message + b"\n"
+            spec = merging.Merge(_tip(view, branch), theirs, mode, author, committer, text)
+            return await self._build_on_tip(view, branch, spec, request.expected)
 
         try:
             done = await self._change(request, branch, build, context, request.expected)
@@ -293,23 +282,21 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         """Tries a merge and writes nothing."""
         self._edge.authenticator.authorize(caller(), "read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
-        spec = {
-            "ours": (await self._commit(view, request.target)).hex(),
-            "theirs": (await self._commit(view, request.source)).hex(),
-        }
+        ours = await self._commit(view, request.target)
+        theirs = await self._commit(view, request.source)
         timeout_s = read_timeout_s(self._edge, context)
-        answer = await self._operations.try_out(view, "check", spec, timeout_s)
+        answer = await self._operations.check_merge(view, ours, theirs, timeout_s)
         response = PB.MergeCheckResponse(revision=revision_message(view))
-        if "conflicts" in answer:
+        if isinstance(answer, merging.Conflicts):
             detail = _conflict_message(answer)
             response.conflicts.extend(detail.conflicts[: fitting(detail.conflicts)])
             response.conflict_count = detail.conflict_count
             return response
         response.clean = True
-        response.up_to_date = answer["up_to_date"]
-        response.fast_forward = answer["fast_forward"]
-        response.tree_oid = answer["tree"]
-        response.merge_base_oids.extend(answer["bases"])
+        response.up_to_date = theirs in answer.bases
+        response.fast_forward = ours in answer.bases
+        response.tree_oid = answer.tree.hex()
+        response.merge_base_oids.extend(base.hex() for base in answer.bases)
         return response
 
     @_counted
@@ -345,13 +332,9 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         async def build(view: RepositoryView) -> Built:
             onto = await self._commit(view, request.onto)
             upstream = await self._commit(view, request.upstream) if request.upstream else onto
-            spec = {
-                "onto": onto.hex(),
-                "upstream": upstream.hex(),
-                "committer": committer.hex(),
-                "commits_max": self._edge.config.api.rebase_commits_max,
-            }
-            return await self._build_on_tip(view, branch, "rebase", spec, request.expected)
+            commits_max = self._edge.config.api.rebase_commits_max
+            spec = merging.Rebase(_tip(view, branch), onto, upstream, committer, commits_max)
+            return await self._build_on_tip(view, branch, spec, request.expected)
 
         try:
             done = await self._change(request, branch, build, context, request.expected)
@@ -443,34 +426,48 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         branch = self._branch(request.branch)
 
         async def build(view: RepositoryView) -> Built:
-            spec = {
-                "commit": (await self._commit(view, request.commit)).hex(),
-                "mainline": request.mainline,
-                "revert": revert,
-                "author": author.hex(),
-                "committer": committer.hex(),
-                "message": request.message.hex(),
-                "allow_empty": request.allow_empty,
-            }
-            return await self._build_on_tip(view, branch, "pick", spec, request.expected)
+            commit = await self._commit(view, request.commit)
+            spec = merging.Pick(
+                _tip(view, branch),
+                commit,
+                request.mainline,
+                revert,
+                author,
+                committer,
+                request.message,
+                request.allow_empty,
+            )
+            return await self._build_on_tip(view, branch, spec, request.expected)
 
         return await self._change(request, branch, build, context, request.expected)
 
     async def _build_on_tip(
-        self, view: RepositoryView, branch: bytes, kind: str, spec: dict[str, Any],
+        self,
+        view: RepositoryView,
+        branch: bytes,
+        spec: merging.Merge | merging.Pick | merging.Rebase,
         expected: PB.BranchExpectation,
-    ) -> Built:  # fmt: skip
-        ours = view.refs.get(branch)
-        if ours is None:
-            raise NotFound(f"branch {branch.decode(errors='backslashreplace')!r} does not exist")
-        wanted = _expected_value(view, branch, ours, expected)
-        spec["ours"] = ours.hex()
-        new, answer, packs = await self._operations.make(view, branch, kind, spec)
-        if "conflicts" in answer:
-            raise MergeConflicted(_conflict_message(answer))
-        if new == ours:
-            raise _UpToDate(ours, revision_message(view))
+    ) -> Built:
+        wanted = _expected_value(view, branch, spec.ours, expected)
+        new, answer, packs = await self._make(view, branch, spec)
+        if new == spec.ours:
+            raise _UpToDate(new, revision_message(view))
         return Built(new, wanted, answer, packs)
+
+    async def _make(
+        self, view: RepositoryView, ref: bytes, operation: Operation
+    ) -> tuple[bytes, merging.Answer, list[log_pb2.PackAddition]]:
+        made = await self._operations.make(view, ref, operation)
+        if isinstance(made, merging.Conflicts):
+            raise MergeConflicted(_conflict_message(made))
+        return made.oid, made.answer, [] if made.pack is None else [pack_addition(made.pack)]
+
+
+def _tip(view: RepositoryView, branch: bytes) -> bytes:
+    tip = view.refs.get(branch)
+    if tip is None:
+        raise NotFound(f"branch {branch.decode(errors='backslashreplace')!r} does not exist")
+    return tip
 
 
 def _message(message: bytes) -> bytes:
@@ -500,11 +497,12 @@ def _text(name: bytes) -> str:
     return name[:200].decode("utf-8", "backslashreplace")
 
 
-def _conflict_message(answer: dict[str, Any]) -> errors_pb2.MergeConflict:
-    detail = errors_pb2.MergeConflict(conflict_count=answer["count"], commit_oid=answer["commit"])
-    for path, ancestor, ours, theirs in answer["conflicts"]:
+def _conflict_message(found: merging.Conflicts) -> errors_pb2.MergeConflict:
+    detail = errors_pb2.MergeConflict(conflict_count=found.count, commit_oid=found.commit.hex())
+    for conflict in found.first:
+        ancestor, ours, theirs = ((side or b"").hex() for side in conflict.sides)
         detail.conflicts.add(
-            path=bytes.fromhex(path), ancestor_oid=ancestor, our_oid=ours, their_oid=theirs
+            path=conflict.path, ancestor_oid=ancestor, our_oid=ours, their_oid=theirs
         )
     return detail
 

@@ -21,6 +21,7 @@ from quorepo.rpc.reads import objects
 from quorepo.rpc.reads.history import tree_of
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
+from quorepo.storage.history.changed_paths import Change
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.pack_set import COMMIT, TREE
 from quorepo.v1 import commit_pb2, common_pb2, diff_pb2
@@ -176,9 +177,9 @@ def fitting(rows: Sequence[Any], encoded_bytes: int | None = None) -> int:
     return len(rows)
 
 
-def commit_messages(view: RepositoryView, oids: Sequence[str]) -> list[commit_pb2.Commit]:
-    """Commits by their ids in hex. Reads packs."""
-    return [commit_message(view, bytes.fromhex(oid)) for oid in oids]
+def commit_messages(view: RepositoryView, oids: Sequence[bytes]) -> list[commit_pb2.Commit]:
+    """Commits by their ids. Reads packs."""
+    return [commit_message(view, oid) for oid in oids]
 
 
 def commit_message(view: RepositoryView, oid: bytes) -> commit_pb2.Commit:
@@ -287,7 +288,7 @@ def _parsed_message(oid: bytes, commit: Commit) -> commit_pb2.Commit:
     return message
 
 
-def tree_entry_message(path: bytes, mode: int, oid: str) -> commit_pb2.TreeEntry:
+def tree_entry_message(path: bytes, mode: int, oid: bytes) -> commit_pb2.TreeEntry:
     """An entry of a tree in the words of the API."""
     kind = common_pb2.OBJECT_TYPE_BLOB
     if mode == objects.GITLINK_MODE:
@@ -295,26 +296,17 @@ def tree_entry_message(path: bytes, mode: int, oid: str) -> commit_pb2.TreeEntry
     elif mode == objects.TREE_MODE:
         kind = common_pb2.OBJECT_TYPE_TREE
     return commit_pb2.TreeEntry(
-        name=path.rpartition(b"/")[2], path=path, mode=mode, type=kind, oid=oid
+        name=path.rpartition(b"/")[2], path=path, mode=mode, type=kind, oid=oid.hex()
     )
 
 
-def change_message(told: dict[str, Any]) -> diff_pb2.FileChange:
-    """A change as `storage/history/questions.py` tells it."""
-    message = diff_pb2.FileChange(
-        status=_STATUSES[told["status"]],
-        similarity=told["similarity"],
-        additions=told.get("additions", 0),
-        deletions=told.get("deletions", 0),
-        binary=told.get("binary", False),
-        patch_left_out=told.get("left_out", False),
-    )
-    if told["old"]:
-        path, message.old_mode, message.old_oid = told["old"]
-        message.old_path = bytes.fromhex(path)
-    if told["new"]:
-        path, message.new_mode, message.new_oid = told["new"]
-        message.new_path = bytes.fromhex(path)
+def change_message(change: Change) -> diff_pb2.FileChange:
+    """A changed path in the words of the API."""
+    message = diff_pb2.FileChange(status=_STATUSES[change.status], similarity=change.similarity)
+    if old := change.old:
+        message.old_path, message.old_mode, message.old_oid = old.path, old.mode, old.oid.hex()
+    if new := change.new:
+        message.new_path, message.new_mode, message.new_oid = new.path, new.mode, new.oid.hex()
     return message
 
 

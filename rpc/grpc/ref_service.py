@@ -6,8 +6,6 @@ with its own effect.
 
 from __future__ import annotations
 
-from typing import Any
-
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import check_not_hidden
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Reverify, check_result
@@ -56,6 +54,7 @@ from quorepo.storage.errors import (
     RepositoryNotFound,
     Unavailable,
 )
+from quorepo.storage.history import questions
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.packs.pack_set import COMMIT
@@ -190,17 +189,17 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         check_count(self._edge.config.api, len(request.commits), "commits")
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.MergeBases:
             commits = [commit_named(history, view, name) for name in request.commits]
-            return {"commits": [oid.hex() for oid in commits]}
+            return questions.MergeBases(commits=commits)
 
-        def finish(history: History, found: dict[str, Any]) -> ref_pb2.FindMergeBaseResponse:
+        def finish(history: History, found: list[bytes]) -> ref_pb2.FindMergeBaseResponse:
             return ref_pb2.FindMergeBaseResponse(
-                oids=found["oids"], revision=revision_message(view)
+                oids=[oid.hex() for oid in found], revision=revision_message(view)
             )
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "merge_bases", prepare, finish, timeout_s)
+        return await self._history.ask(view, questions.MergeBases, prepare, finish, timeout_s)
 
     async def ListRefsContaining(
         self, request: ref_pb2.ListRefsContainingRequest, context: Context
@@ -356,17 +355,16 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     ) -> set[bytes]:
         """Returns the tips of the refs under `prefix` that reach `revision`."""
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> questions.Containing:
             target = commit_named(history, view, revision)
             ends = {row[2] or row[1] for row in rows_under(view, prefix)}
             tips = [oid for oid in ends if history.objects.object_type(oid) == COMMIT]
-            return {"target": target.hex(), "tips": [oid.hex() for oid in tips]}
-
-        def finish(history: History, found: dict[str, Any]) -> set[bytes]:
-            return {bytes.fromhex(oid) for oid in found["tips"]}
+            return questions.Containing(target=target, tips=tips)
 
         timeout_s = read_timeout_s(self._edge, context)
-        return await self._history.ask(view, "containing", prepare, finish, timeout_s)
+        return await self._history.ask(
+            view, questions.Containing, prepare, lambda _, tips: tips, timeout_s
+        )
 
     async def _head(self, view: RepositoryView, request: ref_pb2.SetHeadRequest) -> log_pb2.SetHead:
         command = log_pb2.SetHead(

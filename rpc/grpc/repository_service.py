@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator
-from typing import Any
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
@@ -51,6 +50,8 @@ from quorepo.storage.errors import (
     Rejected,
     RepositoryNotFound,
 )
+from quorepo.storage.history import questions, streams
+from quorepo.storage.history.checkup import Findings
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.names import normalize_path
@@ -411,36 +412,32 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         api = self._edge.config.api
         view = await open_view(self._edge, context, request.path, request.consistency)
 
-        def prepare(history: History) -> dict[str, Any]:
-            return {
-                "refs": [[name.hex(), oid.hex()] for name, oid in view.refs.items()],
-                "problems_max": api.fsck_problems_max,
-                "overrides": {},
-            }
+        def prepare(history: History) -> questions.Fsck:
+            return questions.Fsck(list(view.refs.items()), api.fsck_problems_max)
 
-        def finish(
-            history: History, found: dict[str, Any]
-        ) -> repository_pb2.FsckRepositoryResponse:
+        def finish(history: History, found: Findings) -> repository_pb2.FsckRepositoryResponse:
             problems = [
                 repository_pb2.FsckRepositoryResponse.Problem(
-                    message_id=problem["message_id"],
-                    oid=problem["oid"],
-                    ref_name=bytes.fromhex(problem["ref_name"]),
-                    text=problem["text"],
+                    message_id=problem.message_id,
+                    oid=problem.oid.hex(),
+                    ref_name=problem.ref_name,
+                    text=problem.text,
                 )
-                for problem in found["problems"]
+                for problem in found.problems
             ]
             count = fitting(problems)
             return repository_pb2.FsckRepositoryResponse(
                 problems=problems[:count],
-                objects=found["objects"],
-                packs=found["packs"],
-                truncated=found["truncated"] or count < len(problems),
+                objects=found.objects,
+                packs=found.packs,
+                truncated=found.truncated or count < len(problems),
                 revision=revision_message(view),
             )
 
         timeout_s = time_left_s(context, api.fsck_timeout_s)
-        return await self._history.ask(view, "fsck", prepare, finish, timeout_s, "fsck_timeout_s")
+        return await self._history.ask(
+            view, questions.Fsck, prepare, finish, timeout_s, "fsck_timeout_s"
+        )
 
     async def GetArchive(
         self, request: repository_pb2.GetArchiveRequest, context: Context
@@ -455,21 +452,21 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         view = await open_view(self._edge, context, request.path, request.consistency)
         api = self._edge.config.api
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> streams.Archive:
             asked = Archive(request.commit, folder, kind, request.prefix)
-            return asked.arguments(history, view, api.archive_bytes_max)
+            return asked.stream(history, view, api.archive_bytes_max)
 
-        arguments = await self._history.read(view, prepare)
+        stream = await self._history.read(view, prepare)
         yield repository_pb2.GetArchiveResponse(
             header=repository_pb2.GetArchiveResponse.Header(
-                commit_oid=arguments["comment"],
-                tree_oid=arguments["tree"],
+                commit_oid=stream.comment,
+                tree_oid=stream.tree.hex(),
                 revision=revision_message(view),
             )
         )
         digest, size = hashlib.sha256(), 0
         parts = self._history.stream(
-            view, "archive", lambda _: arguments, read_timeout_s(self._edge, context)
+            view, streams.Archive, lambda _: stream, read_timeout_s(self._edge, context)
         )
         async with contextlib.aclosing(parts):
             async for part in parts:
@@ -490,7 +487,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         check_count(api, len(request.exclusions), "exclusions")
         view = await open_view(self._edge, context, request.path, request.consistency)
 
-        def prepare(history: History) -> dict[str, Any]:
+        def prepare(history: History) -> streams.Bundle:
             refs = dict(view.refs)
             head = head_of(view)
             if head is not None:
@@ -500,21 +497,21 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 if name not in refs:
                     raise NotFound(f"ref {shown(name)} of {view.path!r} does not exist")
             exclusions = [commit_named(history, view, name) for name in request.exclusions]
-            return {
-                "refs": [[name.hex(), refs[name].hex()] for name in names],
-                "exclusions": [oid.hex() for oid in exclusions],
-                "bundle_bytes_max": api.bundle_bytes_max,
-            }
+            return streams.Bundle(
+                refs=[(name, refs[name]) for name in names],
+                exclusions=exclusions,
+                bundle_bytes_max=api.bundle_bytes_max,
+            )
 
-        arguments = await self._history.read(view, prepare)
+        stream = await self._history.read(view, prepare)
         yield repository_pb2.CreateBundleResponse(
             header=repository_pb2.CreateBundleResponse.Header(
-                refs=len(arguments["refs"]), revision=revision_message(view)
+                refs=len(stream.refs), revision=revision_message(view)
             )
         )
         digest, size = hashlib.sha256(), 0
         parts = self._history.stream(
-            view, "bundle", lambda _: arguments, read_timeout_s(self._edge, context)
+            view, streams.Bundle, lambda _: stream, read_timeout_s(self._edge, context)
         )
         async with contextlib.aclosing(parts):
             async for part in parts:

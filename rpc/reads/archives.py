@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
-from typing import Any
 
 from quorepo.rpc.reads import objects
 from quorepo.rpc.reads.history import tree_of
 from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.storage.history import streams
 from quorepo.storage.history.history_source import History
 
 __all__ = ["Archive"]
@@ -30,18 +30,13 @@ class Archive:
     prefix: bytes
     paths: Sequence[bytes] = ()
 
-    def arguments(self, history: History, view: RepositoryView, bytes_max: int) -> dict[str, Any]:
-        """Of the question `archive`. Raises NotFound, InvalidArgument."""
+    def stream(self, history: History, view: RepositoryView, bytes_max: int) -> streams.Archive:
+        """Resolves the revision. Raises NotFound, InvalidArgument."""
         commit, tree = tree_of(history, view, self.revision, self.folder)
         for path in self.paths:
             objects.entry_at(history, tree, path)
         moment = objects.commit_of(view, commit).commit_time if commit else 0
-        return {
-            "tree": tree.hex(),
-            "format": self.kind,
-            "prefix": self.prefix.hex(),
-            "moment": int(moment),
-            "comment": commit.hex() if commit else "",
-            "archive_bytes_max": bytes_max,
-            "paths": [path.hex() for path in self.paths],
-        }
+        comment = commit.hex() if commit else ""
+        return streams.Archive(
+            tree, self.kind, self.prefix, int(moment), comment, bytes_max, self.paths
+        )

@@ -15,9 +15,11 @@ import collections
 import contextlib
 import threading
 import uuid
-from collections.abc import AsyncGenerator, Callable, Mapping
+from collections.abc import AsyncGenerator, Callable
 from pathlib import Path
-from typing import IO, Any, TypeVar
+from typing import IO, TypeVar
+
+from msgspec.structs import replace
 
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads import objects
@@ -25,34 +27,34 @@ from quorepo.rpc.reads.read_deadlines import took_too_long
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import revisions
+from quorepo.storage.history.blame import BlameInterrupted, BlameState
+from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.history.history_source import Caches, History
-from quorepo.storage.history.questions import WORKER_ONLY, answer
 from quorepo.storage.history.streams import (
     PART_HEADER,
-    STREAMS,
-    STREAMS_FOR_WORKERS,
+    Blame,
+    Diff,
+    Part,
     PartList,
-    parts_of,
+    Stream,
+    WriteStream,
+    decode_part,
 )
 from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE
 from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.workers.jobs import Job
 
 __all__ = ["HistoryReads", "commit_named", "head_of", "resolve"]
 
 # Commits and trees looked at on the event loop, before a reader thread is asked.
 _BUDGET_AT_ONCE = 150
-# Questions that mostly are that small.
-_AT_ONCE = frozenset(
-    {"tree", "is_ancestor", "diverging", "merge_bases", "stats", "changes", "last_commits"}
-)
-_STREAMED_AT_ONCE = frozenset({"diff", "blame"})
 _BUDGET = 1500  # commits and trees looked at in this process: 10 to 20 ms
 _STREAMED_HERE_BYTES_MAX = 1024 * 1024
 _REPOSITORIES_CACHED_MAX = 16
 _CACHED_MAX = 30_000  # commits, and pairs of tree entries, of one repository: about 12 MB
 
 _T = TypeVar("_T")
-Prepare = Callable[[History], Mapping[str, Any]]
+_Answer = TypeVar("_Answer")
 
 
 def head_of(view: RepositoryView) -> bytes | None:
@@ -151,15 +153,15 @@ class HistoryReads:
     async def ask(
         self,
         view: RepositoryView,
-        question: str,
-        prepare: Prepare,
-        finish: Callable[[History, dict[str, Any]], _T],
+        kind: type[Question[_Answer]],
+        prepare: Callable[[History], Question[_Answer]],
+        finish: Callable[[History, _Answer], _T],
         timeout_s: float,
         timeout_limit: str = "read_timeout_s",
     ) -> _T:
         """The answer to a question of `storage/history/questions.py`.
 
-        `prepare` makes its arguments, `finish` the result of its answer; both read objects. They
+        `prepare` makes the question, `finish` the result of its answer; both read objects. They
         run here when the answer is small, in a reader thread when it is not, or first here and then
         once more there: what they leave behind must be the same then.
 
@@ -170,94 +172,96 @@ class HistoryReads:
         """
 
         def small(history: History) -> _T:
-            return finish(history, answer(history, question, prepare(history)))
+            return finish(history, prepare(history).answer(history))
 
-        if question in _AT_ONCE:
+        if kind.starts_in == "loop":
             with contextlib.suppress(TooMuchWork):
                 found_at_once = self._at_once(view, small)
-                self._edge.metrics.questions.labels(question, "edge").inc()
+                self._edge.metrics.questions.labels(kind.label, "edge").inc()
                 return found_at_once
 
-        def quickly() -> tuple[Mapping[str, Any], _T | None]:
-            arguments = prepare(self.history(view))
-            if question in WORKER_ONLY:
-                return arguments, None
+        def quickly() -> tuple[Question[_Answer], _T | None]:
+            question = prepare(self.history(view))
+            if kind.starts_in == "worker":
+                return question, None
             try:
-                found = answer(self.history(view, _BUDGET), question, arguments)
+                found = question.answer(self.history(view, _BUDGET))
             except TooMuchWork:
-                return arguments, None
-            return arguments, finish(self.history(view), found)
+                return question, None
+            return question, finish(self.history(view), found)
 
-        arguments, result = await self._edge.reads.in_thread(quickly)
+        question, result = await self._edge.reads.in_thread(quickly)
         where = "worker" if result is None else "edge"
-        self._edge.metrics.questions.labels(question, where).inc()
+        self._edge.metrics.questions.labels(kind.label, where).inc()
         if result is None:
-            details = {"question": question, "arguments": arguments}
-            found = await self._run(
-                "history_answer", view, details, timeout_s, timeout_limit, lambda text: None
-            )
+            found = await self._run(question, kind.label, view, timeout_s, timeout_limit)
             result = await self.read(view, lambda history: finish(history, found))
         return result
 
     async def stream(
-        self, view: RepositoryView, question: str, prepare: Prepare, timeout_s: float
-    ) -> AsyncGenerator[dict[str, Any] | bytes, None]:
+        self,
+        view: RepositoryView,
+        kind: type[Stream],
+        prepare: Callable[[History], Stream],
+        timeout_s: float,
+    ) -> AsyncGenerator[Part, None]:
         """The parts of an answer of `storage/history/streams.py`; raises what `ask` raises. Close
         it: that ends the work. `prepare` has run when the first part comes.
         """
+        begun: BlameState | None = None
 
-        def small(history: History) -> list[dict[str, Any] | bytes]:
+        def attempt(history: History, stream: Stream) -> list[Part] | None:
+            """None: it is too much work here. The next attempt resumes an interrupted blame."""
+            nonlocal begun
+            if not isinstance(stream, Diff | Blame):
+                return None
             out = PartList(_STREAMED_HERE_BYTES_MAX)
-            STREAMS[question](history, prepare(history), out)
+            try:
+                stream.write(history, out)
+            except TooMuchWork as error:
+                if isinstance(error, BlameInterrupted):
+                    begun = error.state
+                return None
             return out.parts
 
-        begun: Mapping[str, Any] = {}
-        if question in _STREAMED_AT_ONCE:
-            try:
-                found_at_once = self._at_once(view, small)
-            except TooMuchWork as error:
-                begun = error.begun
-            else:
-                self._edge.metrics.questions.labels(question, "edge").inc()
-                for part in found_at_once:
-                    yield part
-                return
+        def resumed(stream: Stream) -> Stream:
+            return replace(stream, begun=begun) if isinstance(stream, Blame) else stream
 
-        def quickly() -> tuple[Mapping[str, Any], list[dict[str, Any] | bytes] | None]:
-            arguments = {**prepare(self.history(view)), **begun}
-            if question in STREAMS_FOR_WORKERS:
-                return arguments, None
-            out = PartList(_STREAMED_HERE_BYTES_MAX)
-            try:
-                STREAMS[question](self.history(view, _BUDGET), arguments, out)
-            except TooMuchWork as error:
-                return {**arguments, **error.begun}, None
-            return arguments, out.parts
+        def quickly() -> list[Part] | Stream:
+            stream = prepare(self.history(view))
+            return attempt(self.history(view, _BUDGET), resumed(stream)) or resumed(stream)
 
-        arguments, found = await self._edge.reads.in_thread(quickly)
-        where = "worker" if found is None else "edge"
-        self._edge.metrics.questions.labels(question, where).inc()
-        if found is not None:
+        found: list[Part] | Stream | None = None
+        if kind in (Diff, Blame):
+            with contextlib.suppress(TooMuchWork):
+                found = self._at_once(view, lambda history: attempt(history, prepare(history)))
+        if found is None:
+            found = await self._edge.reads.in_thread(quickly)
+        where = "edge" if isinstance(found, list) else "worker"
+        self._edge.metrics.questions.labels(kind.label, where).inc()
+        if isinstance(found, list):
             for part in found:
                 yield part
             return
-        async with contextlib.aclosing(
-            self._from_worker(view, question, arguments, timeout_s)
-        ) as parts:
+        async with contextlib.aclosing(self._from_worker(view, found, timeout_s)) as parts:
             async for part in parts:
                 yield part
 
     async def _from_worker(
-        self, view: RepositoryView, question: str, arguments: Mapping[str, Any], timeout_s: float
-    ) -> AsyncGenerator[dict[str, Any] | bytes, None]:
+        self, view: RepositoryView, stream: Stream, timeout_s: float
+    ) -> AsyncGenerator[Part, None]:
         out = self._folder / f"read-{uuid.uuid4().hex}.parts"
-        if question == "bundle":
-            arguments = {**arguments, "pack": str(out.with_suffix(".pack"))}
-        details = {"question": question, "arguments": arguments, "out": str(out)}
         grown = _Grown()
         job = asyncio.create_task(
-            self._run("history_stream", view, details, timeout_s, "read_timeout_s", grown.told),
-            name=f"history {question}",
+            self._run(
+                WriteStream(stream, out),
+                stream.label,
+                view,
+                timeout_s,
+                "read_timeout_s",
+                grown.told,
+            ),
+            name=f"history {stream.label}",
         )
         job.add_done_callback(lambda _: grown.event.set())
         try:
@@ -271,23 +275,21 @@ class HistoryReads:
 
     async def _run(
         self,
-        job: str,
+        job: Job[_T],
+        label: str,
         view: RepositoryView,
-        details: Mapping[str, Any],
         timeout_s: float,
         timeout_limit: str,
-        progress: Callable[[str], None],
-    ) -> dict[str, Any]:
+        progress: Callable[[str], None] | None = None,
+    ) -> _T:
         async with self._edge.questions.one() as workers:
             repository = await self._edge.reads.in_thread(view.describe)
             try:
-                return await workers.run(
-                    job, {"repository": repository, **details}, timeout_s, progress
-                )
+                return await workers.run(job, repository, timeout_s, progress)
             except LimitExceeded as error:
                 if error.limit != "limits.worker_timeout_s":
                     raise
-                what = f"the question {details['question']!r}"
+                what = f"the question {label!r}"
                 api = self._edge.config.api
                 raise took_too_long(api, what, timeout_s, timeout_limit) from None
 
@@ -304,9 +306,7 @@ class _Grown:
         self.event.set()
 
 
-async def _parts(
-    path: Path, job: asyncio.Task[dict[str, Any]], grown: _Grown
-) -> AsyncGenerator[dict[str, Any] | bytes, None]:
+async def _parts(path: Path, job: asyncio.Task[None], grown: _Grown) -> AsyncGenerator[Part, None]:
     """The parts of a file as it grows. Raises what the job raises."""
     position = 0
     with contextlib.ExitStack() as stack:
@@ -324,7 +324,6 @@ async def _parts(
                 kind, size = PART_HEADER.unpack(file.read(PART_HEADER.size))
                 body = file.read(size)
                 position += PART_HEADER.size + size
-                for part in parts_of(PART_HEADER.pack(kind, size) + body):
-                    yield part
+                yield decode_part(kind, body)
             if is_finished:
                 return

@@ -12,7 +12,6 @@ from __future__ import annotations
 import dataclasses
 import threading
 from collections.abc import Callable, Mapping, Set
-from typing import Any
 
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import log_pb2
@@ -23,7 +22,13 @@ from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.ref_table import RefMap, RefTable
 from quorepo.storage.git.ref_table_file import RefsOrigin
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import PackCache, PackSet, describe, healed_ns
+from quorepo.storage.packs.pack_set import (
+    PackCache,
+    PackSet,
+    PackSetDescription,
+    describe,
+    healed_ns,
+)
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.packs.patience import give_up
 
@@ -144,7 +149,7 @@ class RepositoryView:
         if self._packs is not None and self._packs_healed_ns != healed_ns(self.layout):
             self.let_packs_close()
 
-    def describe(self) -> dict[str, Any]:
+    def describe(self) -> PackSetDescription:
         """How this picture is named to a worker process."""
         return describe(self.layout, self.repository_id, self.pack_digests, self.object_format)
 

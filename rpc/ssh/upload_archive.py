@@ -18,6 +18,7 @@ from quorepo.rpc.reply import Reply
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.fetch_answer import sideband
 from quorepo.storage.git.pktline import FLUSH, PktLineReader, encode
+from quorepo.storage.history import streams
 from quorepo.storage.history.archive import FORMATS
 
 __all__ = ["send_archive"]
@@ -37,10 +38,10 @@ async def send_archive(edge: EdgeContext, path: str, request: bytes, reply: Repl
     view = await edge.reads.open(path)
     archive = _parse(_arguments(request), view)
     history, api = HistoryReads(edge), edge.config.api
-    arguments = await history.read(
-        view, lambda read: archive.arguments(read, view, api.archive_bytes_max)
+    stream = await history.read(
+        view, lambda read: archive.stream(read, view, api.archive_bytes_max)
     )
-    parts = history.stream(view, "archive", lambda _: arguments, api.read_timeout_s)
+    parts = history.stream(view, streams.Archive, lambda _: stream, api.read_timeout_s)
     async with contextlib.aclosing(parts):
         begin = encode(b"ACK\n") + FLUSH
         async for part in parts:

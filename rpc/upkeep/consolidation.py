@@ -47,8 +47,10 @@ from quorepo.rpc.writes.repository_paths import object_format_message
 from quorepo.rpc.writes.verification import pack_addition
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.storage.upkeep.upkeep_jobs import (
+    Consolidate,
+)
 from quorepo.storage.upkeep.upkeep_plan import PackSize, geometric, of_one_age, within_bytes
-from quorepo.storage.verify.ingest import IngestResult
 
 __all__ = ["Outcome", "Upkeep"]
 
@@ -238,12 +240,11 @@ class Upkeep:
         if len(chosen) < 2:
             return _unchanged(view)
         digests = [pack.digest for pack in chosen]
-        question = {"repository": view.describe(), "merge": [digest.hex() for digest in digests]}
+        job = Consolidate(frozenset(digests), view.layout.new_upload())
         replaced_bytes = sum(pack.pack_bytes for pack in chosen)
-        answer = await build(self._edge, "consolidate", view, question, replaced_bytes, progress)
-        if answer["result"] is None:
+        result = await build(self._edge, job, view.describe(), replaced_bytes, progress)
+        if result is None:
             return _unchanged(view)
-        result = IngestResult.from_json(answer["result"])
         command = command_at(self._edge, origin, view.row.counter, digests)
         body = command.replace_packs
         body.repository_id = view.repository_id

@@ -13,14 +13,17 @@ import contextlib
 import logging
 import time
 from collections import OrderedDict
-from typing import Any
 
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.disk.layout import CHANGES_KIND, derived_path
 from quorepo.storage.errors import QuorepoError
+from quorepo.storage.git.fetch_jobs import (
+    Derive,
+)
 from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
 from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["Derivation"]
@@ -39,7 +42,7 @@ class Derivation:
         self._edge = edge
         self._loop = asyncio.get_running_loop()
         self._seen: OrderedDict[tuple[str, bytes], None] = OrderedDict()
-        self._queue: asyncio.Queue[dict[str, Any]] = asyncio.Queue(_QUEUE_MAX)
+        self._queue: asyncio.Queue[tuple[Derive, PackSetDescription]] = asyncio.Queue(_QUEUE_MAX)
         edge.reads.on_new_view = self.look
         edge.packs_to_derive = 0
 
@@ -62,14 +65,14 @@ class Derivation:
     async def run(self) -> None:
         """Makes files; for ever."""
         while True:
-            arguments = await self._queue.get()
+            job, repository = await self._queue.get()
             started = time.monotonic()
             result = "failed"
             try:
                 pool = WorkerPool(1, self._edge.config.limits, 1)
                 try:
                     await pool.start()
-                    await pool.run("derive", arguments, self._edge.config.limits.worker_timeout_s)
+                    await pool.run(job, repository, self._edge.config.limits.worker_timeout_s)
                 finally:
                     await pool.close()
                 result = "done"
@@ -81,13 +84,13 @@ class Derivation:
                 self._edge.metrics.derivations.labels(result).inc()
                 self._edge.metrics.derivation_seconds.inc(time.monotonic() - started)
 
-    def _put(self, repository: dict[str, Any], digests: list[bytes]) -> None:
+    def _put(self, repository: PackSetDescription, digests: list[bytes]) -> None:
         for digest in digests:
-            key = (repository["repository_id"], digest)
+            key = (repository.repository_id, digest)
             if key in self._seen or self._queue.full():
                 continue
             self._seen[key] = None
             if len(self._seen) > _SEEN_MAX:
                 self._seen.popitem(last=False)
             self._edge.packs_to_derive += 1
-            self._queue.put_nowait({"repository": repository, "pack": digest.hex()})
+            self._queue.put_nowait((Derive(digest), repository))

@@ -16,10 +16,9 @@ from collections.abc import (
     Collection,
     Iterable,
     Iterator,
-    Mapping,
     Sequence,
 )
-from typing import Any
+from typing import TypeVar
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow
@@ -29,7 +28,9 @@ from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.origin import Origin
 from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.verify.ingest import IngestResult
+from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = [
@@ -49,6 +50,7 @@ log = logging.getLogger(__name__)
 _LOOK_INTERVAL_S = 2.0  # between two looks whether checks are worth waiting for
 
 Progress = Callable[[str], None]
+_T = TypeVar("_T")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -95,23 +97,19 @@ def counted(edge: EdgeContext, kind: str, path: str) -> Iterator[Run]:
 
 async def build(
     edge: EdgeContext,
-    job: str,
-    view: RepositoryView,
-    arguments: Mapping[str, Any],
+    job: Job[_T],
+    repository: PackSetDescription,
     replaced_bytes: int,
     progress: Progress,
-) -> dict[str, Any]:
+) -> _T:
     """Runs a job that puts a new pack, durable, into this node's quarantine; returns its answer.
 
     Raises StorageFull, before anything is built, when a pack as large as those it replaces would
     not leave the reserve of this node's disk.
     """
     edge.disk.check_new(replaced_bytes)
-    upload = view.layout.new_upload()
     async with _worker(edge) as worker:
-        return await worker.run(
-            job, {**arguments, "upload": str(upload)}, edge.config.limits.worker_timeout_s, progress
-        )
+        return await worker.run(job, repository, edge.config.limits.worker_timeout_s, progress)
 
 
 @contextlib.asynccontextmanager

@@ -45,6 +45,10 @@ from quorepo.rpc.writes.verification import pack_addition
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.upkeep.upkeep_jobs import (
+    Prune,
+    Retain,
+)
 from quorepo.storage.upkeep.upkeep_plan import turn_of
 from quorepo.storage.verify.ingest import IngestResult
 
@@ -174,36 +178,35 @@ class Pruning:
             return None
         all_bytes = sum(row.pack_bytes for row in roots.packs)
         digests = [row.digest for row in roots.packs]
-        arguments = {
-            "repository": describe(view.layout, repository_id, digests, view.object_format),
-            "merge": [row.digest.hex() for row in old],
-            **await asyncio.to_thread(roots.retained),
-            "dead_bytes_min": max(1, int(dead_part * all_bytes)),
-            "bytes_max": bytes_max,
-        }
+        repository = describe(view.layout, repository_id, digests, view.object_format)
         new_bytes = sum(row.pack_bytes for row in old)  # at most
         if bytes_max:
             disk = self._edge.disk
             room = max(1, disk.free_bytes() - disk.reserve_bytes)
-            new_bytes = arguments["bytes_max"] = min(bytes_max, room, new_bytes)
-        answer = await build(self._edge, "prune", view, arguments, new_bytes, progress)
-        dead_bytes = int(answer["dead_bytes"])
+            new_bytes = bytes_max = min(bytes_max, room, new_bytes)
+        job = Prune(
+            frozenset(row.digest for row in old),
+            Retain(roots.tips, roots.recent),
+            view.layout.new_upload(),
+            dead_bytes_min=max(1, int(dead_part * all_bytes)),
+            bytes_max=bytes_max,
+        )
+        answer = await build(self._edge, job, repository, new_bytes, progress)
+        dead_bytes = answer.dead_bytes
         self._edge.metrics.upkeep_dead_bytes.inc(dead_bytes)
         log.info(
             "looked for dead objects",
             extra=fields(
                 repository=repository_id, dead_bytes=dead_bytes, of_bytes=all_bytes,
-                worth_it=bool(answer["removed"]),
+                worth_it=bool(answer.removed),
             ),
         )  # fmt: skip
         if not dead_bytes and not roots.recent and len(old) == len(roots.packs):
             self._clean[repository_id] = roots.counter
-        removed = {bytes.fromhex(digest) for digest in answer["removed"]}
-        if not removed:
+        if not answer.removed:
             return None
-        result = None if answer["result"] is None else IngestResult.from_json(answer["result"])
-        rows = [row for row in old if row.digest in removed]
-        return _Built(roots, before_ms, rows, result, int(answer["dropped"]))
+        rows = [row for row in old if row.digest in answer.removed]
+        return _Built(roots, before_ms, rows, answer.pack, answer.dropped)
 
     async def _prove(
         self, view: RepositoryView, built: _Built, origin: Origin, progress: Progress

@@ -14,8 +14,9 @@ import contextlib
 import dataclasses
 import json
 import math
+import uuid
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from typing import Any
+from pathlib import Path
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.core.core_batches import beside_the_log
@@ -31,11 +32,18 @@ from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.ref_parts import Room
 from quorepo.rpc.writes.transactions import Target, Transactions, Verified
 from quorepo.rpc.writes.turns import Turns
-from quorepo.rpc.writes.verification import pack_addition
 from quorepo.storage.errors import LimitExceeded, Unavailable
-from quorepo.storage.operations.operation_jobs import make_small
+from quorepo.storage.operations.merging import Answer, CleanMerge, Conflicts
+from quorepo.storage.operations.operation_jobs import (
+    CheckMerge,
+    CommitFiles,
+    Made,
+    MakeTag,
+    Operate,
+    Operation,
+    make_small,
+)
 from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
-from quorepo.storage.verify.ingest import IngestResult
 
 __all__ = ["Built", "Done", "Operations"]
 
@@ -55,7 +63,7 @@ class Built:
 
     new: bytes | None  # None deletes the ref
     expected: bytes | None  # None: the ref must not exist
-    answer: dict[str, Any]
+    answer: Answer
     packs: Sequence[log_pb2.PackAddition] = ()
 
 
@@ -63,7 +71,7 @@ class Built:
 class Done:
     """The first answer to the request, and the verdict on its one ref."""
 
-    answer: dict[str, Any]
+    answer: Answer
     result: log_pb2.TransactionResult
     change: Change
 
@@ -271,43 +279,40 @@ class Operations:
             )
 
     async def make(
-        self, view: RepositoryView, ref: bytes, kind: str, arguments: dict[str, Any]
-    ) -> tuple[bytes, dict[str, Any], list[log_pb2.PackAddition]]:
-        """Makes objects, in a worker unless they are small: (raw id of the new tip, answer,
-        packs)."""
+        self, view: RepositoryView, ref: bytes, operation: Operation
+    ) -> Made | Conflicts:
+        """Makes objects, in a worker unless they are small."""
         with self._edge.metrics.operation_phase("build"), self._edge.push_slots.take():
-            with contextlib.suppress(TooMuchWork):
-                return self._make_at_once(view, ref, kind, arguments)
-            job = self._job(view, ref, kind, arguments)
+            if isinstance(operation, CommitFiles | MakeTag):
+                with contextlib.suppress(TooMuchWork):
+                    return self._make_at_once(view, ref, operation)
+            fsck = self._edge.git.fsck_policy(view.path).overrides
+            job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
             timeout_s = self._edge.config.limits.worker_timeout_s
-            done = await self._edge.workers.run("operate", job, timeout_s)
-        packs = []
-        if done["result"] is not None:
-            packs.append(pack_addition(IngestResult.from_json(done["result"])))
-        return bytes.fromhex(done["oid"]), done["answer"], packs
+            return await self._edge.workers.run(job, view.describe(), timeout_s)
 
     def _make_at_once(
-        self, view: RepositoryView, ref: bytes, kind: str, arguments: dict[str, Any]
-    ) -> tuple[bytes, dict[str, Any], list[log_pb2.PackAddition]]:
+        self, view: RepositoryView, ref: bytes, operation: CommitFiles | MakeTag
+    ) -> Made:
         """On the event loop: it takes half of what a worker's turns cost. Raises TooMuchWork."""
-        held = arguments.get("small_content", "")
-        is_small = not arguments.get("content") and len(held) <= 2 * _MADE_AT_ONCE_BYTES_MAX
-        actions = len(arguments.get("actions", ()))
-        if kind not in ("files", "tag") or not is_small or actions > _MADE_AT_ONCE_ACTIONS_MAX:
+        if isinstance(operation, CommitFiles) and (
+            operation.content_file
+            or len(operation.small_content) > _MADE_AT_ONCE_BYTES_MAX
+            or len(operation.actions) > _MADE_AT_ONCE_ACTIONS_MAX
+        ):
             raise TooMuchWork
         if not are_open(self._edge, view, with_graph=False):
             raise TooMuchWork
         config = self._edge.config
         fsck = self._edge.git.fsck_policy(view.path)
-        oid, answer, result = at_once(
-            lambda: make_small(view.packs, ref, kind, arguments, config.limits, fsck), Patience()
+        return at_once(
+            lambda: make_small(view.packs, ref, operation, config.limits, fsck), Patience()
         )
-        return oid, answer, [] if result is None else [pack_addition(result)]
 
-    async def try_out(
-        self, view: RepositoryView, kind: str, arguments: dict[str, Any], timeout_s: float
-    ) -> dict[str, Any]:
-        """The answer of a kind that makes nothing: a read, which needs no place among writes.
+    async def check_merge(
+        self, view: RepositoryView, ours: bytes, theirs: bytes, timeout_s: float
+    ) -> CleanMerge | Conflicts:
+        """Tries a merge. This is a read, so it takes no slot of the writes.
 
         Raises:
             LimitExceeded, DeadlineExceeded: it took longer than `timeout_s`, which is
@@ -315,27 +320,13 @@ class Operations:
         """
         try:
             async with self._edge.questions.one() as workers:
-                job = self._job(view, b"", kind, arguments)
-                done = await workers.run("operate", job, timeout_s)
+                job = CheckMerge(ours, theirs, self._merge_folder())
+                return await workers.run(job, view.describe(), timeout_s)
         except LimitExceeded as error:
             if error.limit != "limits.worker_timeout_s":
                 raise
             api = self._edge.config.api
             raise took_too_long(api, "the operation", timeout_s, "read_timeout_s") from None
-        answer: dict[str, Any] = done["answer"]
-        return answer
 
-    def _job(
-        self, view: RepositoryView, ref: bytes, kind: str, arguments: dict[str, Any]
-    ) -> dict[str, Any]:
-        upload = view.layout.new_upload()
-        folder = self._edge.config.node.data_dir / "tmp" / f"merge-{upload.stem}"
-        return {
-            "repository": view.describe(),
-            "upload": str(upload),
-            "folder": str(folder),
-            "ref": ref.hex(),
-            "kind": kind,
-            "arguments": arguments,
-            "fsck": dict(self._edge.git.fsck_policy(view.path).overrides),
-        }
+    def _merge_folder(self) -> Path:
+        return self._edge.config.node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}"

@@ -10,7 +10,6 @@ import asyncio
 import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Any
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge_context import EdgeContext
@@ -19,9 +18,9 @@ from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.transactions import Target, Verified
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.packs.pack_set import PackSet, describe
+from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.verify.ingest import IngestResult, check_tips
-from quorepo.storage.workers.jobs import ingest
+from quorepo.storage.verify.ingest_job import Ingest
 
 __all__ = ["Verifier", "pack_addition"]
 
@@ -50,16 +49,16 @@ class Verifier:
             CorruptPack, LimitExceeded, StorageFull: in git's words; nothing is left behind.
             Unavailable: the workers are busy.
         """
-        self._ingested = await ingest(
-            self._edge.workers,
-            upload,
+        fsck = self._edge.git.fsck_policy(target.path).overrides
+        done = await self._edge.workers.run(
+            Ingest(upload, self._tips, fsck, each_ref=refused is not None),
             self._describe(target),
-            self._tips,
             self._edge.config.limits.worker_timeout_s,
             self._on_progress,
-            self._edge.git.fsck_policy(target.path),
-            refused,
         )
+        self._ingested = done.pack
+        if refused is not None:
+            refused.update(done.refused)
         self._tips = [(name, oid) for name, oid in self._tips if name not in (refused or {})]
         if self._ingested is None:
             return Verified(target)
@@ -99,7 +98,7 @@ class Verifier:
         finally:
             upload.unlink(missing_ok=True)
 
-    def _describe(self, target: Target) -> dict[str, Any]:
+    def _describe(self, target: Target) -> PackSetDescription:
         if target.view is not None:
             return target.view.describe()
         # Nothing is read from a repository without packs: which id it will get does not matter.

@@ -60,13 +60,9 @@ class RefsView:
 
     def tips(self) -> list[bytes]:
         """The distinct object ids of all refs and of a detached HEAD, in the order of the refs."""
-        return [bytes.fromhex(tip) for tip in self.tips_in_hex()]
-
-    def tips_in_hex(self) -> list[str]:
-        """The same."""
         tips = self.table.tips()
         if self.detached_head is not None:
-            tips[self.detached_head.hex()] = None
+            tips[self.detached_head] = None
         return list(tips)
 
 

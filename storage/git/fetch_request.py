@@ -1,15 +1,12 @@
 """What a fetch asks for and what its negotiation came to, independent of the protocol version.
 
-Owns the two values that travel between the edge and its worker processes, with their JSON form
-(worker pipes carry JSON, never pickles). Knows no wire format.
+Owns the two values that travel between the edge and its worker processes. Knows no wire format.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Any
 
 from quorepo.storage.git.filters import ObjectFilter
 
@@ -71,7 +68,7 @@ class FetchRequest:
 
     `want_refs` are full names of refs that the client wants, whatever they point to by now;
     `upload_pack.resolve_wanted_refs` turns them into `wants` and into `wanted_refs`, which the
-    answer names. These three are the edge's matter and do not travel to workers.
+    answer names. Only the edge reads `want_refs` and `wanted_refs`.
     """
 
     version: int
@@ -104,44 +101,6 @@ class FetchRequest:
         """Whether the client asks for a history cut off somewhere, or for less of a cut."""
         return bool(self.depth or self.deepen_since is not None or self.deepen_not)
 
-    def to_json(self) -> dict[str, Any]:
-        """For the way to a worker process."""
-        return {
-            "version": self.version,
-            "wants": _hexes(self.wants),
-            "haves": _hexes(self.haves),
-            "done": self.done,
-            "negotiates": self.negotiates,
-            "client_shallow": _hexes(self.client_shallow),
-            "depth": self.depth,
-            "deepen_since": self.deepen_since,
-            "deepen_not": [name.decode("utf-8", "surrogateescape") for name in self.deepen_not],
-            "deepen_relative": self.deepen_relative,
-            "filter": self.filter.to_json() if self.filter else None,
-            "multi_ack": self.multi_ack.value,
-            "no_done": self.no_done,
-            "wait_for_done": self.wait_for_done,
-            "ofs_delta": self.ofs_delta,
-            "thin_pack": self.thin_pack,
-            "include_tag": self.include_tag,
-            "no_progress": self.no_progress,
-            "side_band": self.side_band,
-            "agent": self.agent,
-        }
-
-    @classmethod
-    def from_json(cls, value: dict[str, Any]) -> FetchRequest:
-        """The inverse of `to_json`."""
-        fields = dict(value)
-        for name in ("wants", "haves", "client_shallow"):
-            fields[name] = _raw(fields[name])
-        fields["deepen_not"] = tuple(
-            name.encode("utf-8", "surrogateescape") for name in fields["deepen_not"]
-        )
-        fields["filter"] = ObjectFilter.from_json(fields["filter"]) if fields["filter"] else None
-        fields["multi_ack"] = MultiAck(fields["multi_ack"])
-        return cls(**fields)
-
 
 V2Request = LsRefsRequest | FetchRequest | ObjectInfoRequest | BundleUriRequest
 
@@ -160,30 +119,3 @@ class Negotiation:
     ready: bool = False
     shallow: tuple[bytes, ...] = ()
     unshallow: tuple[bytes, ...] = ()
-
-    def to_json(self) -> dict[str, Any]:
-        """For the way to and from a worker process."""
-        return {
-            "common": _hexes(self.common),
-            "ready": self.ready,
-            "shallow": _hexes(self.shallow),
-            "unshallow": _hexes(self.unshallow),
-        }
-
-    @classmethod
-    def from_json(cls, value: dict[str, Any]) -> Negotiation:
-        """The inverse of `to_json`."""
-        return cls(
-            _raw(value["common"]),
-            value["ready"],
-            _raw(value["shallow"]),
-            _raw(value["unshallow"]),
-        )
-
-
-def _hexes(oids: Iterable[bytes]) -> list[str]:
-    return [oid.hex() for oid in oids]
-
-
-def _raw(oids: Sequence[str]) -> tuple[bytes, ...]:
-    return tuple(bytes.fromhex(oid) for oid in oids)

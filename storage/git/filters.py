@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
-from typing import Any
 from urllib.parse import unquote_to_bytes
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
@@ -57,19 +56,6 @@ class ObjectFilter:
     def keeps_type(self, type_number: int) -> bool:
         """Whether objects of this type may be sent at all."""
         return self.only_type is None or self.only_type == type_number
-
-    def to_json(self) -> dict[str, Any]:
-        """For the way to a worker process."""
-        return {
-            "blob_bytes_limit": self.blob_bytes_limit,
-            "tree_depth": self.tree_depth,
-            "only_type": self.only_type,
-        }
-
-    @classmethod
-    def from_json(cls, value: dict[str, Any]) -> ObjectFilter:
-        """The inverse of `to_json`."""
-        return cls(value["blob_bytes_limit"], value["tree_depth"], value["only_type"])
 
 
 def parse_filter(specification: bytes, combined_max: int = FILTERS_COMBINED_MAX) -> ObjectFilter:

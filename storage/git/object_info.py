@@ -1,6 +1,6 @@
 """The v2 command `object-info`: sizes of objects, without the objects.
 
-Owns the arguments of its worker job, the job's lookups and the bytes of the answer (git's
+Owns the lookups of its worker job and the bytes of the answer (git's
 protocol-caps.c). Nothing is told about an object that the client may not fetch: it is answered
 like one that does not exist.
 """
@@ -8,22 +8,12 @@ like one that does not exist.
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from typing import Any
 
-from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.fetch_request import ObjectInfoRequest
 from quorepo.storage.git.pktline import FLUSH, encode
 from quorepo.storage.packs.pack_set import PackSet
 
-__all__ = ["object_info_answer", "object_info_arguments", "visible_sizes"]
-
-
-def object_info_arguments(request: ObjectInfoRequest, view: RefsView) -> dict[str, Any]:
-    """The arguments of the worker job `object_info`, as JSON values; add `repository`."""
-    return {
-        "oids": [oid.hex() for oid in request.oids],
-        "tips": [oid.hex() for oid in view.tips()],
-    }
+__all__ = ["object_info_answer", "visible_sizes"]
 
 
 def visible_sizes(

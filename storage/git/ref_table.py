@@ -65,7 +65,7 @@ class Block:
         line = lines[: int(lines[:4], 16) - 1]
         self.first = line[5 + 2 * width :].partition(_PEELED)[0]
         self._digest: bytes | None = None
-        self._tips: tuple[str, ...] | None = None
+        self._tips: tuple[bytes, ...] | None = None
         self._tags: tuple[RefRow, ...] | None = None
 
     @classmethod
@@ -138,10 +138,10 @@ class Block:
         return self._digest
 
     @property
-    def tips(self) -> tuple[str, ...]:
-        """The object ids in hex, each once."""
+    def tips(self) -> tuple[bytes, ...]:
+        """The object ids, each once."""
         if self._tips is None:
-            self._tips = tuple(dict.fromkeys(oid.hex() for _, oid, _ in self.rows()))
+            self._tips = tuple(dict.fromkeys(oid for _, oid, _ in self.rows()))
         return self._tips
 
     @property
@@ -261,8 +261,8 @@ class RefTable(Sequence[RefRow]):
         """Of all refs. Tables of the same refs have the same one only if one became the other."""
         return hashlib.sha256(b"".join(block.digest for block in self.blocks)).digest()
 
-    def tips(self) -> dict[str, None]:
-        """The object ids of all refs in hex, each once, in their order."""
+    def tips(self) -> dict[bytes, None]:
+        """The object ids of all refs, each once, in their order."""
         return dict.fromkeys(chain.from_iterable(block.tips for block in self.blocks))
 
     def tags(self) -> Iterator[RefRow]:

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable
-from typing import Any
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.advertise import RefsView
@@ -35,7 +34,7 @@ from quorepo.storage.git.fetch_request import (
     ObjectInfoRequest,
     V2Request,
 )
-from quorepo.storage.git.object_info import object_info_answer, object_info_arguments
+from quorepo.storage.git.object_info import object_info_answer
 from quorepo.storage.git.pktline import FLUSH, encode, error_packet
 from quorepo.storage.git.ref_table import Form
 
@@ -51,13 +50,12 @@ __all__ = [
     "bundle_uri_answer",
     "error_frames",
     "error_packet",
+    "excluded_tips",
     "fetch_epilogue",
     "fetch_preamble",
     "included_tags",
-    "job_arguments",
     "ls_refs",
     "object_info_answer",
-    "object_info_arguments",
     "pack_frames",
     "parse_v0_request",
     "parse_v2_request",
@@ -99,20 +97,12 @@ def included_tags(request: FetchRequest, view: RefsView) -> list[tuple[bytes, by
     ]
 
 
-def job_arguments(request: FetchRequest, view: RefsView) -> dict[str, Any]:
-    """The arguments that both worker jobs of a fetch share, as JSON values.
+def excluded_tips(request: FetchRequest, view: RefsView) -> list[bytes]:
+    """Resolves the names of `deepen-not` in the refs that this client may see.
 
-    Add `repository` (the description of its packs) for both, `negotiation` and `out` for the
-    build. The names that `deepen-not` excludes are resolved here, in the refs that this client
-    may see; raises NotFound when one is unknown or ambiguous.
+    Raises NotFound when a name is unknown or ambiguous.
     """
-    tags = [[oid.hex(), peeled.hex()] for oid, peeled in included_tags(request, view)]
-    return {
-        "request": request.to_json(),
-        "tips": view.tips_in_hex(),
-        "tags": tags,
-        "deepen_not": [_resolve_name(name, view).hex() for name in request.deepen_not],
-    }
+    return [_resolve_name(name, view) for name in request.deepen_not]
 
 
 def resolve_wanted_refs(

@@ -8,9 +8,11 @@ that is new in a commit is looked for under another name. Bounded by lines and b
 from __future__ import annotations
 
 import heapq
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from typing import NamedTuple
+
+from msgspec import Struct
 
 from quorepo.storage.history.changed_paths import changed_paths
 from quorepo.storage.history.history_source import History, Hunk, TooMuchWork, mode_number
@@ -19,7 +21,7 @@ from quorepo.storage.history.renames import RenameOptions, find_source
 from quorepo.storage.history.versions import Versions
 from quorepo.storage.history.wanted_lines import WantedLines, add_lines
 
-__all__ = ["BlamedLines", "blame", "count_lines"]
+__all__ = ["BlameInterrupted", "BlameState", "BlamedLines", "blame", "count_lines"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +43,21 @@ class _Origin(NamedTuple):
     blob: bytes
 
 
+class BlameState(Struct):
+    """The lines that are explained, and the runs of lines still wanted from each origin."""
+
+    found: list[BlamedLines]
+    wanted: list[tuple[_Origin, list[list[tuple[int, int, int]]]]]
+
+
+class BlameInterrupted(TooMuchWork):
+    """The budget ended between two versions. Another thread or process can resume at `state`."""
+
+    def __init__(self, state: BlameState) -> None:
+        super().__init__()
+        self.state = state
+
+
 def blame(
     history: History,
     commit: bytes,
@@ -49,13 +66,13 @@ def blame(
     last_line: int,
     bytes_max: int,
     tick: Callable[[], None] = lambda: None,
-    begun: Mapping[str, Any] | None = None,
+    begun: BlameState | None = None,
 ) -> list[BlamedLines]:
     """The origin of the lines `first_line` to `last_line` (from 1, both included), in order.
 
     A version of the file that is larger than `bytes_max` takes the blame for what reached it.
-    `tick` is called for every version that is looked at. When it raises TooMuchWork, `begun` comes
-    with that, and who goes on with it does nothing twice.
+    `tick` is called for every version that is looked at. When it raises TooMuchWork, this raises
+    BlameInterrupted; pass its state as `begun` to resume.
     """
     entry = history.entry(history.commit(commit).tree, path.split(b"/"))
     assert entry is not None
@@ -69,7 +86,7 @@ def blame(
         try:
             tick()
         except TooMuchWork:
-            raise TooMuchWork({"begun": work.state()}) from None
+            raise BlameInterrupted(work.state()) from None
     return work.found(first_line)
 
 
@@ -110,31 +127,23 @@ class _Work:
         for lines in wanted:
             add_lines(known, lines)
 
-    def state(self) -> dict[str, Any]:
-        """What was found and what is left, in JSON."""
-        found = [
-            (
-                *(part.commit.hex(), part.original_path.hex(), part.is_boundary),
-                *(part.first_line - 1, part.original_first_line - 1, part.line_count),
-            )
-            for part in self.found(1)
-        ]
+    def state(self) -> BlameState:
         wanted = [
-            ([part.hex() for part in origin], [lines.runs() for lines in of_origin])
+            (origin, [lines.runs() for lines in of_origin])
             for origins in self._suspects.values()
             for origin, of_origin in origins.items()
         ]
-        return {"found": found, "wanted": wanted}
+        return BlameState(self.found(1), wanted)
 
-    def go_on(self, state: Mapping[str, Any]) -> None:
-        """Takes over what `state` told."""
-        for commit, path, is_boundary, first, own, count in state["found"]:
-            source = bytes.fromhex(commit), bytes.fromhex(path), is_boundary
-            for number in range(count):
+    def go_on(self, state: BlameState) -> None:
+        """Resumes an interrupted blame."""
+        for part in state.found:
+            source = part.commit, part.original_path, part.is_boundary
+            first, own = part.first_line - 1, part.original_first_line - 1
+            for number in range(part.line_count):
                 self._found[first + number] = source, own + number
-        for origin, wanted in state["wanted"]:
-            of_origin = _Origin(*map(bytes.fromhex, origin))
-            self.suspect(of_origin, [WantedLines.from_runs(runs) for runs in wanted])
+        for origin, wanted in state.wanted:
+            self.suspect(origin, [WantedLines.from_runs(runs) for runs in wanted])
 
     def found(self, first_line: int) -> list[BlamedLines]:
         """Neighbours that were neighbours as one, in order of the lines."""

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import Any
+
+from msgspec import Struct
 
 from quorepo.storage.errors import CorruptPack, DamagedPack
 from quorepo.storage.history.history_source import History
@@ -16,9 +17,27 @@ from quorepo.storage.packs.pack_set import COMMIT, TAG, TREE, TYPE_NAMES, PackFi
 from quorepo.storage.verify.fsck import Fsck
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
-__all__ = ["check_everything"]
+__all__ = ["Findings", "check_everything"]
 
 _READ_BYTES = 4 * 1024 * 1024
+
+
+class Problem(Struct):
+    """One finding. `oid` and `ref_name` are empty where they do not apply."""
+
+    message_id: str
+    text: str
+    oid: bytes
+    ref_name: bytes
+
+
+class Findings(Struct):
+    """The problems, and how many objects and packs were checked."""
+
+    problems: list[Problem]
+    objects: int
+    packs: int
+    truncated: bool
 
 
 class _EnoughError(Exception):
@@ -27,25 +46,20 @@ class _EnoughError(Exception):
 
 def check_everything(
     history: History, refs: Mapping[bytes, bytes], problems_max: int, policy: FsckPolicy
-) -> dict[str, Any]:
-    """{problems: [{message_id, oid, ref_name, text}], objects, packs, truncated}."""
+) -> Findings:
+    """Checks all packs and refs; stops after `problems_max` problems."""
     check = _Checkup(history, policy, problems_max)
     truncated = False
     try:
         check.run(refs)
     except _EnoughError:
         truncated = True
-    return {
-        "problems": check.problems,
-        "objects": check.objects,
-        "packs": len(history.objects.packs),
-        "truncated": truncated,
-    }
+    return Findings(check.problems, check.objects, len(history.objects.packs), truncated)
 
 
 class _Checkup:
     def __init__(self, history: History, policy: FsckPolicy, problems_max: int) -> None:
-        self.problems: list[dict[str, str]] = []
+        self.problems: list[Problem] = []
         self.objects = 0
         self._history = history
         self._problems_max = problems_max
@@ -113,6 +127,4 @@ class _Checkup:
     def _tell(self, message_id: str, text: str, oid: bytes = b"", ref_name: bytes = b"") -> None:
         if len(self.problems) >= self._problems_max:
             raise _EnoughError
-        self.problems.append(
-            {"message_id": message_id, "oid": oid.hex(), "ref_name": ref_name.hex(), "text": text}
-        )
+        self.problems.append(Problem(message_id, text, oid, ref_name))

@@ -11,7 +11,6 @@ import heapq
 import itertools
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 from quorepo.storage.git.walk import commits_between
 from quorepo.storage.history.history_source import History
@@ -42,31 +41,6 @@ class LogQuery:
     def __post_init__(self) -> None:
         split = tuple(tuple(path.split(b"/")) for path in self.paths)
         object.__setattr__(self, "components", split)
-
-    def to_json(self) -> dict[str, Any]:
-        """For a worker process."""
-        return {
-            "tips": [oid.hex() for oid in self.tips],
-            "exclusions": [oid.hex() for oid in self.exclusions],
-            "paths": [path.hex() for path in self.paths],
-            "author": self.author.hex(),
-            "message": self.message.hex(),
-            "ignore_case": self.ignore_case,
-            "since": self.since,
-            "until": self.until,
-            "first_parent": self.first_parent,
-            "topological": self.topological,
-            "parents_max": self.parents_max,
-        }
-
-    @classmethod
-    def from_json(cls, value: dict[str, Any]) -> LogQuery:
-        """The reverse of `to_json`."""
-        lists = {
-            key: tuple(map(bytes.fromhex, value[key])) for key in ("tips", "exclusions", "paths")
-        }
-        texts = {key: bytes.fromhex(value[key]) for key in ("author", "message")}
-        return cls(**{**value, **lists, **texts})
 
 
 def commits_of(history: History, query: LogQuery) -> Iterator[bytes]:

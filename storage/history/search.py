@@ -7,7 +7,8 @@ worker process, and with a budget.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
+
+from msgspec import Struct
 
 from quorepo.storage.history.changed_paths import PathFilter
 from quorepo.storage.history.history_source import History
@@ -16,9 +17,19 @@ from quorepo.storage.history.patterns import Pattern
 from quorepo.storage.history.trees import list_tree
 from quorepo.storage.workers.cpu_time import CpuBudget
 
-__all__ = ["search"]
+__all__ = ["Match", "search"]
 
 _LINE_BYTES_SHOWN = 1024
+
+
+class Match(Struct):
+    """A matching line of the blob `oid`. Lines and columns count from 1."""
+
+    path: bytes
+    oid: bytes
+    line_number: int
+    column: int
+    line: bytes
 
 
 def search(
@@ -29,12 +40,12 @@ def search(
     matches_max: int,
     bytes_max: int,
     budget: CpuBudget,
-) -> tuple[list[dict[str, Any]], str]:
+) -> tuple[list[Match], str]:
     """(matching lines in order of paths, what ended the search early: "bytes", "matches" or "").
     Raises CpuTimeSpent.
     """
     wanted = PathFilter(paths)
-    found: list[dict[str, Any]] = []
+    found: list[Match] = []
     left = bytes_max
     for entry in list_tree(history, tree, recursive=True):
         if not entry.is_blob or entry.mode == 0o120000 or not wanted.matches(entry.path):
@@ -48,15 +59,7 @@ def search(
         for number, column, line in budget.call(_matching_lines, content, pattern):
             if len(found) == matches_max:
                 return found, "matches"
-            found.append(
-                {
-                    "path": entry.path.hex(),
-                    "line_number": number,
-                    "column": column,
-                    "line": line[:_LINE_BYTES_SHOWN].hex(),
-                    "oid": entry.oid.hex(),
-                }
-            )
+            found.append(Match(entry.path, entry.oid, number, column, line[:_LINE_BYTES_SHOWN]))
     return found, ""
 
 

@@ -1,65 +1,98 @@
-"""Answers that are too large for one message, written part by part.
+"""Answers that are too large for one message: a diff, a blame, an archive, a bundle.
 
-    a part: one byte, `J` (JSON) or `B` (bytes of a content), four bytes of length, that many bytes
-
-Owns the parts of a diff, a blame, an archive and a bundle. Whoever reads them knows what belongs to
-what: bytes belong to the JSON before them.
+They are written part by part. A part is one byte, `J` (a record in JSON) or `B` (bytes of content),
+then four bytes of length and the body. Bytes belong to the record before them.
 """
 
 from __future__ import annotations
 
-import json
+import errno
 import struct
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, ClassVar
 
-from quorepo.storage.errors import LimitExceeded
+from msgspec import Struct
+
+from quorepo.storage.errors import LimitExceeded, StorageFull
 from quorepo.storage.history.archive import write_archive
-from quorepo.storage.history.blame import blame, count_lines
+from quorepo.storage.history.blame import BlamedLines, BlameState, blame, count_lines
 from quorepo.storage.history.bundle import write_bundle
+from quorepo.storage.history.changed_paths import Change
+from quorepo.storage.history.history_jobs import cached_history
 from quorepo.storage.history.history_source import History, TooMuchWork
-from quorepo.storage.history.patches import file_patch
-from quorepo.storage.history.questions import change_to_json, diff_changes, raw
+from quorepo.storage.history.patches import FilePatch, file_patch
+from quorepo.storage.history.questions import (
+    Comparison,
+    DiffTotals,
+)
+from quorepo.storage.workers.jobs import Job, JobContext, decode, encode
 
 __all__ = [
     "CHUNK_BYTES",
     "PART_HEADER",
-    "STREAMS",
-    "STREAMS_FOR_WORKERS",
+    "Archive",
+    "Blame",
+    "BlameHeader",
+    "BlameHunk",
+    "Bundle",
+    "ChangedFile",
+    "Diff",
+    "Part",
     "PartList",
-    "PartWriter",
-    "parts_of",
+    "Stream",
+    "WriteStream",
+    "decode_part",
 ]
 
 CHUNK_BYTES = 256 * 1024
 PART_HEADER = struct.Struct(">cL")
 _STEPS_OF_VERSION = 50  # more than most take: the budget ends between two of them
-_JSON_BYTES = 300  # about as many as a change or a hunk takes
+_RECORD_BYTES = 300  # about as many as a change or a hunk takes
 
-Arguments = Mapping[str, Any]
+
+class ChangedFile(Struct, tag=True):
+    """A change of a diff. Its patch follows as bytes."""
+
+    change: Change
+    additions: int = 0
+    deletions: int = 0
+    is_binary: bool = False
+    is_left_out: bool = False
+
+
+class BlameHeader(Struct, tag=True):
+    """The first part of a blame."""
+
+    commit: bytes
+    blob: bytes
+    line_count: int
+
+
+class BlameHunk(Struct, tag=True):
+    """Every later part of a blame."""
+
+    lines: BlamedLines
+
+
+Record = ChangedFile | DiffTotals | BlameHeader | BlameHunk
+Part = Record | bytes
 
 
 class PartWriter:
-    """Writes parts to a file. `bytes_max`: more than that is TooMuchWork for this process."""
+    """Writes parts to a file."""
 
-    def __init__(
-        self,
-        file: IO[bytes],
-        bytes_max: int | None = None,
-        flushed: Callable[[int], None] = lambda size: None,
-    ) -> None:
+    def __init__(self, file: IO[bytes], flushed: Callable[[int], None]) -> None:
         """`flushed` hears how many bytes of the file can be read, every chunk or so."""
         self._file = file
-        self._bytes_max = bytes_max
         self._flushed = flushed
         self._written = self._told = 0
         self._pending = bytearray()
 
-    def json(self, value: Mapping[str, Any]) -> None:
-        """One JSON part."""
+    def record(self, value: Record) -> None:
+        """Writes one record."""
         self._flush_bytes()
-        self._part(b"J", json.dumps(value, separators=(",", ":")).encode())
+        self._part(b"J", encode(value))
 
     def write(self, data: Any) -> int:
         """Bytes of a content; the interface of a file, for what writes archives."""
@@ -85,8 +118,6 @@ class PartWriter:
 
     def _part(self, kind: bytes, body: bytes) -> None:
         self._written += PART_HEADER.size + len(body)
-        if self._bytes_max is not None and self._written > self._bytes_max:
-            raise TooMuchWork
         self._file.write(PART_HEADER.pack(kind, len(body)))
         self._file.write(body)
         if self._written - self._told >= CHUNK_BYTES:
@@ -99,18 +130,16 @@ class PartWriter:
 
 
 class PartList:
-    """Keeps parts as they are, for who needs them in this process. More than `bytes_max` bytes is
-    TooMuchWork for it.
-    """
+    """Collects parts in this process. Raises TooMuchWork beyond `bytes_max` bytes."""
 
     def __init__(self, bytes_max: int) -> None:
-        self.parts: list[dict[str, Any] | bytes] = []
+        self.parts: list[Part] = []
         self._left = bytes_max
 
-    def json(self, value: Mapping[str, Any]) -> None:
-        """What would be one JSON part."""
-        self._take(_JSON_BYTES)
-        self.parts.append(dict(value))
+    def record(self, value: Record) -> None:
+        """Keeps one record."""
+        self._take(_RECORD_BYTES)
+        self.parts.append(value)
 
     def write(self, data: Any) -> int:
         """Bytes of a content."""
@@ -126,140 +155,167 @@ class PartList:
             raise TooMuchWork
 
 
-def parts_of(content: bytes) -> Iterator[dict[str, Any] | bytes]:
-    """The parts of a whole answer: a dict for JSON, bytes for a content."""
-    position = 0
-    while position < len(content):
-        kind, size = PART_HEADER.unpack_from(content, position)
-        position += PART_HEADER.size
-        body = content[position : position + size]
-        position += size
-        yield json.loads(body) if kind == b"J" else body
+def decode_part(kind: bytes, body: bytes) -> Part:
+    """Raises msgspec.DecodeError for a malformed record."""
+    part: Part = decode(body, Record) if kind == b"J" else body
+    return part
 
 
-Parts = PartWriter | PartList
+class Diff(Struct, tag=True):
+    """Each `ChangedFile`, with its patch if `format` is "patch"; then `DiffTotals`."""
 
+    label: ClassVar[str] = "diff"
+    comparison: Comparison
+    format: str
+    context_lines: int
+    diff_bytes_max: int
 
-def _diff(history: History, arguments: Arguments, out: Parts) -> None:
-    """Changes, each with its patch if `format` is patch, then {files, additions, …}."""
-    changes, truncated_by = diff_changes(history, arguments)
-    lines, with_text = arguments["format"] in ("numstat", "patch"), arguments["format"] == "patch"
-    additions = deletions = files = 0
-    left = arguments["diff_bytes_max"]
-    for change in changes:
-        told = change_to_json(change)
-        text = None
-        if lines:
-            patch = file_patch(
-                history,
-                change,
-                arguments["context_lines"],
-                arguments["diff_file_bytes_max"],
-                with_text=with_text,
-            )
-            text = patch.text
-            told |= {
-                "additions": patch.additions,
-                "deletions": patch.deletions,
-                "binary": patch.is_binary,
-                "left_out": patch.is_left_out,
-            }
+    def write(self, history: History, out: PartWriter | PartList) -> None:
+        changes, truncated_by = self.comparison.changes(history)
+        additions = deletions = files = 0
+        left = self.diff_bytes_max
+        for change in changes:
+            patch = FilePatch(None)
+            if self.format in ("numstat", "patch"):
+                patch = file_patch(
+                    history,
+                    change,
+                    self.context_lines,
+                    self.comparison.diff_file_bytes_max,
+                    with_text=self.format == "patch",
+                )
             additions += patch.additions
             deletions += patch.deletions
-        left -= len(text or b"")
-        if left < 0:
-            truncated_by = "api.diff_bytes_max"
-            break
-        files += 1
-        out.json(told)
-        out.write(text or b"")
-    out.json(
-        {
-            "files": files,
-            "additions": additions,
-            "deletions": deletions,
-            "truncated_by": truncated_by,
-        }
-    )
+            left -= len(patch.text or b"")
+            if left < 0:
+                truncated_by = "api.diff_bytes_max"
+                break
+            files += 1
+            out.record(
+                ChangedFile(
+                    change, patch.additions, patch.deletions, patch.is_binary, patch.is_left_out
+                )
+            )
+            out.write(patch.text or b"")
+        out.record(DiffTotals(files, additions, deletions, truncated_by))
 
 
-def _blame(history: History, arguments: Arguments, out: Parts) -> None:
-    """{commit, blob, line_count}, then hunks. `begun`: what another process has done of it."""
-    bytes_max, lines_max = arguments["blame_file_bytes_max"], arguments["blame_lines_max"]
-    blob = bytes.fromhex(arguments["blob"])
-    size = history.objects.object_size(blob)
-    if size > bytes_max:
-        raise LimitExceeded(
-            f"the file has {size} bytes, api.blame_file_bytes_max is {bytes_max}",
-            limit="api.blame_file_bytes_max",
+class Blame(Struct, tag=True):
+    """A `BlameHeader`, then each `BlameHunk`."""
+
+    label: ClassVar[str] = "blame"
+    commit: bytes
+    blob: bytes
+    path: bytes
+    first_line: int
+    last_line: int
+    blame_lines_max: int
+    blame_file_bytes_max: int
+    begun: BlameState | None = None
+
+    def write(self, history: History, out: PartWriter | PartList) -> None:
+        bytes_max, lines_max = self.blame_file_bytes_max, self.blame_lines_max
+        size = history.objects.object_size(self.blob)
+        if size > bytes_max:
+            raise LimitExceeded(
+                f"the file has {size} bytes, api.blame_file_bytes_max is {bytes_max}",
+                limit="api.blame_file_bytes_max",
+            )
+        history.need_graph()
+        history.spend(size // 4096)
+        count = count_lines(history.blob(self.blob))
+        first = max(1, self.first_line)
+        last = min(count, self.last_line or count)
+        if last - first + 1 > lines_max:
+            raise LimitExceeded(
+                f"{last - first + 1} lines to blame, api.blame_lines_max is {lines_max}",
+                limit="api.blame_lines_max",
+                next_step="ask for fewer lines with first_line and last_line",
+            )
+        hunks = blame(
+            history,
+            self.commit,
+            self.path,
+            first,
+            last,
+            bytes_max,
+            lambda: history.spend(5, spare=_STEPS_OF_VERSION),
+            self.begun,
         )
-    history.need_graph()
-    history.spend(size // 4096)
-    count = count_lines(history.blob(blob))
-    first = max(1, arguments["first_line"])
-    last = min(count, arguments["last_line"] or count)
-    if last - first + 1 > lines_max:
-        raise LimitExceeded(
-            f"{last - first + 1} lines to blame, api.blame_lines_max is {lines_max}",
-            limit="api.blame_lines_max",
-            next_step="ask for fewer lines with first_line and last_line",
-        )
-    commit, path = bytes.fromhex(arguments["commit"]), bytes.fromhex(arguments["path"])
-    hunks = blame(
-        history,
-        commit,
-        path,
-        first,
-        last,
-        bytes_max,
-        lambda: history.spend(5, spare=_STEPS_OF_VERSION),
-        arguments.get("begun"),
-    )
-    out.json({"commit": commit.hex(), "blob": blob.hex(), "line_count": count})
-    for hunk in hunks:
-        out.json(
-            {
-                "commit": hunk.commit.hex(),
-                "first_line": hunk.first_line,
-                "line_count": hunk.line_count,
-                "original_first_line": hunk.original_first_line,
-                "original_path": hunk.original_path.hex(),
-                "boundary": hunk.is_boundary,
-            }
-        )
+        out.record(BlameHeader(self.commit, self.blob, count))
+        for hunk in hunks:
+            out.record(BlameHunk(hunk))
 
 
-def _archive(history: History, arguments: Arguments, out: Parts) -> None:
+class Archive(Struct, tag=True):
     """The bytes of an archive."""
-    write_archive(
-        history,
-        bytes.fromhex(arguments["tree"]),
-        out,  # type: ignore[arg-type]  # only written to
-        kind=arguments["format"],
-        prefix=bytes.fromhex(arguments["prefix"]),
-        moment=arguments["moment"],
-        comment=arguments["comment"],
-        bytes_max=arguments["archive_bytes_max"],
-        paths=[bytes.fromhex(path) for path in arguments.get("paths", ())],
-    )
+
+    label: ClassVar[str] = "archive"
+    tree: bytes
+    format: str
+    prefix: bytes
+    moment: int
+    comment: str
+    archive_bytes_max: int
+    paths: Sequence[bytes]
+
+    def write(self, history: History, out: PartWriter) -> None:
+        write_archive(
+            history,
+            self.tree,
+            out,  # type: ignore[arg-type]  # only written to
+            kind=self.format,
+            prefix=self.prefix,
+            moment=self.moment,
+            comment=self.comment,
+            bytes_max=self.archive_bytes_max,
+            paths=self.paths,
+        )
 
 
-def _bundle(history: History, arguments: Arguments, out: Parts) -> None:
-    """The bytes of a bundle."""
-    write_bundle(
-        history,
-        [(bytes.fromhex(name), bytes.fromhex(oid)) for name, oid in arguments["refs"]],
-        raw(arguments["exclusions"]),
-        out,  # type: ignore[arg-type]  # only written to
-        Path(arguments["pack"]),
-        arguments["bundle_bytes_max"],
-    )
+class Bundle(Struct, tag=True):
+    """The bytes of a bundle. `refs` are (name, id)."""
+
+    label: ClassVar[str] = "bundle"
+    refs: list[tuple[bytes, bytes]]
+    exclusions: list[bytes]
+    bundle_bytes_max: int
+
+    def write(self, history: History, out: PartWriter, pack: Path) -> None:
+        write_bundle(
+            history,
+            self.refs,
+            self.exclusions,
+            out,  # type: ignore[arg-type]  # only written to
+            pack,
+            self.bundle_bytes_max,
+        )
 
 
-STREAMS: dict[str, Callable[[History, Arguments, Parts], None]] = {
-    "diff": _diff,
-    "blame": _blame,
-    "archive": _archive,
-    "bundle": _bundle,
-}
-STREAMS_FOR_WORKERS = frozenset({"archive", "bundle"})
+Stream = Diff | Blame | Archive | Bundle
+
+
+class WriteStream(Job[None]):
+    """Writes parts to the new file `out`. Each progress line is the number of readable bytes."""
+
+    name = "history_stream"
+    stream: Stream
+    out: Path
+
+    def run(self, context: JobContext) -> None:
+        history = cached_history(context.repository)
+        try:
+            with self.out.open("xb") as file:
+                writer = PartWriter(file, lambda size: context.progress(str(size)))
+                if isinstance(self.stream, Bundle):
+                    self.stream.write(history, writer, self.out.with_suffix(".pack"))
+                else:
+                    self.stream.write(history, writer)
+                writer.finish()
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise StorageFull(f"no room for the answer: {error.strerror}") from error
+            raise
+
+    def abandoned_files(self) -> list[Path]:
+        return [self.out, self.out.with_suffix(".pack")]

@@ -5,10 +5,13 @@ Owns the commits: what is merged with what, and who made it. The trees are three
 
 from __future__ import annotations
 
+import contextlib
 import shutil
-from collections.abc import Callable, Mapping
+from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
+from typing import TypedDict
+
+from msgspec import Struct
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.failpoints import failpoint
@@ -21,17 +24,84 @@ from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.threeway import Conflict, ThreeWay
 from quorepo.storage.packs.pack_set import TREE
 
-__all__ = ["KINDS"]
+__all__ = ["Answer", "CleanMerge", "Conflicts", "Merge", "Pick", "Rebase", "check_merge", "combine"]
 
 _CONFLICTS_MAX = 1000
 _BASE_MERGES_MAX = 200  # where histories cross again and again
-_Made = tuple[bytes, dict[str, Any]]
+
+
+class Answer(TypedDict, total=False):
+    """What the client of an operation is told; ids are hex.
+
+    The log stores it as JSON for repeated requests, so the keys must not change.
+    """
+
+    commit: str
+    tree: str
+    oid: str
+    target: str
+    created: bool
+    outcome: str
+    replayed: int
+    dropped: int
+
+
+_Made = tuple[bytes, Answer]
+
+
+class Merge(Struct, tag=True):
+    """Merges `theirs` into `ours`."""
+
+    ours: bytes
+    theirs: bytes
+    mode: str  # any, ff, commit, squash
+    author: bytes
+    committer: bytes
+    message: bytes
+
+
+class Pick(Struct, tag=True):
+    """Applies `commit` to `ours`, or with `revert` undoes it."""
+
+    ours: bytes
+    commit: bytes
+    mainline: int
+    revert: bool
+    author: bytes
+    committer: bytes
+    message: bytes
+    allow_empty: bool
+
+
+class Rebase(Struct, tag=True):
+    """Replays the commits of `ours` that `upstream` lacks on top of `onto`."""
+
+    ours: bytes
+    onto: bytes
+    upstream: bytes
+    committer: bytes
+    commits_max: int
+
+
+class Conflicts(Struct, tag=True):
+    """`commit` does not apply. `first` lists the first of `count` conflicts by path."""
+
+    commit: bytes
+    first: list[Conflict]
+    count: int
+
+
+class CleanMerge(Struct, tag=True):
+    """The merge bases and the tree of a merge without conflicts."""
+
+    bases: list[bytes]
+    tree: bytes
 
 
 class _Conflicted(Exception):
-    def __init__(self, answer: dict[str, Any]) -> None:
+    def __init__(self, conflicts: Conflicts) -> None:
         super().__init__("conflict")
-        self.answer = answer
+        self.conflicts = conflicts
 
 
 class _Merger:
@@ -73,7 +143,8 @@ class _Merger:
         made = self._trees.merge(ancestor, ours, theirs)
         if isinstance(made, bytes):
             return made
-        raise _conflicted(made, commit)
+        found = sorted(made, key=lambda c: (c.path, [side or b"" for side in c.sides]))
+        raise _Conflicted(Conflicts(commit, found[:_CONFLICTS_MAX], len(found)))
 
     def parent_tree(self, commit: bytes, mainline: int) -> bytes:
         """The tree to compare a commit with. Raises InvalidArgument."""
@@ -96,25 +167,8 @@ class _Merger:
         return list(commits_of(self._history, query))[::-1]
 
 
-def _conflicted(found: list[Conflict], commit: bytes) -> _Conflicted:
-    sides = sorted(
-        (c.path.hex(), *("" if side is None else side.hex() for side in c.sides)) for c in found
-    )
-    return _Conflicted(
-        {
-            "conflicts": [list(each) for each in sides[:_CONFLICTS_MAX]],
-            "count": len(sides),
-            "commit": commit.hex(),
-        }
-    )
-
-
-def _raw(spec: Mapping[str, Any], key: str) -> bytes:
-    return bytes.fromhex(spec[key])
-
-
-def _merge(merger: _Merger, spec: Mapping[str, Any]) -> _Made:
-    ours, theirs, mode = _raw(spec, "ours"), _raw(spec, "theirs"), spec["mode"]
+def _merge(merger: _Merger, spec: Merge) -> _Made:
+    ours, theirs, mode = spec.ours, spec.theirs, spec.mode
     bases = merger.bases(ours, theirs)
     if theirs in bases:
         return ours, {"outcome": "up_to_date", "commit": ours.hex()}
@@ -124,55 +178,39 @@ def _merge(merger: _Merger, spec: Mapping[str, Any]) -> _Made:
         raise Rejected("the branch can't be fast-forwarded", next_step="merge with a commit")
     if not bases:
         raise Rejected("refusing to merge unrelated histories")
-    if not spec["author"]:
+    if not spec.author:
         raise InvalidArgument("author is required: a commit has to be made")
     tree = merger.merged(ours, theirs)
     parents = [ours] if mode == "squash" else [ours, theirs]
-    commit = merger.objects.add_commit(
-        tree, parents, _raw(spec, "author"), _raw(spec, "committer"), _raw(spec, "message")
-    )
+    commit = merger.objects.add_commit(tree, parents, spec.author, spec.committer, spec.message)
     return commit, {"outcome": "commit", "commit": commit.hex()}
 
 
-def _check(merger: _Merger, spec: Mapping[str, Any]) -> _Made:
-    ours, theirs = _raw(spec, "ours"), _raw(spec, "theirs")
-    bases = merger.bases(ours, theirs)
-    answer: dict[str, Any] = {
-        "bases": [base.hex() for base in bases],
-        "up_to_date": theirs in bases,
-        "fast_forward": ours in bases,
-    }
-    answer["tree"] = merger.merged(ours, theirs).hex()
-    return ours, answer
-
-
-def _pick(merger: _Merger, spec: Mapping[str, Any]) -> _Made:
+def _pick(merger: _Merger, spec: Pick) -> _Made:
     """A cherry-pick, or with `revert` the opposite."""
-    ours, commit = _raw(spec, "ours"), _raw(spec, "commit")
+    ours, commit = spec.ours, spec.commit
     old_tree, tree = merger.objects.tree_of(ours), merger.objects.tree_of(commit)
-    parent = merger.parent_tree(commit, spec["mainline"])
-    before, after = (tree, parent) if spec["revert"] else (parent, tree)
+    parent = merger.parent_tree(commit, spec.mainline)
+    before, after = (tree, parent) if spec.revert else (parent, tree)
     made = merger.applied(before, old_tree, after, commit)
-    if made == old_tree and not spec["allow_empty"]:
+    if made == old_tree and not spec.allow_empty:
         raise Rejected("the commit would change nothing", next_step="set allow_empty to want that")
     author, message, encoding = words_of(merger.objects.get(commit)[1])
-    if spec["revert"]:
+    if spec.revert:
         subject = message.split(b"\n", 1)[0]
         message = b'Revert "%b"\n\nThis reverts commit %b.\n' % (subject, commit.hex().encode())
-        author = _raw(spec, "author")
-    message = _raw(spec, "message") or message
-    new = merger.objects.add_commit(
-        made, [ours], author, _raw(spec, "committer"), message, encoding
-    )
+        author = spec.author
+    message = spec.message or message
+    new = merger.objects.add_commit(made, [ours], author, spec.committer, message, encoding)
     return new, {"commit": new.hex(), "tree": made.hex()}
 
 
-def _rebase(merger: _Merger, spec: Mapping[str, Any]) -> _Made:
-    ours, onto, upstream = _raw(spec, "ours"), _raw(spec, "onto"), _raw(spec, "upstream")
+def _rebase(merger: _Merger, spec: Rebase) -> _Made:
+    ours, onto, upstream = spec.ours, spec.onto, spec.upstream
     commits = merger.commits_behind(ours, upstream)
-    if len(commits) > spec["commits_max"]:
+    if len(commits) > spec.commits_max:
         raise LimitExceeded(
-            f"{len(commits)} commits to replay, api.rebase_commits_max is {spec['commits_max']}",
+            f"{len(commits)} commits to replay, api.rebase_commits_max is {spec.commits_max}",
             limit="api.rebase_commits_max",
         )
     parents = {commit: len(merger.objects.parents_of(commit)) for commit in commits}
@@ -189,38 +227,46 @@ def _rebase(merger: _Merger, spec: Mapping[str, Any]) -> _Made:
             dropped += 1
             continue
         author, message, encoding = words_of(merger.objects.get(commit)[1])
-        tip = merger.objects.add_commit(
-            made, [tip], author, _raw(spec, "committer"), message, encoding
-        )
+        tip = merger.objects.add_commit(made, [tip], author, spec.committer, message, encoding)
         tree, replayed = made, replayed + 1
     return tip, {"commit": tip.hex(), "replayed": replayed, "dropped": dropped}
 
 
-def _run(
-    function: Callable[[_Merger, Mapping[str, Any]], _Made],
-) -> Callable[[NewObjects, Mapping[str, Any], Mapping[str, Any], Path], _Made]:
-    def run(
-        objects: NewObjects, spec: Mapping[str, Any], repository: Mapping[str, Any], folder: Path
-    ) -> _Made:
-        folder.parent.mkdir(mode=0o700, exist_ok=True)
-        folder.mkdir(mode=0o700)
-        try:
-            tip, answer = function(_Merger(objects, folder), spec)
-            failpoint("operations.merge.before_keep")
-            objects.keep_only(tip)
-        except _Conflicted as conflict:
-            objects.drop()
-            return bytes.fromhex(spec["ours"]), conflict.answer
-        finally:
-            shutil.rmtree(folder, ignore_errors=True)
-        return tip, answer
-
-    return run
+def combine(objects: NewObjects, spec: Merge | Pick | Rebase, folder: Path) -> _Made | Conflicts:
+    """Adds the new commits to `objects`; returns the new tip and the answer."""
+    try:
+        with _merger(objects, folder) as merger:
+            match spec:
+                case Merge():
+                    tip, answer = _merge(merger, spec)
+                case Pick():
+                    tip, answer = _pick(merger, spec)
+                case Rebase():
+                    tip, answer = _rebase(merger, spec)
+    except _Conflicted as error:
+        return error.conflicts
+    objects.keep_only(tip)
+    return tip, answer
 
 
-KINDS = {
-    "merge": _run(_merge),
-    "check": _run(_check),
-    "pick": _run(_pick),
-    "rebase": _run(_rebase),
-}
+def check_merge(
+    objects: NewObjects, ours: bytes, theirs: bytes, folder: Path
+) -> CleanMerge | Conflicts:
+    """Merges the trees of two commits without making a commit."""
+    try:
+        with _merger(objects, folder) as merger:
+            return CleanMerge(merger.bases(ours, theirs), merger.merged(ours, theirs))
+    except _Conflicted as error:
+        return error.conflicts
+
+
+@contextlib.contextmanager
+def _merger(objects: NewObjects, folder: Path) -> Iterator[_Merger]:
+    """`folder` exists only during the merge."""
+    folder.parent.mkdir(mode=0o700, exist_ok=True)
+    folder.mkdir(mode=0o700)
+    try:
+        yield _Merger(objects, folder)
+        failpoint("operations.merge.before_keep")
+    finally:
+        shutil.rmtree(folder, ignore_errors=True)

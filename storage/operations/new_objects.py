@@ -41,10 +41,6 @@ class NewObjects:
         """What is stored."""
         return self._packs
 
-    def drop(self) -> None:
-        """Forgets what was made."""
-        self._new.clear()
-
     def keep_only(self, tip: bytes) -> None:
         """Forgets what was made on the way: all that a commit does not lead to."""
         found: set[bytes] = set()

@@ -1,138 +1,175 @@
-"""The worker job `operate`: makes objects, and gives them to ingest as a pushed pack.
-
-    operate  {repository, upload, folder, ref, kind, arguments, fsck}
-             -> {answer: {...}, oid: hex, result: IngestResult | null}
-
-`kind` "files": {base, actions, content, small_content, author, committer, message, allow_empty};
-"tag": {target, name, tagger, message}; the others are merging.py's. Bytes are hex. The actions'
-offsets speak of the file `content`, or of `small_content` where that is "". `folder` does not exist
-before and after; a merge has it meanwhile.
-"""
+"""The worker jobs that make commits and tags, and verify the new objects like a pushed pack."""
 
 from __future__ import annotations
 
 import io
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
-from typing import Any
 
-from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import InvalidArgument, Rejected
+from msgspec import Struct
+
+from quorepo.storage.errors import Rejected
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.operations import merging
 from quorepo.storage.operations.files import Action, edit
+from quorepo.storage.operations.merging import (
+    Answer,
+    CleanMerge,
+    Conflicts,
+    Merge,
+    Pick,
+    Rebase,
+    check_merge,
+    combine,
+)
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.patience import TooMuchWork
-from quorepo.storage.verify.ingest import FsckPolicy, IngestResult, ingest_bytes, ingest_pack
+from quorepo.storage.verify.ingest import (
+    FsckPolicy,
+    IngestResult,
+    index_in_progress,
+    ingest_bytes,
+)
+from quorepo.storage.verify.ingest_job import Ingest
+from quorepo.storage.workers.jobs import Job, JobContext
 
-__all__ = ["make_small", "run"]
+__all__ = [
+    "CheckMerge",
+    "CommitFiles",
+    "FileAction",
+    "Made",
+    "MakeTag",
+    "Operate",
+    "Operation",
+    "make_small",
+]
 
 
-def run(
-    arguments: Mapping[str, Any], limits: StorageLimits, progress: Callable[[str], None]
-) -> dict[str, Any]:
-    """Does the job. Raises what ingest raises, and refusals of the edit."""
-    repository = arguments["repository"]
-    packs = PackSet.from_description(repository)
-    objects = NewObjects(packs)
-    kind, spec = arguments["kind"], arguments["arguments"]
-    if kind in merging.KINDS:
-        oid, answer = merging.KINDS[kind](objects, spec, repository, Path(arguments["folder"]))
-    elif kind in _KINDS:
-        oid, answer = _KINDS[kind](objects, spec)
-    else:
-        raise InvalidArgument(f"unknown operation {kind!r}")
-    upload = Path(arguments["upload"])
-    result = None
-    with upload.open("xb") as file:
-        count = objects.write_pack(file)
-    if count:
-        result = ingest_pack(
-            upload,
-            GroupLayout(Path(repository["data_dir"]), int(repository["group"])),
-            packs,
-            [(bytes.fromhex(arguments["ref"]), oid)],
-            packs.object_format,
-            limits,
-            FsckPolicy(arguments.get("fsck")),
-            progress,
-            limits.inline_pack_bytes_max,
-        )
-    upload.unlink(missing_ok=True)
-    return {
-        "answer": answer,
-        "oid": oid.hex(),
-        "result": None if result is None else result.to_json(),
-    }
+class FileAction(Struct):
+    """An `Action` whose content is the range (start, end) of the commit's content."""
+
+    kind: str
+    path: bytes
+    previous_path: bytes = b""
+    mode: int = 0
+    content: tuple[int, int] | None = None
+    expected: bytes = b""
+
+    def with_content(self, whole: bytes) -> Action:
+        content = None if self.content is None else whole[slice(*self.content)]
+        return Action(self.kind, self.path, self.previous_path, self.mode, content, self.expected)
+
+
+class CommitFiles(Struct, tag=True):
+    """A commit that applies actions to `base`."""
+
+    base: bytes | None
+    actions: list[FileAction]
+    content_file: Path | None
+    small_content: bytes  # used when there is no file
+    author: bytes
+    committer: bytes
+    message: bytes
+    allow_empty: bool
+
+    def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
+        old_tree = objects.tree_of(self.base) if self.base else None
+        content = self.content_file.read_bytes() if self.content_file else self.small_content
+        tree = edit(objects, old_tree, [action.with_content(content) for action in self.actions])
+        if tree == old_tree and not self.allow_empty:
+            raise Rejected(
+                "the commit would change nothing", next_step="set allow_empty to want that"
+            )
+        parents = [self.base] if self.base else []
+        commit = objects.add_commit(tree, parents, self.author, self.committer, self.message)
+        return commit, {"commit": commit.hex(), "tree": tree.hex()}
+
+
+class MakeTag(Struct, tag=True):
+    """An annotated tag."""
+
+    target: bytes
+    name: bytes
+    tagger: bytes
+    message: bytes
+
+    def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
+        tag = objects.add_tag(self.target, self.name, self.tagger, self.message)
+        return tag, {"oid": tag.hex(), "target": self.target.hex()}
+
+
+Operation = CommitFiles | MakeTag | Merge | Pick | Rebase
+
+
+class Made(Struct, tag=True):
+    """The ref's new value, and the pack of the new objects if there are any."""
+
+    oid: bytes
+    answer: Answer
+    pack: IngestResult | None = None
+
+
+class Operate(Job[Made | Conflicts]):
+    """Makes the objects of an operation. Raises refusals of the operation and of ingest."""
+
+    name = "operate"
+    operation: Operation
+    ref: bytes
+    upload: Path
+    folder: Path  # a merge creates and removes it
+    fsck: Mapping[str, str] | None = None
+
+    def run(self, context: JobContext) -> Made | Conflicts:
+        objects = NewObjects(context.repository.open())
+        if isinstance(self.operation, CommitFiles | MakeTag):
+            made = Made(*self.operation.make(objects))
+        elif isinstance(combined := combine(objects, self.operation, self.folder), Conflicts):
+            return combined
+        else:
+            made = Made(*combined)
+        with self.upload.open("xb") as file:
+            count = objects.write_pack(file)
+        if count:
+            made.pack = Ingest(self.upload, [(self.ref, made.oid)], self.fsck).run(context).pack
+        self.upload.unlink(missing_ok=True)
+        return made
+
+    def abandoned_files(self) -> list[Path]:
+        return [self.upload, index_in_progress(self.upload), self.folder]
+
+
+class CheckMerge(Job[CleanMerge | Conflicts]):
+    """Tries a merge and stores nothing."""
+
+    name = "operate"
+    ours: bytes
+    theirs: bytes
+    folder: Path
+
+    def run(self, context: JobContext) -> CleanMerge | Conflicts:
+        objects = NewObjects(context.repository.open())
+        return check_merge(objects, self.ours, self.theirs, self.folder)
+
+    def abandoned_files(self) -> list[Path]:
+        return [self.folder]
 
 
 def make_small(
     packs: PackSet,
     ref: bytes,
-    kind: str,
-    spec: Mapping[str, Any],
+    operation: CommitFiles | MakeTag,
     limits: StorageLimits,
     fsck: FsckPolicy,
-) -> tuple[bytes, dict[str, Any], IngestResult | None]:
-    """The same of a commit or a tag of little content, in memory: (oid, answer, result); below
-    `patience.at_once`.
+) -> Made:
+    """Does what `Operate` does, in memory; call it below `patience.at_once`.
 
-    Raises TooMuchWork: what it takes is not that small, or a pack is not open.
+    Raises TooMuchWork when the operation is too large for that, or a pack is not open.
     """
     objects = NewObjects(packs)
-    oid, answer = _KINDS[kind](objects, spec)
+    made = Made(*operation.make(objects))
     file = io.BytesIO()
-    if not objects.write_pack(file):
-        return oid, answer, None
-    result = ingest_bytes(file.getvalue(), packs, [(ref, oid)], limits, fsck)
-    if result is None:
-        raise TooMuchWork
-    return oid, answer, result
-
-
-def _files(objects: NewObjects, spec: Mapping[str, Any]) -> tuple[bytes, dict[str, Any]]:
-    base = bytes.fromhex(spec["base"])
-    old_tree = objects.tree_of(base) if base else None
-    file, small = spec["content"], spec["small_content"]
-    content = Path(file).read_bytes() if file else bytes.fromhex(small)
-    tree = edit(objects, old_tree, [_action(action, content) for action in spec["actions"]])
-    if tree == old_tree and not spec["allow_empty"]:
-        raise Rejected("the commit would change nothing", next_step="set allow_empty to want that")
-    commit = objects.add_commit(
-        tree,
-        [base] if base else [],
-        bytes.fromhex(spec["author"]),
-        bytes.fromhex(spec["committer"]),
-        bytes.fromhex(spec["message"]),
-    )
-    return commit, {"commit": commit.hex(), "tree": tree.hex()}
-
-
-def _action(spec: Mapping[str, Any], content: bytes) -> Action:
-    start, end = spec["content"] or (0, 0)
-    return Action(
-        kind=spec["kind"],
-        path=bytes.fromhex(spec["path"]),
-        previous_path=bytes.fromhex(spec["previous_path"]),
-        mode=spec["mode"],
-        content=None if spec["content"] is None else content[start:end],
-        expected=bytes.fromhex(spec["expected"]),
-    )
-
-
-def _tag(objects: NewObjects, spec: Mapping[str, Any]) -> tuple[bytes, dict[str, Any]]:
-    target = bytes.fromhex(spec["target"])
-    tag = objects.add_tag(
-        target,
-        bytes.fromhex(spec["name"]),
-        bytes.fromhex(spec["tagger"]),
-        bytes.fromhex(spec["message"]),
-    )
-    return tag, {"oid": tag.hex(), "target": target.hex()}
-
-
-_KINDS: dict[str, Callable[[NewObjects, Mapping[str, Any]], tuple[bytes, dict[str, Any]]]] = {
-    "files": _files,
-    "tag": _tag,
-}
+    if objects.write_pack(file):
+        made.pack = ingest_bytes(file.getvalue(), packs, [(ref, made.oid)], limits, fsck)
+        if made.pack is None:
+            raise TooMuchWork
+    return made

@@ -12,17 +12,18 @@ import os
 import threading
 import zlib
 from collections import OrderedDict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, TypeAlias
+from typing import TypeAlias
 from weakref import WeakValueDictionary
 
 from dulwich.errors import ApplyDeltaError
 from dulwich.pack import apply_delta
+from msgspec import Struct
 
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.suspects import suspect
-from quorepo.storage.errors import DamagedPack, InvalidArgument, NotFound
+from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.object_cache import CACHE_BYTES_MAX, ObjectCache
 from quorepo.storage.packs.packfile import (
@@ -52,6 +53,7 @@ __all__ = [
     "PackCache",
     "PackFile",
     "PackSet",
+    "PackSetDescription",
     "RawEntry",
     "apply_delta_bytes",
     "configure_process_cache",
@@ -147,23 +149,6 @@ class PackSet:
 
     def __repr__(self) -> str:
         return f"PackSet({len(self.packs)} packs, {self.object_format.value})"
-
-    @classmethod
-    def from_description(
-        cls, description: Mapping[str, Any], cache: PackCache | None = None
-    ) -> PackSet:
-        """The set that `describe` described, opened in `cache` or in this process's own.
-
-        Raises InvalidArgument for a malformed description.
-        """
-        try:
-            layout = GroupLayout(Path(description["data_dir"]), int(description["group"]))
-            repository_id = str(description["repository_id"])
-            digests = [bytes.fromhex(digest) for digest in description["packs"]]
-            object_format = ObjectFormat.from_name(description["object_format"])
-        except (KeyError, TypeError, ValueError) as error:
-            raise InvalidArgument(f"malformed repository description: {error!r}") from error
-        return (cache or process_cache()).open(layout, repository_id, digests, object_format)
 
     def __contains__(self, oid: bytes) -> bool:
         return self.locate(oid) is not None
@@ -402,20 +387,40 @@ def healed_ns(layout: GroupLayout) -> int:
         return 0
 
 
+class PackSetDescription(Struct, frozen=True):
+    """Names the packs of one revision of a repository, so that a worker can open them."""
+
+    data_dir: Path
+    group: int
+    repository_id: str
+    packs: tuple[bytes, ...]
+    object_format: ObjectFormat
+
+    @property
+    def layout(self) -> GroupLayout:
+        return GroupLayout(self.data_dir, self.group)
+
+    @property
+    def key(self) -> tuple[Path, int, str]:
+        """Identifies the repository across revisions."""
+        return self.data_dir, self.group, self.repository_id
+
+    def open(self, cache: PackCache | None = None) -> PackSet:
+        """Opens the packs in `cache`, or in this process's own."""
+        cache = cache or process_cache()
+        return cache.open(self.layout, self.repository_id, self.packs, self.object_format)
+
+
 def describe(
     layout: GroupLayout,
     repository_id: str,
     digests: Sequence[bytes],
     object_format: ObjectFormat,
-) -> dict[str, Any]:
-    """A PackSet as JSON, for a worker process; `PackSet.from_description` opens it."""
-    return {
-        "data_dir": str(layout.data_dir),
-        "group": layout.group,
-        "repository_id": repository_id,
-        "packs": [digest.hex() for digest in digests],
-        "object_format": object_format.value,
-    }
+) -> PackSetDescription:
+    """Describes a PackSet for a worker process."""
+    return PackSetDescription(
+        layout.data_dir, layout.group, repository_id, tuple(digests), object_format
+    )
 
 
 _process_cache: PackCache | None = None

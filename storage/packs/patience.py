@@ -8,8 +8,8 @@ that ends with `TooMuchWork` when it needs more. Must not know what is read.
 from __future__ import annotations
 
 import contextvars
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
 __all__ = ["Patience", "TooMuchWork", "at_once", "charge", "give_up", "is_limited"]
 
@@ -20,14 +20,7 @@ _OBJECTS, _BYTES = 100, 256 * 1024
 
 
 class TooMuchWork(Exception):
-    """The question needs more than its budget: ask it in a thread, or in a worker process.
-
-    `begun`: JSON, to be among the arguments then; it says what was found already.
-    """
-
-    def __init__(self, begun: Mapping[str, Any] | None = None) -> None:
-        super().__init__()
-        self.begun = begun or {}
+    """The question needs more than its budget: ask it in a thread, or in a worker process."""
 
 
 class Patience:

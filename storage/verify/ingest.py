@@ -11,7 +11,6 @@ travelled ends is in the result, because fetches are served from that part.
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import errno
 import hashlib
@@ -21,9 +20,9 @@ import os
 import struct
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict, dataclass, fields
+from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import IO, Final
 
 from quorepo.storage.disk.layout import COMMITS_KIND, ROOTS_KIND, GroupLayout, fsync_dir
 from quorepo.storage.disk.syncing import fsync_together
@@ -82,27 +81,6 @@ class IngestResult:
     warnings: tuple[str, ...] = ()  # of fsck, for the client to see
     pack: bytes = b""
     index: bytes = b""
-
-    def to_json(self) -> dict[str, Any]:
-        """The result as JSON; digests are hex, files base64."""
-        return asdict(self) | {
-            "digest": self.digest.hex(),
-            "index_digest": self.index_digest.hex(),
-            "warnings": list(self.warnings),
-            "pack": base64.b64encode(self.pack).decode("ascii"),
-            "index": base64.b64encode(self.index).decode("ascii"),
-        }
-
-    @classmethod
-    def from_json(cls, value: dict[str, Any]) -> IngestResult:
-        """The result that `to_json` wrote. Raises KeyError when something is missing."""
-        values = {field.name: value[field.name] for field in fields(cls)}
-        values["digest"] = bytes.fromhex(values["digest"])
-        values["index_digest"] = bytes.fromhex(values["index_digest"])
-        values["warnings"] = tuple(values["warnings"])
-        values["pack"] = base64.b64decode(values["pack"])
-        values["index"] = base64.b64decode(values["index"])
-        return cls(**values)
 
 
 def ingest_pack(

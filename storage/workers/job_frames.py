@@ -1,7 +1,6 @@
-"""Frames between a process and its workers: four bytes of length, then JSON.
+"""Frames between a process and its children: four bytes of length, then the body.
 
-Owns the encoding, nothing of what is said. No pickle: a worker handles hostile packs, and what it
-says must never be able to run code in its parent.
+Workers send typed bodies (storage/workers/jobs.py). The child of an import sends JSON objects.
 """
 
 from __future__ import annotations
@@ -10,18 +9,30 @@ import json
 import struct
 from typing import IO, Any, Final
 
-__all__ = ["FRAME_BYTES_MAX", "FRAME_HEADER", "decode_frame", "encode_frame", "read_frame"]
+__all__ = [
+    "FRAME_BYTES_MAX",
+    "FRAME_HEADER",
+    "decode_frame",
+    "encode_frame",
+    "framed",
+    "read_body",
+    "read_frame",
+]
 
-FRAME_BYTES_MAX: Final = 256 * 1024 * 1024  # a request with a million ids of tips has 70 MB
+FRAME_BYTES_MAX: Final = 256 * 1024 * 1024  # a request with a million ids of tips has 50 MB
 FRAME_HEADER: Final = struct.Struct(">L")
 
 
 def encode_frame(value: dict[str, Any]) -> bytes:
     """One frame. Raises ValueError when it is too long, TypeError when it is not JSON."""
-    body = json.dumps(value, separators=(",", ":")).encode()
+    return b"".join(framed(json.dumps(value, separators=(",", ":")).encode()))
+
+
+def framed(body: bytes) -> list[bytes]:
+    """The header and the body. Raises ValueError when the body is too long."""
     if len(body) > FRAME_BYTES_MAX:
         raise ValueError(f"a frame of {len(body)} bytes exceeds {FRAME_BYTES_MAX}")
-    return FRAME_HEADER.pack(len(body)) + body
+    return [FRAME_HEADER.pack(len(body)), body]
 
 
 def decode_frame(body: bytes) -> dict[str, Any]:
@@ -33,7 +44,13 @@ def decode_frame(body: bytes) -> dict[str, Any]:
 
 
 def read_frame(file: IO[bytes]) -> dict[str, Any] | None:
-    """The next frame; None at the end of the stream, also in the middle of a frame."""
+    """The next frame as a JSON object; None at the end of the stream."""
+    body = read_body(file)
+    return None if body is None else decode_frame(body)
+
+
+def read_body(file: IO[bytes]) -> bytes | None:
+    """The next body; None at the end of the stream, also in the middle of a frame."""
     header = file.read(FRAME_HEADER.size)
     if len(header) < FRAME_HEADER.size:
         return None
@@ -41,4 +58,4 @@ def read_frame(file: IO[bytes]) -> dict[str, Any] | None:
     if size > FRAME_BYTES_MAX:
         raise ValueError(f"a frame of {size} bytes exceeds {FRAME_BYTES_MAX}")
     body = file.read(size)
-    return decode_frame(body) if len(body) == size else None
+    return body if len(body) == size else None

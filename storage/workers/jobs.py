@@ -1,162 +1,147 @@
-"""The jobs that worker processes do, by name, with arguments and results in JSON.
+"""The base class of worker jobs, and the messages between a pool and its workers.
 
-    ingest        a pushed pack: {repository, upload, tips, fsck?, each_ref?}
-                  -> {result: IngestResult | null, refused: [[name, reason]]}
-    negotiate     a fetch's common commits     (storage/git/fetch_jobs.py)
-    build_pack    a fetch's pack               (storage/git/fetch_jobs.py)
-    object_info   sizes of objects             (storage/git/fetch_jobs.py)
-    bundle        the pack offered as a bundle (storage/git/fetch_jobs.py)
-    derive        a pack's derived files       (storage/git/fetch_jobs.py)
-    operate       commits and tags made here   (storage/operations/operation_jobs.py)
-    consolidate, prune, check_replacement, check_prune_again    (storage/upkeep/upkeep_jobs.py)
-    history_answer, history_stream             (storage/history/history_jobs.py)
+A job is a subclass of `Job`: its fields are the request, and `run` returns the result. mypy checks
+both, and the receiver validates every message against the type that it expects. A worker parses
+hostile packs, so its messages never choose a class to build: no pickle.
 
-Owns the registry and the JSON of `ingest`; `ingest` below is the typed way to run it in a pool.
-Must not know how a worker is started or talked to.
+    to the worker     its limits, once; then `Order` and the job, for each job
+    from the worker   `Ready`, once; then any number of `Progressed`, and `Finished` or `Failed`
 """
 
 from __future__ import annotations
 
-import importlib
-from collections.abc import Callable, Mapping, Sequence
+import functools
+import os
+import pkgutil
+from collections.abc import Callable
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, ClassVar, Generic, TypeVar, get_args
 
-from quorepo.storage.disk.layout import GroupLayout
+import msgspec
+from msgspec import Raw, Struct
+
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.verify.ingest import (
-    FsckPolicy,
-    IngestResult,
-    Tip,
-    index_in_progress,
-    ingest_pack,
-)
+from quorepo.storage.packs.pack_set import PackSetDescription
 
-if TYPE_CHECKING:
-    from quorepo.storage.workers.worker_pool import WorkerPool
+__all__ = [
+    "Failed",
+    "Finished",
+    "Job",
+    "JobContext",
+    "Order",
+    "Progressed",
+    "Ready",
+    "Report",
+    "decode",
+    "encode",
+]
 
-__all__ = ["abandoned_files", "ingest", "ingest_arguments", "preload", "run_job"]
-
-_FETCH_MODULE: Final = "quorepo.storage.git.fetch_jobs"
-_FETCH_JOBS: Final = frozenset({"negotiate", "build_pack", "object_info", "bundle", "derive"})
-_HISTORY_MODULE: Final = "quorepo.storage.history.history_jobs"
-_HISTORY_JOBS: Final = frozenset({"history_answer", "history_stream"})
-_OPERATIONS_MODULE: Final = "quorepo.storage.operations.operation_jobs"
-_UPKEEP_MODULE: Final = "quorepo.storage.upkeep.upkeep_jobs"
-_UPKEEP_JOBS: Final = frozenset({"consolidate", "prune", "check_replacement", "check_prune_again"})
+_T = TypeVar("_T")
 
 
-async def ingest(
-    pool: WorkerPool,
-    upload: Path,
-    repository: Mapping[str, Any],
-    tips: Sequence[Tip],
-    timeout_s: float,
-    on_progress: Callable[[str], None] | None = None,
-    fsck: FsckPolicy | None = None,
-    refused: dict[bytes, str] | None = None,
-) -> IngestResult | None:
-    """Runs `ingest_pack` in a worker; raises what it raises, and what `WorkerPool.run` raises.
+@dataclass(frozen=True, slots=True)
+class JobContext:
+    """What every job gets besides its own fields."""
 
-    `repository` is `packs.describe`'s. The upload is gone afterwards, however it ends.
-    """
-    arguments = ingest_arguments(upload, repository, tips, fsck)
-    arguments["each_ref"] = refused is not None
-    answer = await pool.run("ingest", arguments, timeout_s, on_progress)
-    if refused is not None:
-        refused.update((bytes.fromhex(name), reason) for name, reason in answer["refused"])
-    result = answer["result"]
-    return None if result is None else IngestResult.from_json(result)
+    repository: PackSetDescription
+    limits: StorageLimits = field(default_factory=StorageLimits)
+    progress: Callable[[str], None] = lambda text: None
 
 
-def ingest_arguments(
-    upload: Path,
-    repository: Mapping[str, Any],
-    tips: Sequence[Tip],
-    fsck: FsckPolicy | None = None,
-) -> dict[str, Any]:
-    """The arguments of the job "ingest"."""
-    return {
-        "repository": dict(repository),
-        "upload": str(upload),
-        "tips": [[name.hex(), oid.hex()] for name, oid in tips],
-        "fsck": {} if fsck is None else dict(fsck.overrides),
-    }
+class Job(Struct, Generic[_T], forbid_unknown_fields=True):
+    """Work on one repository. The type parameter is the type of the result."""
 
+    name: ClassVar[str]  # for errors and log lines
 
-def abandoned_files(job: str, arguments: Mapping[str, Any]) -> list[Path]:
-    """The temporary files, and folders, of a job whose worker was killed."""
-    if "upload" in arguments:
-        upload = Path(arguments["upload"])
-        folder = [Path(arguments["folder"])] if "folder" in arguments else []
-        return [upload, index_in_progress(upload), *folder]
-    if job == "build_pack" and "out" in arguments:
-        return [Path(arguments["out"])]
-    if job == "history_stream":
-        pack = arguments["arguments"].get("pack")  # of a bundle
-        return [Path(arguments["out"]), *([Path(pack)] if pack else [])]
-    return []
+    def run(self, context: JobContext) -> _T:
+        """Does the job in this process."""
+        raise NotImplementedError
 
+    def abandoned_files(self) -> list[Path]:
+        """The temporary files and folders to remove if the job's worker is killed."""
+        return []
 
-def preload() -> None:
-    """Imports what jobs need, so that the first job does not wait for it."""
-    importlib.import_module(_FETCH_MODULE)
-
-
-def run_job(
-    job: str,
-    arguments: Mapping[str, Any],
-    limits: StorageLimits,
-    progress: Callable[[str], None],
-) -> dict[str, Any]:
-    """Does a job in this process. Raises what the job raises; InvalidArgument for an unknown
-    one."""
-    if job == "ingest":
-        return _run_ingest(arguments, limits, progress)
-    if job in _FETCH_JOBS:
-        result: dict[str, Any] = importlib.import_module(_FETCH_MODULE).run(
-            job, arguments, progress
-        )
+    def decode_result(self, body: bytes | Raw) -> _T:
+        """Raises msgspec.DecodeError unless `body` is a result of this kind of job."""
+        kind: type = type(self)
+        result: _T = decode(body, _result_type(kind))
         return result
-    if job in _HISTORY_JOBS:
-        found: dict[str, Any] = importlib.import_module(_HISTORY_MODULE).run(
-            job, arguments, progress
-        )
-        return found
-    if job == "operate":
-        made: dict[str, Any] = importlib.import_module(_OPERATIONS_MODULE).run(
-            arguments, limits, progress
-        )
-        return made
-    if job in _UPKEEP_JOBS:
-        done: dict[str, Any] = importlib.import_module(_UPKEEP_MODULE).run(
-            job, arguments, limits, progress
-        )
-        return done
-    raise InvalidArgument(f"unknown job {job!r}")
 
 
-def _run_ingest(
-    arguments: Mapping[str, Any], limits: StorageLimits, progress: Callable[[str], None]
-) -> dict[str, Any]:
-    repository = arguments["repository"]
-    refused: dict[bytes, str] | None = {} if arguments.get("each_ref") else None
-    existing = PackSet.from_description(repository)
-    result = ingest_pack(
-        Path(arguments["upload"]),
-        GroupLayout(Path(repository["data_dir"]), int(repository["group"])),
-        existing,
-        [(bytes.fromhex(name), bytes.fromhex(oid)) for name, oid in arguments["tips"]],
-        existing.object_format,
-        limits,
-        FsckPolicy(arguments.get("fsck")),
-        progress,
-        limits.inline_pack_bytes_max,
-        refused,
-    )
-    return {
-        "result": None if result is None else result.to_json(),
-        "refused": [[name.hex(), reason] for name, reason in (refused or {}).items()],
-    }
+@functools.cache
+def _result_type(job: Any) -> Any:
+    (result,) = get_args(job.__orig_bases__[0])
+    return result
+
+
+class Order(Struct):
+    """Announces the job in the next frame. A worker imports a job's module on first use."""
+
+    job_class: str
+    repository: PackSetDescription
+
+    @classmethod
+    def of(cls, job: Job[Any], repository: PackSetDescription) -> Order:
+        return cls(f"{type(job).__module__}:{type(job).__name__}", repository)
+
+    def decode_job(self, body: bytes) -> Job[Any]:
+        """Raises InvalidArgument for an unknown job, msgspec.DecodeError for a malformed job."""
+        is_ours = self.job_class.startswith("quorepo.storage.")
+        kind = pkgutil.resolve_name(self.job_class) if is_ours else None
+        if not (isinstance(kind, type) and issubclass(kind, Job)):
+            raise InvalidArgument(f"unknown job {self.job_class!r}")
+        job: Job[Any] = decode(body, kind)
+        return job
+
+
+class Ready(Struct, tag=True):
+    """The worker has started."""
+
+
+class Progressed(Struct, tag=True):
+    """A progress line of the running job."""
+
+    message: str
+
+
+class Finished(Struct, tag=True):
+    """The job returned. With `retire` the worker exits, because its memory is used up."""
+
+    result: Raw
+    retire: bool
+
+
+class Failed(Struct, tag=True):
+    """The job raised an error."""
+
+    error_class: str
+    message: str
+    next_step: str
+    metadata: dict[str, str]
+    retire: bool
+
+
+Report = Ready | Progressed | Finished | Failed
+
+
+def encode(message: object) -> bytes:
+    """JSON, because numbers in filters and commits can exceed the 64 bits of MessagePack."""
+    return msgspec.json.encode(message, enc_hook=os.fsencode)
+
+
+def decode(body: bytes | Raw, kind: Any) -> Any:
+    """Raises msgspec.DecodeError unless `body` is a value of the type `kind`."""
+    return _decoder(kind).decode(body)
+
+
+@functools.cache
+def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
+    return msgspec.json.Decoder(kind, dec_hook=_decode_path)
+
+
+def _decode_path(kind: type, value: object) -> Path:
+    if kind is not Path:
+        raise NotImplementedError(f"a message cannot hold {kind}")
+    return Path(os.fsdecode(msgspec.convert(value, bytes)))

@@ -8,16 +8,19 @@ loop owns it.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["KeptWorker"]
 
 _IDLE_S: Final = 30.0
+
+_T = TypeVar("_T")
 
 
 class KeptWorker:
@@ -42,12 +45,12 @@ class KeptWorker:
             await self._started()
             self._stay_for_a_while()
 
-    async def run(self, job: str, arguments: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
+    async def run(self, job: Job[_T], repository: PackSetDescription, timeout_s: float) -> _T:
         """What `WorkerPool.run` does. Raises Unavailable, too, when no process can be started."""
         async with self._turn:
             pool = await self._started()
             try:
-                return await pool.run(job, arguments, timeout_s)
+                return await pool.run(job, repository, timeout_s)
             finally:
                 self._stay_for_a_while()
 

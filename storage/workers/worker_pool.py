@@ -11,14 +11,15 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import json
 import logging
 import os
 import shutil
 import sys
 from collections import deque
-from collections.abc import Callable, Coroutine, Mapping
-from typing import Any, Final
+from collections.abc import Callable, Coroutine
+from typing import Any, Final, TypeVar
+
+from msgspec import DecodeError
 
 from quorepo.storage import errors
 from quorepo.storage.errors import LimitExceeded, QuorepoError, Unavailable
@@ -30,14 +31,23 @@ from quorepo.storage.logs import (
     pass_on,
     request_text,
 )
+from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.worker import EXIT_OUT_OF_MEMORY, out_of_memory
 from quorepo.storage.workers.job_frames import (
     FRAME_BYTES_MAX,
     FRAME_HEADER,
-    decode_frame,
-    encode_frame,
+    framed,
 )
-from quorepo.storage.workers.jobs import abandoned_files
+from quorepo.storage.workers.jobs import (
+    Failed,
+    Finished,
+    Job,
+    Order,
+    Progressed,
+    Report,
+    decode,
+    encode,
+)
 from quorepo.storage.workers.shares import Line
 
 __all__ = ["WorkerPool"]
@@ -48,7 +58,8 @@ _START_TIMEOUT_S: Final = 60.0
 _RESTART_DELAY_S_MAX: Final = 5.0
 _STDERR_LINES_KEPT: Final = 20
 _STDERR_LINE_BYTES_MAX: Final = 2000
-_ENCODED_AT_ONCE_MAX: Final = 1000  # entries of a list, a fifth of a millisecond if they are ids
+
+_T = TypeVar("_T")
 
 # What a worker may see of this process's environment: nothing secret, nothing that steers it.
 _ENVIRONMENT: Final = (
@@ -66,7 +77,7 @@ _ENVIRONMENT: Final = (
 
 
 class _WorkerDied(Exception):
-    """The process ended in the middle of a job."""
+    """The process ended in the middle of a job, or sent a malformed message."""
 
 
 class _Worker:
@@ -107,28 +118,29 @@ class _Worker:
         worker = cls(process)
         try:
             async with asyncio.timeout(_START_TIMEOUT_S):
-                await worker.send({"limits": limits.model_dump(mode="json")})
+                await worker.send(limits.model_dump(mode="json"))
                 await worker.receive()
         except BaseException:
             await worker.end()
             raise
         return worker
 
-    async def send(self, frame: dict[str, Any]) -> None:
-        pieces = await _encoded(frame) if _is_long(frame) else [encode_frame(frame)]
+    async def send(self, *messages: object) -> None:
+        pieces = [piece for message in messages for piece in framed(encode(message))]
         try:
-            self._stdin.writelines(pieces)  # at once: whoever asked may go away in between
+            self._stdin.writelines(pieces)  # at once: the caller may be cancelled
             await self._stdin.drain()
         except OSError as error:
             raise _WorkerDied from error
 
-    async def receive(self) -> dict[str, Any]:
+    async def receive(self) -> Report:
         try:
             (size,) = FRAME_HEADER.unpack(await self._stdout.readexactly(FRAME_HEADER.size))
             if size > FRAME_BYTES_MAX:
                 raise _WorkerDied(f"frame of {size} bytes")
-            return decode_frame(await self._stdout.readexactly(size))
-        except (asyncio.IncompleteReadError, OSError, ValueError) as error:
+            report: Report = decode(await self._stdout.readexactly(size), Report)
+            return report
+        except (asyncio.IncompleteReadError, OSError, ValueError, DecodeError) as error:
             raise _WorkerDied from error
 
     def kill(self) -> None:
@@ -235,11 +247,11 @@ class WorkerPool:
 
     async def run(
         self,
-        job: str,
-        arguments: Mapping[str, Any],
+        job: Job[_T],
+        repository: PackSetDescription,
         timeout_s: float,
         on_progress: Callable[[str], None] | None = None,
-    ) -> dict[str, Any]:
+    ) -> _T:
         """Runs a job and returns its result.
 
         Raises the error that the job raised in the worker; Unavailable when too many jobs wait
@@ -249,7 +261,7 @@ class WorkerPool:
         """
         started_s = asyncio.get_running_loop().time()
         deadline_s = started_s + timeout_s
-        affinity = str(arguments.get("repository", {}).get("repository_id", ""))
+        affinity = repository.repository_id
         try:
             async with asyncio.timeout_at(deadline_s):
                 worker = await self._acquire(affinity)
@@ -260,18 +272,19 @@ class WorkerPool:
         worker.request_id = b"" if work is None else work.request_id
         try:
             async with asyncio.timeout_at(deadline_s):
-                return await self._run_on(worker, job, arguments, on_progress)
+                return await self._run_on(worker, job, repository, on_progress)
         except QuorepoError:
             raise
         except BaseException as error:
             # The pipes are in an unknown state. Shielded: a second cancel must not stop it.
-            await asyncio.shield(self._spawn(self._discard(worker, job, arguments)))
+            await asyncio.shield(self._spawn(self._discard(worker, job)))
             if isinstance(error, TimeoutError):
                 raise LimitExceeded(
-                    f"job {job!r} took longer than {timeout_s} s", limit="limits.worker_timeout_s"
+                    f"job {job.name!r} took longer than {timeout_s} s",
+                    limit="limits.worker_timeout_s",
                 ) from None
             if isinstance(error, _WorkerDied):
-                raise self._death(worker, job) from None
+                raise self._death(worker, job.name, error.__cause__) from None
             raise
         finally:
             worker.affinity = affinity
@@ -280,30 +293,31 @@ class WorkerPool:
     async def _run_on(
         self,
         worker: _Worker,
-        job: str,
-        arguments: Mapping[str, Any],
+        job: Job[_T],
+        repository: PackSetDescription,
         on_progress: Callable[[str], None] | None,
-    ) -> dict[str, Any]:
-        await worker.send({"job": job, "arguments": dict(arguments)})
-        while True:
-            frame = await worker.receive()
-            kind = frame["kind"]
-            if kind == "progress":
-                if on_progress is not None:
-                    on_progress(frame["message"])
-            elif kind == "result":
-                worker.is_usable = not frame["retire"]
-                result: dict[str, Any] = frame["result"]
-                return result
-            else:
-                worker.is_usable = not frame["retire"]
-                raise _error_from(frame)
+    ) -> _T:
+        await worker.send(Order.of(job, repository), job)
+        while isinstance(report := await worker.receive(), Progressed):
+            if on_progress is not None:
+                on_progress(report.message)
+        if not isinstance(report, Finished | Failed):
+            raise _WorkerDied
+        worker.is_usable = not report.retire
+        if isinstance(report, Failed):
+            raise _error_from(report)
+        try:
+            return job.decode_result(report.result)
+        except (ValueError, DecodeError) as error:
+            raise _WorkerDied from error
 
-    def _death(self, worker: _Worker, job: str) -> QuorepoError:
+    def _death(self, worker: _Worker, job: str, cause: BaseException | None) -> QuorepoError:
         """The error for a job whose worker died."""
         logger.error(
             "worker died",
-            extra=fields(job=job, code=worker.process.returncode, pid=worker.process.pid),
+            extra=fields(
+                job=job, code=worker.process.returncode, pid=worker.process.pid, error=cause
+            ),
         )
         if self._closing.is_set():
             return _closed()
@@ -355,10 +369,10 @@ class WorkerPool:
         if not self._busy:
             self._no_job_runs.set()
 
-    async def _discard(self, worker: _Worker, job: str, arguments: Mapping[str, Any]) -> None:
+    async def _discard(self, worker: _Worker, job: Job[Any]) -> None:
         """Ends a worker in the middle of a job and removes what the job leaves behind."""
         await worker.end()
-        for path in abandoned_files(job, arguments):
+        for path in job.abandoned_files():
             if path.is_dir():
                 shutil.rmtree(path, ignore_errors=True)
             else:
@@ -386,56 +400,16 @@ class WorkerPool:
         return task
 
 
-def _is_long(value: Any) -> bool:
-    """Whether there is a list in it that takes long to encode."""
-    if isinstance(value, dict):
-        return any(map(_is_long, value.values()))
-    return isinstance(value, list) and len(value) > _ENCODED_AT_ONCE_MAX
-
-
-async def _encoded(frame: dict[str, Any]) -> list[bytes]:
-    """`encode_frame` in pieces, with a turn for others after each. A thread would not help them:
-    json lets nobody run before it is done.
-    """
-    pieces: list[bytes] = []
-    await _encode(frame, pieces)
-    size = sum(map(len, pieces))
-    if size > FRAME_BYTES_MAX:
-        raise ValueError(f"a frame of {size} bytes exceeds {FRAME_BYTES_MAX}")
-    return [FRAME_HEADER.pack(size), *pieces]
-
-
-async def _encode(value: Any, pieces: list[bytes]) -> None:
-    if isinstance(value, dict) and value:
-        for place, (key, item) in enumerate(value.items()):
-            pieces.append(b"%b%b:" % (b"," if place else b"{", _json(key)))
-            await _encode(item, pieces)
-        pieces.append(b"}")
-    elif _is_long(value):
-        for start in range(0, len(value), _ENCODED_AT_ONCE_MAX):
-            some = _json(value[start : start + _ENCODED_AT_ONCE_MAX])
-            pieces.append((b"," if start else b"[") + some[1:-1])
-            await asyncio.sleep(0)
-        pieces.append(b"]")
-    else:
-        pieces.append(_json(value))
-
-
-def _json(value: Any) -> bytes:
-    return json.dumps(value, separators=(",", ":")).encode()
-
-
 def _closed() -> Unavailable:
     return Unavailable("the node is shutting down")
 
 
-def _error_from(frame: dict[str, Any]) -> QuorepoError:
+def _error_from(report: Failed) -> QuorepoError:
     """The error that a worker reported."""
-    kind = getattr(errors, str(frame["class"]), None)
-    message = str(frame["message"])
-    metadata = {str(key): str(value) for key, value in frame["metadata"].items()}
+    kind = getattr(errors, report.error_class, None)
+    message, metadata = report.message, report.metadata
     if kind is LimitExceeded:
-        return LimitExceeded(message, limit=metadata["limit"], next_step=frame["next_step"])
+        return LimitExceeded(message, limit=metadata["limit"], next_step=report.next_step)
     if isinstance(kind, type) and issubclass(kind, QuorepoError):
-        return kind(message, next_step=frame["next_step"], **metadata)
+        return kind(message, next_step=report.next_step, **metadata)
     return Unavailable(f"internal error in a worker: {message}")

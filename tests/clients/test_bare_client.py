@@ -19,6 +19,7 @@ from support.other_clients import ten_commits
 from support.raw_http import FETCH_TYPE, PUSH_TYPE, ZERO, packet, packets, request
 
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.workers.jobs import Job
 
 OFS_DELTA, REF_DELTA = 6, 7
 
@@ -145,10 +146,10 @@ def test_a_clone_that_fails_is_cut_off(
     run = server.edge.workers.run
     failed: list[str] = []
 
-    async def failing(job: str, *arguments: Any) -> Any:
-        if job != "build_pack":
+    async def failing(job: Job[Any], *arguments: Any) -> Any:
+        if job.name != "build_pack":
             return await run(job, *arguments)
-        failed.append(job)
+        failed.append(job.name)
         raise Unavailable("the worker process died")
 
     monkeypatch.setattr(server.edge.workers, "run", failing)

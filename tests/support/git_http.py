@@ -11,7 +11,6 @@ import contextlib
 import gzip
 import hashlib
 import itertools
-import json
 import re
 import shutil
 import subprocess
@@ -23,7 +22,6 @@ from typing import Any
 
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git import fetch_jobs as jobs
 from quorepo.storage.git import receive_pack, upload_pack
 from quorepo.storage.git.advertise import (
     RefsView,
@@ -31,11 +29,14 @@ from quorepo.storage.git.advertise import (
     advertise_receive_pack,
     advertise_upload_pack_v0,
 )
+from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate, ObjectSizes
 from quorepo.storage.git.negotiation import negotiate_at_once
 from quorepo.storage.git.pktline import FLUSH, encode, error_packet
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import PackSet, describe
+from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
+from quorepo.storage.workers.jobs import Job
 from support.git import ENVIRONMENT, git
+from support.jobs import run_job
 
 _names = itertools.count()
 
@@ -55,7 +56,7 @@ class StoredRepository:
         self.object_format = ObjectFormat.from_name(name)
         self.out_folder = data_dir
         self.digests: list[bytes] = []
-        self.jobs_run: list[tuple[str, dict[str, Any]]] = []
+        self.jobs_run: list[tuple[str, Any]] = []
         self.refresh()
 
     def refresh(self) -> None:
@@ -73,11 +74,11 @@ class StoredRepository:
                 shutil.copyfile(pack, pack_path)
             self.digests.append(digest)
 
-    def description(self) -> dict[str, Any]:
+    def description(self) -> PackSetDescription:
         return describe(self._layout, self._id, self.digests, self.object_format)
 
     def objects(self) -> PackSet:
-        return PackSet.from_description(self.description())
+        return self.description().open()
 
     def view(self) -> RefsView:
         listing = git(
@@ -97,12 +98,10 @@ class StoredRepository:
             return RefsView(head[5:].encode(), None, sorted(refs), self.object_format)
         return RefsView(None, bytes.fromhex(head), sorted(refs), self.object_format)
 
-    def run_job(self, job: str, arguments: dict[str, Any]) -> dict[str, Any]:
-        """As a worker does: everything passes through JSON."""
-        answer = jobs.run(job, json.loads(json.dumps(arguments)))
-        decoded: dict[str, Any] = json.loads(json.dumps(answer))
-        self.jobs_run.append((job, decoded))
-        return decoded
+    def run_job(self, job: Job[Any]) -> Any:
+        answer = run_job(job, self.description())
+        self.jobs_run.append((job.name, answer))
+        return answer
 
     def fetch(self, request: upload_pack.FetchRequest) -> bytes:
         """The whole answer to a fetch request."""
@@ -110,14 +109,10 @@ class StoredRepository:
             view = self.view()
             refs = {b"HEAD": view.head_oid(), **{name: oid for name, oid, _ in view.refs}}
             request = upload_pack.resolve_wanted_refs(request, refs.get)
-            arguments = {
-                **upload_pack.job_arguments(request, view),
-                "repository": self.description(),
-            }
-            answer = self.run_job("negotiate", arguments)
+            excluded = upload_pack.excluded_tips(request, view)
+            negotiation = self.run_job(Negotiate(request, view.tips(), excluded))
         except QuorepoError as error:
             return upload_pack.request_error(request, str(error))
-        negotiation = upload_pack.Negotiation.from_json(answer)
         # What needs no worker is the same without one.
         at_once = negotiate_at_once(self.objects(), request, view.tips())
         assert at_once in (None, negotiation)
@@ -125,10 +120,11 @@ class StoredRepository:
         if not upload_pack.sends_pack(request, negotiation):
             return preamble
         out = self.out_folder / f"answer-{next(_names)}.pack"
-        built = self.run_job("build_pack", {**arguments, "negotiation": answer, "out": str(out)})
+        tags = upload_pack.included_tags(request, view)
+        built = self.run_job(BuildPack(request, negotiation, view.tips(), tags, out))
         data = out.read_bytes()
         out.unlink()
-        assert built["pack_bytes"] == len(data)
+        assert built.pack_bytes == len(data)
         return b"".join(
             [
                 preamble,
@@ -151,9 +147,7 @@ class StoredRepository:
         if isinstance(request, upload_pack.LsRefsRequest):
             return upload_pack.ls_refs(request, self.view())
         if isinstance(request, upload_pack.ObjectInfoRequest):
-            arguments = upload_pack.object_info_arguments(request, self.view())
-            arguments["repository"] = self.description()
-            sizes = self.run_job("object_info", arguments)["sizes"]
+            sizes = self.run_job(ObjectSizes(request.oids, self.view().tips()))
             return upload_pack.object_info_answer(request, sizes)
         if isinstance(request, upload_pack.BundleUriRequest):
             return upload_pack.bundle_uri_answer(None)

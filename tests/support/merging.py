@@ -6,9 +6,13 @@ from pathlib import Path
 
 from quorepo.storage.disk.layout import promote_pack, retire_packs
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import PackSet, describe
+from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.upkeep.consolidate import merge_packs
+from quorepo.storage.upkeep.upkeep_jobs import (
+    Prune,
+    Retain,
+)
 from quorepo.storage.verify.ingest import IngestResult
 from support.histories import random_repository
 from support.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
@@ -17,7 +21,7 @@ __all__ = [
     "ids",
     "merge",
     "nothing",
-    "prune_arguments",
+    "prune_job",
     "pushed_in_steps",
     "switch",
     "three_commits",
@@ -74,16 +78,8 @@ def pushed_in_steps(
     return store, source
 
 
-def prune_arguments(store: PackStore, tips: list[bytes], recent: list[bytes]) -> dict[str, object]:
-    return {
-        "repository": describe(
-            store.layout, store.repository_id, store.digests, store.object_format
-        ),
-        "merge": [digest.hex() for digest in store.digests],
-        "tips": [tip.hex() for tip in tips],
-        "recent": [tip.hex() for tip in recent],
-        "upload": str(store.layout.new_upload()),
-    }
+def prune_job(store: PackStore, tips: list[bytes], recent: list[bytes]) -> Prune:
+    return Prune(frozenset(store.digests), Retain(tips, recent), store.layout.new_upload())
 
 
 def three_commits(store: PackStore) -> list[bytes]:

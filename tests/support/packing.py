@@ -21,7 +21,7 @@ from quorepo.storage.disk.layout import (
 )
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import PackCache, PackSet
+from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription, describe
 from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, TYPE_NAMES
 from quorepo.storage.verify.ingest import FsckPolicy, IngestResult, Tip, ingest_pack
 from support.git import ENVIRONMENT
@@ -163,6 +163,9 @@ class PackStore:
     @property
     def packs(self) -> PackSet:
         return self.cache.open(self.layout, self.repository_id, self.digests, self.object_format)
+
+    def description(self) -> PackSetDescription:
+        return describe(self.layout, self.repository_id, self.digests, self.object_format)
 
     def upload(self, pack: bytes) -> Path:
         path = self.layout.new_upload()

@@ -22,7 +22,7 @@ from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedPack, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import PackSet, describe
+from quorepo.storage.packs.pack_set import describe
 
 GROUP = 1
 OTHER = "s" * 32
@@ -185,7 +185,7 @@ def test_until_it_is_back_a_lost_pack_is_not_vouched_for_and_its_readers_are_tol
     lose(node.layout.pack_paths(REPOSITORY, LOST.digest))
     node.commit(FORK)
     assert not node.held.has(GROUP, LOST.digest)
-    packs = PackSet.from_description(describe(node.layout, OTHER, [LOST.digest], ObjectFormat.SHA1))
+    packs = describe(node.layout, OTHER, [LOST.digest], ObjectFormat.SHA1).open()
     with pytest.raises(DamagedPack):
         packs.get(bytes(20))
     node.stop()

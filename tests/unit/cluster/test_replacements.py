@@ -7,7 +7,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.merging import nothing, prune_arguments
+from support.jobs import run_job
+from support.merging import prune_job
 from support.packing import PackStore, PackWriter, commit, object_id, tree
 from support.peer_nodes import Node
 from support.state_log import Log, transaction
@@ -25,7 +26,6 @@ from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 from quorepo.storage.upkeep.consolidate import merge_packs
 from quorepo.storage.verify.ingest import IngestResult
-from quorepo.storage.workers.jobs import run_job
 
 GROUP = 1
 
@@ -406,9 +406,9 @@ async def test_a_prune_passes_where_a_pack_that_it_removes_is_damaged(setup: Set
         damaged = store.add(writer.finish()).digest
         tips = [object_id(COMMIT, live), setup.heads[2]]
         refs.move(("a", tips[0]), ("b", tips[1]), packs=store.digests)
-        built = run_job("prune", prune_arguments(store, tips, []), StorageLimits(), nothing)
-        result = IngestResult.from_json(built["result"])
-        removed = [bytes.fromhex(digest) for digest in built["removed"]]
+        built = run_job(prune_job(store, tips, []), store.description())
+        result = built.pack
+        removed = sorted(built.removed)
         assert set(removed) == {setup.digests[1], damaged}
         setup.held.add(GROUP, result.digest)
         right = setup.command(result, removed, prune_at=1)

@@ -44,7 +44,7 @@ def skewed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> StoredRepository:
 
 def fresh(stored: StoredRepository) -> PackSet:
     """As another process sees it."""
-    return PackSet.from_description(stored.description(), PackCache())
+    return stored.description().open(PackCache())
 
 
 def files(stored: StoredRepository) -> list[Path]:

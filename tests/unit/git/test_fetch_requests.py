@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import dataclasses
-import json
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from support.jobs import sent
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound, QuorepoError
 from quorepo.storage.git import upload_pack
@@ -78,7 +76,7 @@ def test_v0_request() -> None:
         include_tag=True,
         agent="g/1",
     )
-    assert FetchRequest.from_json(json.loads(json.dumps(request.to_json()))) == request
+    assert sent(request) == request
 
 
 def test_v0_request_of_a_client_without_capabilities() -> None:
@@ -172,7 +170,7 @@ def test_v2_fetch_request() -> None:
     assert (request.wants, request.haves, request.client_shallow) == ((A,), (B,), (C,))
     assert request.wait_for_done
     assert request.side_band == 65520
-    assert FetchRequest.from_json(json.loads(json.dumps(request.to_json()))) == request
+    assert sent(request) == request
 
 
 @pytest.mark.parametrize(
@@ -313,10 +311,7 @@ def test_fuzzed_requests_raise_only_our_errors(body: bytes, head: bytes, end: by
         except QuorepoError:
             continue
         if isinstance(request, FetchRequest):
-            sent = json.loads(json.dumps(request.to_json()))
-            # What the answer's frame alone needs stays with the edge.
-            left = dataclasses.replace(request, session_id="", sideband_all=False, want_refs=())
-            assert FetchRequest.from_json(sent) == left
+            assert sent(request) == request
             upload_pack.fetch_preamble(request, Negotiation())
         elif isinstance(request, ObjectInfoRequest):
             upload_pack.object_info_answer(request, [None] * len(request.oids))
@@ -418,8 +413,7 @@ def test_a_name_of_deepen_not_counts_once() -> None:
 def test_names_of_deepen_not_are_resolved_in_the_view() -> None:
     def ask(name: bytes) -> list[str]:
         request = FetchRequest(version=2, wants=(A,), deepen_not=(name,))
-        resolved: list[str] = upload_pack.job_arguments(request, view())["deepen_not"]
-        return resolved
+        return [oid.hex() for oid in upload_pack.excluded_tips(request, view())]
 
     assert ask(b"v1") == ask(b"refs/tags/v1") == [C.hex()]
     assert ask(b"HEAD") == [A.hex()]

@@ -161,7 +161,7 @@ def test_whole_packs_are_copied_verbatim(history: Path, tmp_path: Path) -> None:
     build_pack(reader, request, Negotiation(), [], tmp_path / "out")
     (pack,) = (single / "objects/pack").glob("*.pack")
     assert (tmp_path / "out").read_bytes() == pack.read_bytes()
-    assert upload_pack.job_arguments(request, view)["tags"] == []
+    assert upload_pack.included_tags(request, view) == []
 
 
 def test_nothing_to_send_is_an_empty_pack(stored: StoredRepository) -> None:

@@ -8,10 +8,10 @@ from support.git_http import StoredRepository
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.commit_reader import CommitReader
+from quorepo.storage.git.fetch_jobs import Negotiate
 from quorepo.storage.git.fetch_request import FetchRequest
 from quorepo.storage.git.negotiation import negotiate
 from quorepo.storage.git.reachability import VisibleObjects, check_wants
-from quorepo.storage.git.upload_pack import job_arguments
 
 
 def ids(stored: StoredRepository, *revisions: str) -> list[bytes]:
@@ -76,12 +76,9 @@ def test_worker_keeps_what_it_found_visible(stored: StoredRepository) -> None:
     """The next lazy fetch is answered from it; a refusal in between changes nothing."""
     for revision in (*VISIBLE, HIDDEN[0], *VISIBLE):
         request = FetchRequest(2, tuple(ids(stored, revision)), done=True)
-        arguments = {
-            **job_arguments(request, stored.view()),
-            "repository": stored.description(),
-        }
+        job = Negotiate(request, stored.view().tips(), [])
         if revision in HIDDEN:
             with pytest.raises(NotFound):
-                stored.run_job("negotiate", arguments)
+                stored.run_job(job)
         else:
-            assert stored.run_job("negotiate", arguments)["common"] == []
+            assert stored.run_job(job).common == ()

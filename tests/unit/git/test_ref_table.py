@@ -87,7 +87,7 @@ def test_patched_tables_say_what_a_look_at_every_ref_says(
         assert {name: known.position(name) for name in names} == {
             name: sum(row[0] < name for row in rows) for name in names
         }
-        assert list(table.tips()) == list(dict.fromkeys(oid.hex() for _, oid, _ in rows))
+        assert list(table.tips()) == list(dict.fromkeys(oid for _, oid, _ in rows))
         assert list(table.tags()) == [row for row in rows if row[2]]
         hidden = data.draw(st.lists(NAMES, max_size=3), "hidden")
         below = tuple(name + b"/" for name in hidden)

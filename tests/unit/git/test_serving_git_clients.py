@@ -119,7 +119,7 @@ def test_incremental_fetch_sends_what_is_new_only(
         "rev-list", "--objects", "--no-object-names", "--all", "^v1.0^{}", cwd=ours
     ).stdout.split()
     tags = git("for-each-ref", "--format=%(objectname)", "refs/tags", cwd=ours).stdout.split()
-    assert built[1]["objects"] <= len({*wanted, *tags})
+    assert built[1].objects <= len({*wanted, *tags})
     assert len(objects_of(ours) - before) > 5
 
 
@@ -147,7 +147,7 @@ def test_fetch_after_diverging_negotiates(
     git(*version, "fetch", "--quiet", url, "main", cwd=ours)
     check(ours)
     built = [answer for job, answer in stored.jobs_run if job == "build_pack"]
-    assert [answer["objects"] < 40 for answer in built] == [True]
+    assert [answer.objects < 40 for answer in built] == [True]
 
 
 def test_shallow_clone_deepens_and_becomes_whole(

@@ -9,17 +9,18 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import asdict
 from support.git import git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git import fetch_jobs as jobs
 from quorepo.storage.git import pack_output, pack_writer, whole_pack
 from quorepo.storage.git.commit_reader import CommitReader
+from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.fetch_request import FetchRequest
 from quorepo.storage.git.filters import parse_filter
-from quorepo.storage.git.upload_pack import job_arguments
+from quorepo.storage.git.upload_pack import included_tags
 from quorepo.storage.git.whole_pack import PackRoots, pack_roots, reaches_all
-from quorepo.storage.packs.pack_set import PackCache, PackSet
+from quorepo.storage.packs.pack_set import PackCache
 
 
 @pytest.fixture
@@ -55,11 +56,10 @@ def clone(repository: StoredRepository, **options: Any) -> dict[str, Any]:
     wants = options.pop("wants", view.tips())
     fields = {"version": 2, "done": True, "ofs_delta": True, "thin_pack": True, **options}
     request = FetchRequest(wants=tuple(wants), **fields)
-    arguments = {**job_arguments(request, view), "repository": repository.description()}
-    negotiation = jobs.run("negotiate", arguments)
-    out = repository.out_folder / "answer.pack"
-    arguments |= {"negotiation": negotiation, "out": str(out), "by_reference": True}
-    answer = jobs.run("build_pack", arguments)
+    negotiation = repository.run_job(Negotiate(request, view.tips(), []))
+    out, tags = repository.out_folder / "answer.pack", included_tags(request, view)
+    job = BuildPack(request, negotiation, view.tips(), tags, out, by_reference=True)
+    answer = asdict(repository.run_job(job))
     pieces = [Path(path).read_bytes()[start:end] for path, start, end in answer["parts"]]
     pack = b"".join(pieces)
     if not answer["is_sealed"]:
@@ -194,7 +194,7 @@ def test_roots_are_kept_and_a_damaged_file_is_made_anew(source: Path, tmp_path: 
     repository = StoredRepository(source, tmp_path / "data")
 
     def fresh() -> PackRoots:
-        objects = PackSet.from_description(repository.description(), PackCache())
+        objects = repository.description().open(PackCache())
         return pack_roots(objects, objects.packs[0])
 
     tag = git("rev-parse", "v1", cwd=source).stdout.strip()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import random
 import tempfile
 from pathlib import Path
@@ -11,11 +10,12 @@ from unittest import mock
 import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
+from support.jobs import sent
 from support.stored_histories import StoredHistory
 
 from quorepo.storage.git import pack_changes
 from quorepo.storage.git.pack_changes_build import write_pack_changes
-from quorepo.storage.history.blame import BlamedLines, blame, count_lines
+from quorepo.storage.history.blame import BlamedLines, BlameInterrupted, blame, count_lines
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.patience import TooMuchWork
 
@@ -101,8 +101,8 @@ def test_a_blame_goes_on_where_another_process_gave_up(tmp_path: Path, versions:
             parts += 1
             try:
                 found = blame(stored.history, tip, path, 1, count, 1 << 20, limited, begun)
-            except TooMuchWork as error:
-                begun = json.loads(json.dumps(error.begun["begun"]))
+            except BlameInterrupted as error:
+                begun = sent(error.state)
         assert found == whole
         assert limited.looked_at == unlimited.looked_at
         most = max(most, parts)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 import threading
-from collections.abc import Callable, Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,10 +22,12 @@ from quorepo.rpc.fetch.pack_stream import send_pack, small_reply
 from quorepo.rpc.fetch.small_replies import SmallReplies
 from quorepo.rpc.shared_calls import SharedCalls, Tell
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
+from quorepo.storage.git.fetch_jobs import BuiltPack
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.filters import ObjectFilter
 from quorepo.storage.git.pktline import Marker, read_all
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.workers.jobs import Job
 
 SHA1 = ObjectFormat.SHA1
 
@@ -117,7 +119,7 @@ def files_in(folder: Path) -> FetchFiles:
 
 
 def builder(size: int, built: list[int]) -> Callable[[Path, Tell], Any]:
-    async def build(out: Path, _tell: Tell) -> Mapping[str, Any]:
+    async def build(out: Path, _tell: Tell) -> BuiltPack:
         built.append(size)
         out.write_bytes(bytes(size))
         return result_of(out, size)
@@ -125,9 +127,8 @@ def builder(size: int, built: list[int]) -> Callable[[Path, Tell], Any]:
     return build
 
 
-def result_of(path: Path, size: int, sealed: bool = True) -> dict[str, Any]:
-    parts = [[str(path), 0, size]]
-    return {"pack_bytes": size, "objects": 1, "parts": parts, "is_sealed": sealed}
+def result_of(path: Path, size: int, sealed: bool = True) -> BuiltPack:
+    return BuiltPack(size, 1, ((path, 0, size),), sealed)
 
 
 def test_the_least_recently_used_answer_makes_room(tmp_path: Path) -> None:
@@ -169,11 +170,11 @@ def test_a_full_disk_is_emptied_of_kept_answers_first(tmp_path: Path) -> None:
     cache = FetchCache(files_in(tmp_path), 1000)
     attempts: list[int] = []
 
-    async def full(out: Path, tell: Tell) -> Mapping[str, Any]:
+    async def full(out: Path, tell: Tell) -> BuiltPack:
         attempts.append(cache.bytes_held)
         if cache.bytes_held:
             raise StorageFull("no room for the answer")
-        return dict(await builder(50, [])(out, tell))
+        return await builder(50, [])(out, tell)
 
     async def scenario() -> None:
         await cache.build(b"a", SHA1, builder(100, []), silence)
@@ -187,7 +188,7 @@ def test_a_full_disk_is_emptied_of_kept_answers_first(tmp_path: Path) -> None:
 def test_a_failed_build_leaves_no_file(tmp_path: Path) -> None:
     cache = FetchCache(files_in(tmp_path), 1000)
 
-    async def broken(out: Path, _tell: Tell) -> Mapping[str, Any]:
+    async def broken(out: Path, _tell: Tell) -> BuiltPack:
         out.write_bytes(b"half")
         raise Unavailable("the worker process died")
 
@@ -335,8 +336,8 @@ def counted(server: EdgeUnderTest, monkeypatch: pytest.MonkeyPatch) -> list[str]
     jobs: list[str] = []
     inner = server.edge.workers.run
 
-    async def counting(job: str, *arguments: Any) -> Any:
-        jobs.append(job)
+    async def counting(job: Job[Any], *arguments: Any) -> Any:
+        jobs.append(job.name)
         return await inner(job, *arguments)
 
     monkeypatch.setattr(server.edge.workers, "run", counting)
@@ -423,9 +424,9 @@ def test_a_fetch_whose_packs_were_replaced_looks_again(
     inner = server.edge.workers.run
     failed: list[str] = []
 
-    async def replaced(job: str, *arguments: Any) -> Any:
-        if job == when and not failed:
-            failed.append(job)
+    async def replaced(job: Job[Any], *arguments: Any) -> Any:
+        if job.name == when and not failed:
+            failed.append(job.name)
             raise DamagedPack("pack file 'pack-1.pack' is not on this node")
         return await inner(job, *arguments)
 

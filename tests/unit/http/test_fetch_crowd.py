@@ -14,6 +14,8 @@ from support.git import WorkTree
 from support.raw_http import FETCH_TYPE, packet, request
 from support.waiting import eventually
 
+from quorepo.storage.workers.jobs import Job
+
 CLIENTS = 100
 
 
@@ -28,8 +30,8 @@ def test_a_hundred_identical_clones_at_once_are_built_once(
     jobs: list[str] = []
     all_are_here = asyncio.Event()
 
-    async def held(job: str, *arguments: Any) -> Any:
-        jobs.append(job)
+    async def held(job: Job[Any], *arguments: Any) -> Any:
+        jobs.append(job.name)
         await all_are_here.wait()
         return await run(job, *arguments)
 

@@ -16,6 +16,7 @@ from support.waiting import PATIENCE_S, eventually
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.git.advertise import RefsView, advertise_upload_pack_v0
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.workers.jobs import Job
 
 
 def fetch(server: EdgeUnderTest, path: str, body: bytes, version: int = 0) -> Any:
@@ -158,8 +159,8 @@ def test_a_failure_while_the_pack_is_built_is_told_in_side_band_3(
     work.git("push", server.url(path), "main")
     run = server.edge.workers.run
 
-    async def broken(job: str, *arguments: Any) -> Any:
-        if job == "build_pack":
+    async def broken(job: Job[Any], *arguments: Any) -> Any:
+        if job.name == "build_pack":
             raise Unavailable("the worker process died")
         return await run(job, *arguments)
 

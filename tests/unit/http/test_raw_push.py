@@ -28,6 +28,8 @@ from support.raw_http import (
 )
 from support.waiting import PATIENCE_S, eventually
 
+from quorepo.storage.workers.jobs import Job
+
 BLOB = b"content\n"
 TAG_REF = "refs/tags/blob"
 CREATE = f"{ZERO} {blob_id(BLOB)} {TAG_REF}"
@@ -352,11 +354,11 @@ def test_slow_verification_is_told_while_it_runs(
     run = server.edge.workers.run
 
     async def slow(
-        job: str, arguments: Any, timeout_s: float, on_progress: Callable[[str], None]
+        job: Job[Any], repository: Any, timeout_s: float, on_progress: Callable[[str], None]
     ) -> Any:
         on_progress("Checking objects: 50% (1/2)")
         await asyncio.sleep(1.2)
-        return await run(job, arguments, timeout_s, on_progress)
+        return await run(job, repository, timeout_s, on_progress)
 
     monkeypatch.setattr(server.edge.workers, "run", slow)
     quiet = commands(CREATE, capabilities="report-status side-band-64k quiet")

@@ -18,6 +18,7 @@ from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.fetch_request import FetchRequest
 from quorepo.storage.git.small_fetch import small_pack
 from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.workers.jobs import Job
 
 
 def test_small_replies_are_kept_within_their_limit() -> None:
@@ -64,11 +65,11 @@ def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
         begun = asyncio.Event()
         run_job, take_preamble = server.edge.workers.run, _Fetch._take_preamble
 
-        async def telling(job: str, arguments: Any, timeout_s: float, tell: Tell) -> Any:
-            if job == "build_pack":
+        async def telling(job: Job[Any], repository: Any, timeout_s: float, tell: Tell) -> Any:
+            if job.name == "build_pack":
                 tell("Counting objects\n")
                 await begun.wait()
-            return await run_job(job, arguments, timeout_s, tell)
+            return await run_job(job, repository, timeout_s, tell)
 
         def taken(fetch: _Fetch) -> bytes:
             begun.set()

@@ -174,7 +174,7 @@ def test_a_commit_of_many_files_is_not_made_on_the_event_loop(
     api: Api, pushed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However small they are: others wait while it is made."""
-    made: list[str] = []
+    made: list[object] = []
 
     def noted(*arguments: Any) -> Any:
         made.append(arguments[2])

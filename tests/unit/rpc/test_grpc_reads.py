@@ -20,6 +20,7 @@ from support.git import ENVIRONMENT, WorkTree
 from support.grpc_api import Api, Refused, serving_api
 from support.waiting import eventually
 
+from quorepo.storage.workers.jobs import Job
 from quorepo.v1 import (
     blob_pb2,
     commit_pb2,
@@ -498,8 +499,8 @@ def test_a_worker_answers_what_is_too_much_for_the_edge(
     asked: list[str] = []
     run = api.under_test.edge.workers.run
 
-    async def counted(job: str, *arguments: Any) -> dict[str, Any]:
-        asked.append(job)
+    async def counted(job: Job[Any], *arguments: Any) -> dict[str, Any]:
+        asked.append(job.name)
         return await run(job, *arguments)
 
     monkeypatch.setattr(api.under_test.edge.workers, "run", counted)

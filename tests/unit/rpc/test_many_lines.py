@@ -14,7 +14,6 @@ from support.raw_http import FETCH_TYPE, packet, request
 from quorepo.rpc.access import visible_refs
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.fetch import fetch
-from quorepo.storage.git.fetch_request import Negotiation
 from quorepo.storage.git.ref_table import RefMap, RefRow, RefTable
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -72,8 +71,6 @@ def test_the_answer_to_many_haves_is_made_in_a_thread(
 
     for name in ("fetch_preamble", "answer_key"):
         monkeypatch.setattr(fetch, name, told(name, getattr(fetch, name)))
-    for name in ("to_json", "from_json"):
-        monkeypatch.setattr(Negotiation, name, told(name, getattr(Negotiation, name)))
     haves = [first, *(f"{number:040x}" for number in range(1500))]
     lines = [f"want {work.head()}", *(f"have {oid}" for oid in haves)]
     body = packet(b"command=fetch") + b"0001" + b"".join(packet(line.encode()) for line in lines)
@@ -81,5 +78,5 @@ def test_the_answer_to_many_haves_is_made_in_a_thread(
     answer = request(api.under_test, "POST", f"/{path}/git-upload-pack", body + b"0000", headers)
     assert f"ACK {first}".encode() in answer.body
     assert b"PACK" in answer.body
-    assert set(threads) == {"fetch_preamble", "answer_key", "to_json", "from_json"}
+    assert set(threads) == {"fetch_preamble", "answer_key"}
     assert all(name.startswith("reads") for name in threads.values()), threads

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
 import re
@@ -18,7 +17,6 @@ from support.merging import (
     ids,
     merge,
     nothing,
-    prune_arguments,
     pushed_in_steps,
     switch,
     three_commits,
@@ -52,8 +50,11 @@ from quorepo.storage.packs.packfile import BLOB, OFS_DELTA
 from quorepo.storage.upkeep import consolidate
 from quorepo.storage.upkeep.consolidate import CHAIN_DEPTH_MAX
 from quorepo.storage.upkeep.replacement import NewPack, check_replacement
+from quorepo.storage.upkeep.upkeep_jobs import (
+    Consolidate,
+)
 from quorepo.storage.verify.ingest import IngestResult
-from quorepo.storage.workers.jobs import abandoned_files
+from quorepo.storage.workers.jobs import encode
 
 pytestmark = pytest.mark.thorough
 
@@ -226,7 +227,7 @@ def test_failure_leaves_nothing_behind(tmp_path: Path) -> None:
 
 def test_killed_job_leaves_files_that_are_known(tmp_path: Path) -> None:
     upload = tmp_path / "upload-1.tmp"
-    names = abandoned_files("consolidate", {"upload": str(upload)})
+    names = Consolidate(frozenset(), upload).abandoned_files()
     assert names == [upload, tmp_path / "upload-1.idx.tmp"]
 
 
@@ -332,18 +333,16 @@ POINTS = sorted(
     )
 )
 CHILD = """
-import json, sys
-from pathlib import Path
-from quorepo.storage.workers.jobs import run_job
-from quorepo.storage.disk.layout import GroupLayout, promote_pack, retire_packs
-from quorepo.storage.limits import StorageLimits
-arguments = json.loads(sys.stdin.read())
-answer = run_job("consolidate", arguments, StorageLimits(), print)
-repository = arguments["repository"]
-layout = GroupLayout(Path(repository["data_dir"]), repository["group"])
-promote_pack(layout, repository["repository_id"], bytes.fromhex(answer["result"]["digest"]))
-merged = [bytes.fromhex(digest) for digest in arguments["merge"]]
-retire_packs(layout, [(repository["repository_id"], digest) for digest in merged])
+import sys
+from quorepo.storage.disk.layout import promote_pack, retire_packs
+from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.upkeep.upkeep_jobs import Consolidate
+from quorepo.storage.workers.jobs import JobContext, decode
+repository = decode(sys.stdin.buffer.read(), PackSetDescription)
+layout = repository.layout
+pack = Consolidate(frozenset(repository.packs), layout.new_upload()).run(JobContext(repository))
+promote_pack(layout, repository.repository_id, pack.digest)
+retire_packs(layout, [(repository.repository_id, digest) for digest in repository.packs])
 """
 
 
@@ -353,10 +352,9 @@ def test_kill_at_every_step_leaves_all_objects_readable(tmp_path: Path, point: s
     store = PackStore(tmp_path / "data")
     heads = three_commits(store)
     expected = ids(store.packs)
-    arguments = prune_arguments(store, heads, [])
     died = subprocess.run(
         [sys.executable, "-c", CHILD],
-        input=json.dumps(arguments),
+        input=encode(store.description()).decode(),
         env={**os.environ, "QUOREPO_FAILPOINTS": f"{point}=kill"},
         capture_output=True,
         text=True,
@@ -371,11 +369,13 @@ def test_kill_at_every_step_leaves_all_objects_readable(tmp_path: Path, point: s
         merged = PackCache().open(store.layout, store.repository_id, [digest], store.object_format)
         assert ids(merged) == expected
     # Whoever comes next does it all again.
-    arguments["upload"] = str(store.layout.new_upload())
     again = subprocess.run(
-        [sys.executable, "-c", CHILD], input=json.dumps(arguments), capture_output=True,
-        text=True, check=False,
-    )  # fmt: skip
+        [sys.executable, "-c", CHILD],
+        input=encode(store.description()).decode(),
+        capture_output=True,
+        text=True,
+        check=False,
+    )
     assert again.returncode == 0, again.stderr
     assert len(held_packs(store.layout)) == 4
     store.fsck(*heads)

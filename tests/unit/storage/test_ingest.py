@@ -11,6 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.histories import random_repository
+from support.jobs import sent
 from support.packing import (
     PackStore,
     PackWriter,
@@ -33,7 +34,7 @@ from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_roots import decode_roots
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 from quorepo.storage.verify import ingest, resolve
-from quorepo.storage.verify.ingest import FsckPolicy, IngestResult, check_tips, ingest_pack
+from quorepo.storage.verify.ingest import FsckPolicy, check_tips, ingest_pack
 
 SMALL_CACHE = StorageLimits(worker_cache_bytes_max=1024 * 1024)
 
@@ -127,7 +128,7 @@ def test_the_result_describes_the_files(tmp_path: Path) -> None:
         result.pack_bytes,
         result.index_bytes,
     )
-    assert IngestResult.from_json(result.to_json()) == result
+    assert sent(result) == result
     assert store.ingest(pack) == result
 
 

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+from pathlib import Path
 
 import pytest
+from support.jobs import UnknownJob
 
 from quorepo.storage.errors import InvalidArgument, Unavailable
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.kept_worker import KeptWorker
+
+REPOSITORY = PackSetDescription(Path("unused"), 1, "", (), ObjectFormat.SHA1)
 
 
 async def ask(worker: KeptWorker) -> None:
     with pytest.raises(InvalidArgument, match="unknown job"):
-        await worker.run("no such job", {}, 30)
+        await worker.run(UnknownJob(), REPOSITORY, 30)
 
 
 async def test_it_serves_one_after_the_other_and_ends_when_nobody_comes() -> None:
@@ -37,4 +43,4 @@ async def test_closing_ends_the_job_that_runs() -> None:
     closing = asyncio.create_task(worker.close())
     await closing
     with pytest.raises(Unavailable):
-        await pool.run("no such job", {}, 30)
+        await pool.run(UnknownJob(), REPOSITORY, 30)

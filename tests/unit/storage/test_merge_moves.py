@@ -12,6 +12,7 @@ from typing import Any
 
 import pytest
 from support.git import git
+from support.jobs import merge_operation
 from support.moved_files import commit_of, moved_files
 from support.packing import PackStore, git_bytes
 
@@ -19,7 +20,6 @@ from quorepo.storage.errors import Rejected
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations import merging, moves
 from quorepo.storage.operations.new_objects import NewObjects
-from quorepo.storage.packs.pack_set import describe
 
 PERSON = b"A <a@example.com> 1700000000 +0000"
 CONFLICT = "conflict"
@@ -47,11 +47,10 @@ class Merging:
         """The new tip, or CONFLICT."""
         store = self._store
         objects = NewObjects(store.packs)
-        described = describe(store.layout, store.repository_id, store.digests, store.object_format)
-        people = {"author": PERSON.hex(), "committer": PERSON.hex(), "message": ""}
+        operation = merge_operation(kind, PERSON, b"", **spec)
         place = self._folder / "tmp" / "merge"
-        tip, answer = merging.KINDS[kind](objects, people | spec, described, place)
-        return CONFLICT if "conflicts" in answer else tip.hex(), objects
+        made = merging.combine(objects, operation, place)
+        return CONFLICT if isinstance(made, merging.Conflicts) else made[0].hex(), objects
 
     def merge(self, ours: str = "ours", theirs: str = "theirs") -> str:
         """The tree."""

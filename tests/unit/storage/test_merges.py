@@ -16,14 +16,14 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from support.git import ENVIRONMENT
+from support.jobs import merge_operation
 from support.packing import git_bytes
 from support.stored_histories import StoredHistory
 
 from quorepo.storage.operations import merging
 from quorepo.storage.operations.new_objects import NewObjects
-from quorepo.storage.packs.pack_set import describe
 
-PERSON = b"A <a@example.com> 1700000000 +0000".hex()
+PERSON = b"A <a@example.com> 1700000000 +0000"
 # Ours does not move new files along with a renamed folder.
 GIT = ("git", "-c", "merge.directoryRenames=false", "-c", "advice.detachedHead=false")
 COMMITS = 14
@@ -44,12 +44,11 @@ class Merges:
         """The tree that ours makes, in hex, or CONFLICT."""
         store = self.history.store
         objects = NewObjects(store.packs)
-        described = describe(store.layout, store.repository_id, store.digests, store.object_format)
-        people = {"author": PERSON, "committer": PERSON, "message": b"m\n".hex()}
+        operation = merge_operation(kind, PERSON, b"m\n", **spec)
         place = self._folder / "tmp" / "merge"
-        tip, answer = merging.KINDS[kind](objects, people | spec, described, place)
+        made = merging.combine(objects, operation, place)
         assert not place.exists()
-        return CONFLICT if "conflicts" in answer else objects.tree_of(tip).hex()
+        return CONFLICT if isinstance(made, merging.Conflicts) else objects.tree_of(made[0]).hex()
 
     def git(self, *arguments: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:
         return subprocess.run(

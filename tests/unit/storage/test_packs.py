@@ -11,11 +11,13 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import msgspec
 import pytest
 from dulwich.pack import load_pack_index, write_pack_index_v2
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support.histories import random_repository
+from support.jobs import sent
 from support.packing import (
     PackStore,
     PackWriter,
@@ -27,12 +29,13 @@ from support.packing import (
 )
 
 from quorepo.storage.disk.layout import retire_packs
-from quorepo.storage.errors import DamagedPack, InvalidArgument, NotFound
+from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.object_cache import ObjectCache
-from quorepo.storage.packs.pack_set import PackCache, PackSet, describe
+from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription, describe
 from quorepo.storage.packs.packfile import BLOB, TYPE_NAMES, inflate
 from quorepo.storage.packs.packindex import write_index
+from quorepo.storage.workers.jobs import decode, encode
 
 TYPE_NUMBERS = {name: number for number, name in TYPE_NAMES.items()}
 
@@ -180,11 +183,12 @@ def test_a_description_travels_as_json(tmp_path: Path) -> None:
     pack.whole(BLOB, b"x")
     store.add(pack.finish())
     description = describe(store.layout, store.repository_id, store.digests, ObjectFormat.SHA1)
-    opened = PackSet.from_description(description, PackCache())
+    opened = sent(description).open(PackCache())
     assert opened.get(object_id(BLOB, b"x")) == (BLOB, b"x")
-    for key in description:
-        with pytest.raises(InvalidArgument):
-            PackSet.from_description({k: v for k, v in description.items() if k != key})
+    fields = decode(encode(description), dict)
+    for key in fields:
+        with pytest.raises(msgspec.ValidationError, match=key):
+            decode(encode({k: v for k, v in fields.items() if k != key}), PackSetDescription)
 
 
 def test_the_cache_closes_what_nobody_uses_and_nothing_else(tmp_path: Path) -> None:

@@ -10,11 +10,12 @@ from pathlib import Path
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
+from support.jobs import run_job
 from support.merging import (
     ids,
     merge,
-    nothing,
-    prune_arguments,
+    prune_job,
     pushed_in_steps,
     switch,
     three_commits,
@@ -22,10 +23,16 @@ from support.merging import (
 from support.packing import PackStore, PackWriter, commit, git_bytes, object_id, tag, tree
 
 from quorepo.storage.errors import CorruptPack
-from quorepo.storage.limits import StorageLimits
-from quorepo.storage.packs.pack_set import PackCache, PackSet, describe
+from quorepo.storage.packs.pack_set import PackCache, PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
-from quorepo.storage.workers.jobs import run_job
+from quorepo.storage.upkeep.replacement import NewPack
+from quorepo.storage.upkeep.upkeep_jobs import (
+    CheckPruneAgain,
+    CheckReplacement,
+    Prune,
+    Pruned,
+    Retain,
+)
 
 pytestmark = pytest.mark.thorough
 
@@ -34,26 +41,18 @@ def in_one_pack(store: PackStore) -> None:
     switch(store, merge(store), list(store.digests))
 
 
-def pruned(store: PackStore, arguments: dict[str, object]) -> tuple[dict[str, object], PackSet]:
+def pruned(store: PackStore, job: Prune) -> tuple[Pruned, PackSet]:
     """The answer of the job, and the objects that are left when it is followed."""
-    answer = run_job("prune", arguments, StorageLimits(), nothing)
-    removed = [bytes.fromhex(digest) for digest in answer["removed"]]
-    left = [digest for digest in store.digests if digest not in removed]
-    if answer["result"] is not None:
-        left.append(bytes.fromhex(answer["result"]["digest"]))
+    answer = run_job(job, store.description())
+    left = [digest for digest in store.digests if digest not in answer.removed]
+    if answer.pack is not None:
+        left.append(answer.pack.digest)
     return answer, PackCache().open(store.layout, store.repository_id, left, store.object_format)
 
 
-def check_question(arguments: dict[str, object], answer: dict[str, object]) -> dict[str, object]:
-    result = answer["result"]
-    assert result is None or isinstance(result, dict)
-    return {
-        **arguments,
-        "merge": answer["removed"],
-        "added": [] if result is None else [[result["digest"], result["index_digest"]]],
-        "complete": True,
-        "retain": {"tips": arguments["tips"], "recent": arguments["recent"]},
-    }
+def check_question(job: Prune, answer: Pruned) -> CheckReplacement:
+    added = [] if answer.pack is None else [NewPack(answer.pack.digest, answer.pack.index_digest)]
+    return CheckReplacement(answer.removed, added, complete=True, retain=job.retain)
 
 
 def test_prune_drops_what_no_ref_reaches_and_the_check_agrees(tmp_path: Path) -> None:
@@ -61,27 +60,27 @@ def test_prune_drops_what_no_ref_reaches_and_the_check_agrees(tmp_path: Path) ->
     first, second, third = three_commits(store)
     in_one_pack(store)
     missing = bytes(20)
-    arguments = prune_arguments(store, [first], [second, missing])
-    answer, left = pruned(store, arguments)
-    assert (len(ids(left)), answer["dropped"]) == (6, 3)
-    question = check_question(arguments, answer)
-    assert run_job("check_replacement", question, StorageLimits(), nothing) == {"objects": 6}
+    job = prune_job(store, [first], [second, missing])
+    answer, left = pruned(store, job)
+    assert (len(ids(left)), answer.dropped) == (6, 3)
+    question = check_question(job, answer)
+    assert run_job(question, store.description()) == 6
     cases: list[tuple[list[bytes], list[bytes], str]] = [
         ([first], [], "keeps object"),
         ([first, second, third], [], "lacks object"),
     ]
     for tips, recent, message in cases:
-        retain = {"tips": [t.hex() for t in tips], "recent": [r.hex() for r in recent]}
+        retain = Retain(tips, recent)
         with pytest.raises(CorruptPack, match=message):
-            run_job("check_replacement", {**question, "retain": retain}, StorageLimits(), nothing)
+            run_job(replace(question, retain=retain), store.description())
 
 
 def test_prune_rewrites_no_pack_without_dead_objects(tmp_path: Path) -> None:
     store = PackStore(tmp_path / "data")
     first, second, third = three_commits(store)
-    answer, left = pruned(store, prune_arguments(store, [first, second], []))
-    assert answer["removed"] == [store.digests[2].hex()]
-    assert (answer["result"], answer["dropped"]) == (None, 3)
+    answer, left = pruned(store, prune_job(store, [first, second], []))
+    assert answer.removed == {store.digests[2]}
+    assert (answer.pack, answer.dropped) == (None, 3)
     assert third not in left
     assert len(ids(left)) == 6
 
@@ -90,16 +89,16 @@ def test_prune_rewrites_nothing_while_little_is_dead(tmp_path: Path) -> None:
     store = PackStore(tmp_path / "data")
     first, _, _ = three_commits(store)
     in_one_pack(store)
-    arguments = prune_arguments(store, [first], [])
-    dead_bytes = pruned(store, arguments)[0]["dead_bytes"]
+    job = prune_job(store, [first], [])
+    dead_bytes = pruned(store, job)[0].dead_bytes
     assert isinstance(dead_bytes, int)
     assert 0 < dead_bytes < store.packs.packs[0].pack_bytes
     before = store.quarantined()
-    arguments = {**prune_arguments(store, [first], []), "dead_bytes_min": dead_bytes + 1}
-    answer, _ = pruned(store, arguments)
-    assert answer == {"removed": [], "result": None, "dropped": 0, "dead_bytes": dead_bytes}
+    job = replace(prune_job(store, [first], []), dead_bytes_min=dead_bytes + 1)
+    answer, _ = pruned(store, job)
+    assert answer == Pruned(dead_bytes, removed=frozenset(), pack=None, dropped=0)
     assert store.quarantined() == before
-    assert pruned(store, {**arguments, "dead_bytes_min": dead_bytes})[0]["dropped"] == 6
+    assert pruned(store, replace(job, dead_bytes_min=dead_bytes))[0].dropped == 6
 
 
 def test_prune_of_bounded_bytes_keeps_what_the_dead_that_stay_refer_to(tmp_path: Path) -> None:
@@ -113,15 +112,15 @@ def test_prune_of_bounded_bytes_keeps_what_the_dead_that_stay_refer_to(tmp_path:
     head = commit(object_id(TREE, root), [second])
     writer.whole(COMMIT, head)
     store.add(writer.finish())
-    arguments = {**prune_arguments(store, [first], []), "bytes_max": 2000}
-    answer, left = pruned(store, arguments)
+    job = replace(prune_job(store, [first], []), bytes_max=2000)
+    answer, left = pruned(store, job)
     # The large pack stays, and with it the second commit; the third goes.
-    assert answer["dropped"] == 3
+    assert answer.dropped == 3
     assert object_id(COMMIT, head) in left
     assert second in left
     assert third not in left
-    question = check_question(arguments, answer)
-    run_job("check_replacement", question, StorageLimits(), nothing)
+    question = check_question(job, answer)
+    run_job(question, store.description())
 
 
 def test_prune_keeps_what_a_young_pack_refers_to(tmp_path: Path) -> None:
@@ -131,15 +130,15 @@ def test_prune_keeps_what_a_young_pack_refers_to(tmp_path: Path) -> None:
     head = commit(object_id(TREE, tree(("100644", b"file", object_id(BLOB, b"content 1")))))
     writer.whole(COMMIT, head + b"younger\n")
     store.add(writer.finish())
-    arguments = prune_arguments(store, [first], [])
-    arguments["merge"] = [digest.hex() for digest in store.digests[:3]]
-    answer, left = pruned(store, arguments)
+    job = prune_job(store, [first], [])
+    job.old = frozenset(store.digests[:3])
+    answer, left = pruned(store, job)
     # The tree and the blob of the second commit stay, the commit itself goes.
-    assert answer["dropped"] == 4
+    assert answer.dropped == 4
     assert second not in left
     assert object_id(BLOB, b"content 1") in left
-    question = check_question(arguments, answer)
-    assert run_job("check_replacement", question, StorageLimits(), nothing) == {"objects": 2}
+    question = check_question(job, answer)
+    assert run_job(question, store.description()) == 2
 
 
 def test_check_without_an_old_pack_follows_what_the_new_one_has_of_it(tmp_path: Path) -> None:
@@ -154,23 +153,18 @@ def test_check_without_an_old_pack_follows_what_the_new_one_has_of_it(tmp_path: 
     writer.whole(COMMIT, former)
     writer.whole(COMMIT, commit(root, [third]))
     store.add(writer.finish())
-    arguments = prune_arguments(store, [first], [object_id(COMMIT, former)])
-    answer, _ = pruned(store, arguments)
-    assert (len(answer["removed"]), answer["dropped"]) == (2, 4)  # type: ignore[arg-type]
-    question = {
-        **check_question(arguments, answer),
-        "repository": describe(store.layout, store.repository_id, here, store.object_format),
-        "merge": [digest.hex() for digest in here],
-        "complete": False,
-    }
-    assert run_job("check_replacement", question, StorageLimits(), nothing) == {"objects": 7}
+    job = prune_job(store, [first], [object_id(COMMIT, former)])
+    answer, _ = pruned(store, job)
+    assert (len(answer.removed), answer.dropped) == (2, 4)
+    question = replace(check_question(job, answer), old=frozenset(here), complete=False)
+    assert run_job(question, replace(store.description(), packs=tuple(here))) == 7
 
 
 def test_prune_of_everything_leaves_no_pack(tmp_path: Path) -> None:
     store = PackStore(tmp_path / "data")
     three_commits(store)
-    answer, left = pruned(store, prune_arguments(store, [], []))
-    assert (answer["result"], answer["dropped"]) == (None, 9)
+    answer, left = pruned(store, prune_job(store, [], []))
+    assert (answer.pack, answer.dropped) == (None, 9)
     assert ids(left) == set()
     assert store.quarantined() == set(os.listdir(store.layout.quarantine)) == set()
 
@@ -178,22 +172,11 @@ def test_prune_of_everything_leaves_no_pack(tmp_path: Path) -> None:
 # ---- the second look at a prune
 
 
-def look_again(
-    store: PackStore, answer: dict[str, object], before: list[bytes], roots: list[bytes]
-) -> None:
+def look_again(store: PackStore, answer: Pruned, before: list[bytes], roots: list[bytes]) -> None:
     """The short check: only the packs that were not there `before`, and the new roots."""
-    result = answer["result"]
-    assert result is None or isinstance(result, dict)
-    question = {
-        "repository": describe(
-            store.layout, store.repository_id, store.digests, store.object_format
-        ),
-        "merge": answer["removed"],
-        "added": [] if result is None else [result["digest"]],
-        "packs": [digest.hex() for digest in store.digests if digest not in before],
-        "roots": [oid.hex() for oid in roots],
-    }
-    assert run_job("check_prune_again", question, StorageLimits(), nothing) == {}
+    added = [] if answer.pack is None else [answer.pack.digest]
+    later = frozenset(store.digests).difference(before)
+    run_job(CheckPruneAgain(answer.removed, added, later, roots), store.description())
 
 
 def test_second_look_sees_every_way_to_a_dead_object(tmp_path: Path) -> None:
@@ -201,7 +184,7 @@ def test_second_look_sees_every_way_to_a_dead_object(tmp_path: Path) -> None:
     first, second, third = three_commits(store)
     dead_tree = object_id(TREE, tree(("100644", b"file", object_id(BLOB, b"content 1"))))
     in_one_pack(store)
-    answer, _ = pruned(store, prune_arguments(store, [first, third], []))
+    answer, _ = pruned(store, prune_job(store, [first, third], []))
     before = list(store.digests)
     look_again(store, answer, before, [first, third])
     with pytest.raises(CorruptPack, match=f"{second.hex()}, which is needed again"):
@@ -244,8 +227,8 @@ def test_second_look_finds_what_a_walk_over_everything_finds(
         came = data.draw(st.integers(1, len(store.digests)))
         all_digests, store.digests = store.digests, store.digests[:came]
         tips = [oid for head in heads if (oid := bytes.fromhex(head.decode())) in store.packs]
-        answer, _ = pruned(store, prune_arguments(store, tips, []))
-        if not answer["removed"]:
+        answer, _ = pruned(store, prune_job(store, tips, []))
+        if not answer.removed:
             return
         before = list(store.digests)
         # Thin packs may need packs that never came here: as many follow as stand on their own.
@@ -255,10 +238,10 @@ def test_second_look_finds_what_a_walk_over_everything_finds(
             for head in data.draw(st.lists(st.sampled_from(commits), max_size=2))
         ]
         roots = [oid for oid in roots if oid in store.packs]
-        arguments = prune_arguments(store, tips + roots, [])
-        question = {**check_question(arguments, answer), "complete": True}
+        job = prune_job(store, tips + roots, [])
+        question = check_question(job, answer)
         try:
-            run_job("check_replacement", question, StorageLimits(), nothing)
+            run_job(question, store.description())
             expected = True
         except CorruptPack:
             expected = False

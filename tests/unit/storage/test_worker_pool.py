@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import cProfile
 import hashlib
 import io
 import os
@@ -16,6 +17,8 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from msgspec import Raw
+from support.jobs import UnknownJob, sent
 from support.packing import PackStore, PackWriter, object_id, tree
 
 from quorepo.storage import worker
@@ -25,11 +28,14 @@ from quorepo.storage.errors import (
     LimitExceeded,
     Unavailable,
 )
+from quorepo.storage.git.fetch_jobs import BuildPack, ObjectSizes
+from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.filters import parse_filter
 from quorepo.storage.limits import StorageLimits
-from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.packs.packfile import BLOB, TREE
+from quorepo.storage.verify.ingest_job import Ingest
 from quorepo.storage.workers import jobs
-from quorepo.storage.workers.job_frames import encode_frame, read_frame
+from quorepo.storage.workers.job_frames import encode_frame, framed, read_body, read_frame
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 MIB = 1024 * 1024
@@ -57,10 +63,6 @@ def small_pack(content: bytes = b"x") -> bytes:
     return writer.finish()
 
 
-def description(store: PackStore) -> dict[str, Any]:
-    return describe(store.layout, store.repository_id, store.digests, store.object_format)
-
-
 async def ingest(
     pool: WorkerPool,
     store: PackStore,
@@ -68,9 +70,8 @@ async def ingest(
     timeout_s: float = 60.0,
     on_progress: Callable[[str], None] | None = None,
 ) -> Any:
-    return await jobs.ingest(
-        pool, store.upload(pack), description(store), [], timeout_s, on_progress
-    )
+    job = Ingest(store.upload(pack), [])
+    return (await pool.run(job, store.description(), timeout_s, on_progress)).pack
 
 
 def children() -> set[int]:
@@ -152,9 +153,9 @@ async def test_errors_come_back_as_they_were_raised(store: PackStore) -> None:
         assert limited.value.limit == "limits.object_bytes_max"
         assert limited.value.next_step
         with pytest.raises(InvalidArgument, match="unknown job"):
-            await pool.run("no such job", {}, 10)
-        with pytest.raises(Unavailable, match="internal error"):
-            await pool.run("ingest", {}, 10)
+            await pool.run(UnknownJob(), store.description(), 10)
+        with pytest.raises(Unavailable, match=r"internal error.*Expected `array`.*tips"):
+            await pool.run(Ingest(Path("unused"), tips=7), store.description(), 10)
         assert children() == {before}
     assert store.quarantined() == set()
 
@@ -286,63 +287,71 @@ async def test_progress_is_passed_on(store: PackStore, monkeypatch: pytest.Monke
         (only,) = pool._idle
         receive = only.receive
 
-        async def receive_progress_first() -> dict[str, Any]:
+        async def receive_progress_first() -> jobs.Report:
             if told:
                 return await receive()
-            return {"kind": "progress", "message": "half way"}
+            return jobs.Progressed("half way")
 
         monkeypatch.setattr(only, "receive", receive_progress_first)
         assert await ingest(pool, store, small_pack(), on_progress=told.append) is not None
     assert told == ["half way"]
 
 
-async def test_others_have_their_turns_while_a_long_request_is_encoded(
-    monkeypatch: pytest.MonkeyPatch,
+@pytest.mark.parametrize(
+    "body",
+    [
+        b"no JSON",
+        b'{"type":"Ready"}',
+        b'{"type":"os:system"}',
+        b'{"type":"Progressed","message":7}',
+        b'{"type":"Progressed","message":"\xff"}',
+        b'{"type":"Finished","retire":false,"result":{"pack":{"digest":7},"refused":[]}}',
+    ],
+)
+async def test_a_malformed_message_ends_its_job_and_its_worker(
+    store: PackStore, body: bytes
 ) -> None:
-    """A fetch from a repository with 100,000 refs held up the event loop for 85 ms."""
-    ids = [f"{number:040x}" for number in range(50_000)]
-    arguments = {"tips": ids, "request": {"haves": ids[:1001], "no": {}}, "tags": [], "ü": None}
-    turns = 0
-    written: list[bytes] = []
-    turns_before: list[int] = []
-
-    async def count_turns() -> None:
-        nonlocal turns
-        while True:
-            turns += 1
-            await asyncio.sleep(0)
-
     async with running() as pool:
         (only,) = pool._idle
-        write = only._stdin.writelines
-
-        def told(pieces: list[bytes]) -> None:
-            written.extend(pieces)
-            turns_before.append(turns)
-            write(pieces)
-
-        monkeypatch.setattr(only._stdin, "writelines", told)
-        counting = asyncio.create_task(count_turns())
-        with pytest.raises(InvalidArgument, match="unknown job"):
-            await pool.run("no such job", arguments, 30)
-        counting.cancel()
-    assert b"".join(written) == encode_frame({"job": "no such job", "arguments": arguments})
-    assert turns_before[0] >= 50
+        only._stdout.feed_data(b"".join(framed(body)))
+        with pytest.raises(Unavailable, match="worker process of job 'ingest'"):
+            await ingest(pool, store, small_pack())
+        assert only.process.returncode is not None
 
 
-def test_a_worker_frames_what_a_job_tells(monkeypatch: pytest.MonkeyPatch) -> None:
-    def tell(
-        job: str, arguments: object, limits: StorageLimits, progress: Callable[[str], None]
-    ) -> dict[str, Any]:
-        progress(f"doing {job}")
-        return {"done": True}
+def test_any_path_and_any_number_reach_a_worker() -> None:
+    request = FetchRequest(2, (), filter=parse_filter(b"blob:limit=999999999999999999g"))
+    job = BuildPack(request, Negotiation(), [], [], Path(os.fsdecode(b"/data/\xff")))
+    assert sent(job) == job
 
-    monkeypatch.setattr(worker, "run_job", tell)
+
+def test_a_long_request_takes_no_python_call_per_id() -> None:
+    """The event loop encodes jobs, so only native code may touch every id."""
+    job = ObjectSizes((), [number.to_bytes(20) for number in range(50_000)])
+    with cProfile.Profile() as profile:
+        jobs.encode(job)
+    assert sum(entry.callcount for entry in profile.getstats()) < 5000
+
+
+def answer_to_ingest(store: PackStore, answers: io.BytesIO) -> jobs.Report:
+    job = Ingest(Path("unused"), [])
+    order = jobs.Order.of(job, store.description())
+    return worker._answer(jobs.encode(order), jobs.encode(job), LIMITS, answers)
+
+
+def test_a_worker_frames_what_a_job_tells(
+    store: PackStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def tell(job: Ingest, context: jobs.JobContext) -> bool:
+        context.progress(f"doing {job.name}")
+        return True
+
+    monkeypatch.setattr(Ingest, "run", tell)
+    monkeypatch.setattr(worker, "_data_bytes", lambda: 0)
     answers = io.BytesIO()
-    frame = worker._answer({"job": "ingest", "arguments": {}}, StorageLimits(), answers)
-    assert frame == {"kind": "result", "result": {"done": True}, "retire": False}
-    told = read_frame(io.BytesIO(answers.getvalue()))
-    assert told == {"kind": "progress", "message": "doing ingest"}
+    assert answer_to_ingest(store, answers) == jobs.Finished(Raw(b"true"), retire=False)
+    told = jobs.decode(read_body(io.BytesIO(answers.getvalue())), jobs.Report)
+    assert told == jobs.Progressed("doing ingest")
 
 
 async def test_the_environment_of_a_worker_is_trimmed(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -394,17 +403,17 @@ def _state(pid: int) -> str:
     return ""
 
 
-def test_native_code_that_panics_is_a_corrupt_pack(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_native_code_that_panics_is_a_corrupt_pack(
+    store: PackStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     class PanicException(BaseException):
         """As pyo3's: not an Exception."""
 
     def panic(*_: object) -> dict[str, Any]:
         raise PanicException("index out of bounds")
 
-    monkeypatch.setattr(worker, "run_job", panic)
-    request = {"job": "ingest", "arguments": {}}
-    frame = worker._answer(request, LIMITS, io.BytesIO())
-    assert (frame["kind"], frame["class"]) == ("error", "CorruptPack")
+    monkeypatch.setattr(Ingest, "run", panic)
+    assert answer_to_ingest(store, io.BytesIO()).error_class == "CorruptPack"
 
 
 def test_frames_are_whole_or_none() -> None:
