@@ -14,7 +14,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from itertools import islice
 from pathlib import Path
 
-__all__ = ["fsync_dirs", "fsync_many", "fsync_paths", "fsync_together"]
+__all__ = ["fsync_dirs", "fsync_paths", "fsync_together"]
 
 _THREADS_MAX = 8
 _OPEN_MAX = 128
@@ -34,7 +34,7 @@ def fsync_together(descriptors: Sequence[int]) -> None:
         sync.result()
 
 
-def fsync_many(descriptors: Sequence[int]) -> None:
+def _fsync_many(descriptors: Sequence[int]) -> None:
     """The same for files of which there are many, one after the other: a sixth of the CPU.
 
     All are being written before the first is waited for, so the file system's journal is written
@@ -49,14 +49,19 @@ def fsync_many(descriptors: Sequence[int]) -> None:
         os.fsync(descriptor)
 
 
-def fsync_paths(paths: Iterable[Path]) -> None:
-    """`fsync_many` for any number of files and folders."""
+def fsync_paths(paths: Iterable[Path], *, missing_ok: bool = False) -> None:
+    """Makes any number of files and folders durable, with a bounded number of descriptors."""
     left = iter(paths)
     while batch := list(islice(left, _OPEN_MAX)):
         descriptors: list[int] = []
         try:
-            descriptors.extend(os.open(path, os.O_RDONLY | os.O_CLOEXEC) for path in batch)
-            fsync_many(descriptors)
+            for path in batch:
+                try:
+                    descriptors.append(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
+                except FileNotFoundError:
+                    if not missing_ok:
+                        raise
+            _fsync_many(descriptors)
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)

@@ -6,19 +6,16 @@ again after a power cut. Must not know the log. OSError passes through.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import uuid
 from collections.abc import Sequence
 from pathlib import Path
 
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.disk.syncing import fsync_dirs, fsync_many
+from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
 from quorepo.storage.failpoints import failpoint
 
 __all__ = ["spare_file", "store_pack", "sync_packs"]
-
-_SYNCED_TOGETHER = 32  # packs; as many descriptors are open twice
 
 
 def spare_file(layout: GroupLayout) -> Path:
@@ -65,20 +62,8 @@ def _write(temporary: Path, data: bytes, target: Path) -> None:
 
 def sync_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> None:
     """Makes packs (repository id, digest) that `store_pack` wrote durable, names included."""
-    folders = {layout.quarantine: None}
-    for start in range(0, len(packs), _SYNCED_TOGETHER):
-        descriptors: list[int] = []
-        try:
-            for repository_id, digest in packs[start : start + _SYNCED_TOGETHER]:
-                paths = layout.pack_paths(repository_id, digest)
-                folders[paths[0].parent] = None
-                for path in paths:
-                    # Moved away since: durably, by whoever did it.
-                    with contextlib.suppress(FileNotFoundError):
-                        descriptors.append(os.open(path, os.O_RDONLY | os.O_CLOEXEC))
-            fsync_many(descriptors)
-        finally:
-            for descriptor in descriptors:
-                os.close(descriptor)
+    paths = [path for pack in packs for path in layout.pack_paths(*pack)]
+    fsync_paths(paths, missing_ok=True)  # a pack that has moved was synced by that move
+    folders = dict.fromkeys([layout.quarantine, *(path.parent for path in paths)])
     failpoint("layout.store.before_dir_fsync")
     fsync_dirs(*folders)

@@ -1,6 +1,7 @@
-"""Where two versions of a file differ, without the text of it, as git's blame asks for it.
+"""Finds the line ranges in which two versions of a file differ, as git's blame does.
 
-Owns what git and libgit2 do to texts before they compare them. Must not know where texts come from.
+libgit2 reads and hashes every line of both texts. Most versions differ in one place, so this module
+first trims the common lines that cannot change the answer.
 """
 
 from __future__ import annotations
@@ -11,13 +12,14 @@ from typing import Any
 import pygit2
 from pygit2.enums import DiffOption, Option
 
-from quorepo.storage.common_bytes import common_end
-from quorepo.storage.history.common_lines import needless_head
+from quorepo.storage.common_bytes import common_end, common_start
 from quorepo.storage.history.history_source import Hunk
 
-__all__ = ["hunks"]
+__all__ = ["hunks", "needless_head"]
 
 _TRIMMED_BLOCK = 1024
+_LOOKED_BACK_MAX = 50  # lines
+_COMPARED_BYTES_MAX = 4096
 _FLAGS = DiffOption.INDENT_HEURISTIC | DiffOption.FORCE_TEXT  # the former is git's default
 _OLD, _NEW = (pygit2.Oid(raw=bytes(19) + number) for number in (b"\1", b"\2"))
 _BLOB = 3
@@ -79,3 +81,54 @@ def _trimmed(old: bytes, new: bytes) -> tuple[bytes, bytes]:
     line_end = old.find(b"\n", len(old) - blocks * _TRIMMED_BLOCK)
     cut = 0 if line_end < 0 else len(old) - line_end - 1
     return old[: len(old) - cut], new[: len(new) - cut]
+
+
+def needless_head(old: bytes, new: bytes) -> int:
+    """The bytes of whole lines that both begin with and that change nothing about what `git diff`
+    finds in the rest. 0 when that is not known.
+
+    It is known when all lines between a common start and a common end are new or gone: then they
+    are one change, whatever else there is. git moves a change up as long as the line before it is
+    also its last one. It never passes a line that does not occur again up to the change's end, and
+    if that one is not blank, it looks at none before it (xdiffi.c: xdl_change_compact()).
+    """
+    start = old.rfind(b"\n", 0, common_start(old, new)) + 1
+    if not start:
+        return 0
+    old_end, new_end = _ends(old, new, start)
+    gone_bytes, added_bytes = old_end - start, new_end - start
+    if gone_bytes and added_bytes and gone_bytes + added_bytes > _COMPARED_BYTES_MAX:
+        return 0  # mostly several changes with what they left alone in between
+    gone, added = _lines(old[start:old_end]), _lines(new[start:new_end])
+    if not gone.isdisjoint(added):
+        return 0
+    seen = gone | added
+    for _ in range(_LOOKED_BACK_MAX):
+        before = old.rfind(b"\n", 0, start - 1) + 1
+        line = old[before : start - 1]
+        if line not in seen and line.strip():
+            return before
+        seen.add(line)
+        start = before
+        if not start:
+            break
+    return 0
+
+
+def _ends(old: bytes, new: bytes, start: int) -> tuple[int, int]:
+    """Where the whole lines begin that both end with, after `start`."""
+    common = common_end(old, new, min(len(old), len(new)) - start)
+    old_end, new_end = len(old) - common, len(new) - common
+    if old[old_end - 1 : old_end] == new[new_end - 1 : new_end] == b"\n":
+        return old_end, new_end
+    line_end = old.find(b"\n", old_end)
+    if line_end < 0:
+        return len(old), len(new)
+    return line_end + 1, new_end + line_end + 1 - old_end
+
+
+def _lines(text: bytes) -> set[bytes]:
+    lines = text.split(b"\n")
+    if not lines[-1]:
+        lines.pop()
+    return set(lines)

@@ -10,9 +10,8 @@ from pathlib import Path
 from typing import Any
 
 import pygit2
-from pygit2.enums import MergeFlag, ObjectType
+from pygit2.enums import ConfigLevel, MergeFlag, ObjectType
 
-from quorepo.storage import libgit2
 from quorepo.storage.operations.new_objects import encode_tree
 
 __all__ = ["Contents"]
@@ -25,7 +24,7 @@ class Contents:
 
     def __init__(self, folder: Path) -> None:
         """`folder` is empty, and its owner removes it."""
-        libgit2.cut_off()
+        _ignore_git_configuration()
         self._git: Any = pygit2.init_repository(str(folder), bare=True)
 
     def merge(
@@ -48,3 +47,20 @@ class Contents:
         if content is not None:
             entries[b"file"] = (_FILE, write(ObjectType.BLOB, content).raw)
         return write(ObjectType.TREE, encode_tree(entries))
+
+
+def _ignore_git_configuration() -> None:
+    """Keeps libgit2 from reading /etc/gitconfig, ~/.gitconfig and attributes in this process.
+
+    Their settings would make a merge depend on the node, and their mistakes would make it fail.
+    """
+    for level in (
+        ConfigLevel.PROGRAMDATA,
+        ConfigLevel.SYSTEM,
+        ConfigLevel.XDG,
+        ConfigLevel.GLOBAL,
+    ):
+        pygit2.settings.search_path[level] = ""
+    pygit2.settings.template_path = ""
+    # The folders are this node's own, whatever user it runs as; safe.directory can't say so.
+    pygit2.settings.owner_validation = False

@@ -5,6 +5,7 @@ Owns the commits: what is merged with what, and who made it. The trees are three
 
 from __future__ import annotations
 
+import codecs
 import contextlib
 import shutil
 from collections.abc import Iterator
@@ -18,7 +19,6 @@ from quorepo.storage.failpoints import failpoint
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.history.merge_base import merge_bases
-from quorepo.storage.operations.commit_words import words_of
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.threeway import Conflict, ThreeWay
@@ -28,6 +28,8 @@ __all__ = ["Answer", "CleanMerge", "Conflicts", "Merge", "Pick", "Rebase", "chec
 
 _CONFLICTS_MAX = 1000
 _BASE_MERGES_MAX = 200  # where histories cross again and again
+# Codecs that no program writes commits in: they hide line ends, or take long.
+_REFUSED = {"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape", "utf-7"}
 
 
 class Answer(TypedDict, total=False):
@@ -195,7 +197,7 @@ def _pick(merger: _Merger, spec: Pick) -> _Made:
     made = merger.applied(before, old_tree, after, commit)
     if made == old_tree and not spec.allow_empty:
         raise Rejected("the commit would change nothing", next_step="set allow_empty to want that")
-    author, message, encoding = words_of(merger.objects.get(commit)[1])
+    author, message, encoding = _author_and_message(merger.objects.get(commit)[1])
     if spec.revert:
         subject = message.split(b"\n", 1)[0]
         message = b'Revert "%b"\n\nThis reverts commit %b.\n' % (subject, commit.hex().encode())
@@ -226,7 +228,7 @@ def _rebase(merger: _Merger, spec: Rebase) -> _Made:
         if made == tree and before != after:
             dropped += 1
             continue
-        author, message, encoding = words_of(merger.objects.get(commit)[1])
+        author, message, encoding = _author_and_message(merger.objects.get(commit)[1])
         tip = merger.objects.add_commit(made, [tip], author, spec.committer, message, encoding)
         tree, replayed = made, replayed + 1
     return tip, {"commit": tip.hex(), "replayed": replayed, "dropped": dropped}
@@ -270,3 +272,26 @@ def _merger(objects: NewObjects, folder: Path) -> Iterator[_Merger]:
         failpoint("operations.merge.before_keep")
     finally:
         shutil.rmtree(folder, ignore_errors=True)
+
+
+def _author_and_message(commit: bytes) -> tuple[bytes, bytes, bytes]:
+    """(author as `Name <mail> seconds +hhmm`, message, encoding) of a commit's content.
+
+    Converts them to UTF-8, as git does (pretty.c, logmsg_reencode()).
+    `encoding` is empty for UTF-8, and where a commit names none; what can't be converted stays as
+    it is, with its encoding.
+    """
+    header, _, message = commit.partition(b"\n\n")
+    fields = dict(reversed([line.partition(b" ")[::2] for line in header.split(b"\n")]))
+    author, encoding = fields[b"author"], fields.get(b"encoding", b"")
+    if not encoding:
+        return author, message, b""
+    try:
+        codec = codecs.lookup(encoding.decode("ascii"))
+        if codec.name not in _REFUSED:
+            words = [part.decode(codec.name).encode() for part in (author, message)]
+            if b"\n" not in words[0] and not any(b"\0" in part for part in words):
+                return words[0], words[1], b""
+    except (LookupError, ValueError):
+        pass
+    return author, message, encoding

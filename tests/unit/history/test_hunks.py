@@ -8,8 +8,7 @@ import pygit2
 from pygit2.enums import DiffOption
 
 from quorepo.storage.common_bytes import common_end, common_start
-from quorepo.storage.history.common_lines import needless_head
-from quorepo.storage.history.hunks import hunks
+from quorepo.storage.history.hunks import hunks, needless_head
 
 # Many equal ones, so that changes can be moved up and down, and blank ones, which git looks past.
 WORDS = [b"\n", b"}\n", b"\t}\n", b"  x\n", b"if a:\n", b"b\n", b"\t\n"]
