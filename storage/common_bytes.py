@@ -1,6 +1,6 @@
-"""How much two texts have in common at their ends.
+"""Measures the common start and end of two texts.
 
-Compared by pieces and halves, so that the work is done by the interpreter's own comparison.
+It compares blocks and bisects, so that the interpreter's native comparison does the work.
 """
 
 from __future__ import annotations

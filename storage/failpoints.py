@@ -14,7 +14,7 @@ or in the process by `enable` / `enabled`. Actions:
     halt     the same, every time
     count    only counts
 
-`@N` acts from the Nth time on (the first is 1). Knows nothing of who calls it.
+`@N` acts from the Nth time on (the first is 1). Must not know its callers.
 """
 
 from __future__ import annotations

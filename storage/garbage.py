@@ -1,8 +1,7 @@
-"""How a process that serves for months collects its garbage.
+"""Tunes the garbage collector for long-running processes.
 
-Python's defaults are a script's: 700 new objects make it look for cycles, and now and then it looks
-at every object there is. In a process with all of quorepo imported that takes 50 ms, in which
-nothing is answered.
+By default Python looks for cycles after 700 new objects, and sometimes scans all objects. With all
+of quorepo imported, a full scan stops the process for 50 ms.
 """
 
 from __future__ import annotations

@@ -118,14 +118,14 @@ class StorageLimits(BaseModel):
     fetch_cache_bytes_max: int = Field(
         1 * GIB,
         ge=0,
-        description="Files of finished answers to fetches that are kept for the next client who "
+        description="Files of finished answers to fetches that are kept for the next client that "
         "asks for the same, in bytes; they lie under data_dir/tmp.",
     )
     fetch_replies_bytes_max: int = Field(
         32 * MIB,
         ge=0,
-        description="Small finished answers to fetches that are kept in memory for whoever sends "
-        "the same request, in bytes.",
+        description="Small finished answers to fetches that are kept in memory for clients that "
+        "send the same request, in bytes.",
     )
     bundle_url_s: float = Field(
         3600.0,
@@ -150,7 +150,7 @@ class StorageLimits(BaseModel):
     open_packs_max: int = Field(
         512,
         ge=8,
-        description="Packs that one process keeps open while nobody reads them. For repositories "
+        description="Packs that one process keeps open while they are unused. For repositories "
         "that were read lately the serving process keeps four times as many.",
     )
 
@@ -168,7 +168,7 @@ def exceeded_by_name(name: bytes, limits: StorageLimits, *, is_new: bool) -> Lim
     """The limit that a ref name is above. Of names that exist already (`is_new` False) only the
     length counts: those of many levels can still be deleted.
 
-    For whoever accepts names of clients, not for apply: it must judge the same on all nodes. There,
+    For the edge, not for apply, which must judge the same on all nodes. There,
     each level of a created ref costs a look whether the ref above it exists.
     """
     if len(name) > limits.ref_name_bytes_max:

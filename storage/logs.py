@@ -93,7 +93,7 @@ class _Handler(logging.StreamHandler[TextIO]):
         try:
             self.stream.write(f"{self.format(record)}\n")
             self.stream.flush()
-        except Exception:  # whoever logs must not fail because of it  # noqa: BLE001
+        except Exception:  # a log line must not make its caller fail  # noqa: BLE001
             self.handleError(record)
 
 

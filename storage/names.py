@@ -1,7 +1,6 @@
 """Paths of repositories: what a client may call a repository, in one normal form.
 
-Owns the rules; a path is a name in the directory, never a path on disk. Knows nothing of who owns
-what.
+Owns the rules; a path is a name in the directory, never a path on disk. Knows nothing of owners.
 """
 
 from __future__ import annotations

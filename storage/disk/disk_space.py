@@ -1,20 +1,16 @@
-"""The reserve of a node's disk: below it nothing new is begun, so that what was begun can end.
+"""The disk reserve of a node: below it the node accepts no new writes.
 
-Owns the question how much is free and the words of the refusal. The reserve covers what follows
-from writes that are accepted already: journal records, SQLite's files, packs that are promoted.
-Between the reserve and half of it a replica still takes over what others accepted; below that,
-nothing. Both ends recover by themselves when space returns, a little above where they began.
-Inodes are room as bytes are: a file system without a free one takes no new file, whatever `df`
-says.
+The reserve lets accepted writes finish: journal records, SQLite's files and promoted packs. Down to
+half of the reserve a replica still stores writes that other nodes accepted; below that it stores
+nothing. Both states end when free space rises a little above their threshold. Inodes count too,
+because a file system without a free inode takes no new file.
 
-The reserve is a number: whatever else writes to the disk may take it, down to the last byte. So a
-few MiB of it are allocated, in the file `spare-room`, and some inodes, by empty files in the folder
-`spare-inodes`. A small write that finds no room, and without which the process would have to end,
-has a piece of them given up and is made again (`make_room`). In pieces, because whoever filled the
-disk may take what comes free as well.
+Other programs can use up the reserve. So the file `spare-room` holds a few MiB of it, and empty
+files in `spare-inodes` hold some inodes. When a small, essential write finds no room, `make_room`
+frees one piece and the write is repeated. It frees only a piece, because the program that filled
+the disk may take the freed space too.
 
-Must not know who asks. Thread-safe; a look at the disk costs some microseconds and is kept for a
-moment.
+Thread-safe. Measuring the disk takes some microseconds, and the result is cached briefly.
 """
 
 from __future__ import annotations
@@ -102,7 +98,7 @@ class _Spare:
             self.known_inodes = inodes
 
 
-# By data directory: one in a process, but in tests. Not passed on: whoever needs room may be deep
+# By data directory: one in a process, but in tests. Not passed on: a writer may be deep
 # in the journal, and know a descriptor.
 _spares: dict[Path, _Spare] = {}
 

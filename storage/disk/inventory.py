@@ -1,7 +1,6 @@
-"""Which repositories and packs lie on the disk of one node, whatever its state says.
+"""Lists the repositories and packs on a node's disk, regardless of the node's state.
 
-Owns reading the folders that layout.py names. Apply, which asks for no lock, may move a repository
-between two looks.
+Apply takes no lock, so it may move a repository between two listings.
 """
 
 from __future__ import annotations
@@ -78,5 +77,5 @@ def _digests(folder: Path, prefix: str) -> tuple[set[bytes], set[bytes]]:
                 try:
                     digests.add(bytes.fromhex(hexadecimal))
                 except ValueError:
-                    continue  # a file of somebody else
+                    continue  # not a file of quorepo
     return found[".pack"], found[".idx"]

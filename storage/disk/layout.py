@@ -14,7 +14,7 @@
       damaged/suspects/<sha256>                packs that could not be read (suspects.py)
 
 Owns where a file lies and that a move is durable when the call returns. Must not know what a pack
-holds, nor who decided on a move. Every function is idempotent: apply repeats them after a crash.
+holds, nor why it moves. Every function is idempotent: apply repeats them after a crash.
 OSError passes through; apply turns it into the end of the process.
 """
 
@@ -353,7 +353,7 @@ def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> Non
     """Moves packs (repository id, digest) out of their repositories into retired/packs. Moved
     already is fine.
 
-    Whoever has one open goes on reading; whoever opens it later finds it there. The same pack may
+    An open pack stays readable, and later readers find it in its new place. The same pack may
     have come from another repository of the group before.
     """
     if not layout.retired_pack_folder.is_dir():

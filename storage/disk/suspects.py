@@ -1,8 +1,7 @@
-"""Packs that somebody could not read, for the scrub (`cluster/packs/scrub.py`) to look at now, not
-in a week.
+"""Records unreadable packs, so that the scrub (`cluster/packs/scrub.py`) checks them at once.
 
-Owns the folder in which any process of a node leaves their names. Must not judge: a pack may be
-gone because a transaction took it out.
+Any process of a node can leave a pack's name in the folder of suspects. A suspect need not be
+damaged: a transaction may have removed it.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ def take_suspects(layout: GroupLayout) -> set[bytes]:
         return set()
     taken = set()
     for path in layout.suspects.iterdir():
-        with contextlib.suppress(ValueError):  # somebody else's file
+        with contextlib.suppress(ValueError):  # not a file of quorepo
             taken.add(bytes.fromhex(path.name))
             path.unlink()
     return taken

@@ -1,8 +1,7 @@
-"""Several files made durable at once.
+"""Makes several files durable at once.
 
-A journalling file system makes all that it is asked for at one time durable in one go, and as many
-goes one after the other otherwise: two files next to each other take little longer than one.
-Owns that, and nothing of what the files are.
+A journalling file system serves concurrent syncs with one journal commit. Syncing two files
+together therefore takes little longer than syncing one.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ def fsync_together(descriptors: Sequence[int]) -> None:
     try:
         os.fsync(first)
     finally:
-        wait(syncs)  # nobody may close a descriptor under a sync
+        wait(syncs)  # the caller must not close a descriptor during its sync
     for sync in syncs:
         sync.result()
 

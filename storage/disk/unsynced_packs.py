@@ -1,7 +1,7 @@
-"""Pack files that are written first and made durable later, while a log has their bytes.
+"""Writes pack files now and syncs them later, while a log still holds their bytes.
 
-Owns how they come into a repository, and their sync. Whoever writes one must be able to write it
-again after a power cut. Must not know the log. OSError passes through.
+The caller must be able to write such a pack again after a power cut. Must not know the log. OSError
+passes through.
 """
 
 from __future__ import annotations

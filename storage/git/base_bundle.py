@@ -2,7 +2,7 @@
 
 Owns which pack is offered, the bundle's header (gitformat-bundle.txt) and the answer to the v2
 command `bundle-uri`. Only a pack that is complete in itself, and all of which the client may see,
-is ever offered (`whole_pack.py`). Must not know how it travels or who may ask for it.
+is ever offered (`whole_pack.py`). Must not know transports or permissions.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""The header of a git bundle that arrives piece by piece: gitformat-bundle(5), versions 2 and 3.
+"""Parses the header of a git bundle as it arrives: gitformat-bundle(5), versions 2 and 3.
 
-Owns which bundles can become a repository: those that are complete in themselves. Must not know
-where the bytes come from, or what is in the pack behind the header.
+Only a self-contained bundle can become a repository. Must not know the source of the bytes or the
+content of the pack.
 """
 
 from __future__ import annotations

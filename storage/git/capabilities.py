@@ -1,6 +1,6 @@
-"""The capabilities this server offers, each one because a test shows it working with git.
+"""The capabilities that this server offers. A test shows each of them working with git.
 
-Owns the strings; which of them a client took is read by the request parsers.
+The request parsers read which capabilities a client chose.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""Commits and tags as the walks need them, and what a tag stands for.
+"""Reads commits and tags for walks, and peels tags.
 
-Owns the scanning of tag and tree objects, and a cache of commits; they come from the commit graph
-(`commit_graph.py`). Objects were checked strictly when they were stored, so this scans for what it
-needs and believes it.
+Commits come from the commit graph (`storage/git/commit_graph.py`) and are cached. Objects were
+checked strictly when they were stored, so this module trusts them and scans only the fields it
+needs.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Files that are derived from one pack, in `objects/info` of its repository.
+"""Names, writes and removes the files derived from a pack, in the repository's `objects/info`.
 
-Owns their names, how they are written and when they are removed. They may be thrown away at any
-time, so nothing here ever fails: what cannot be read is missing, what cannot be written is not
-there for the next process. What they hold has to tell by itself whether it is intact and about the
-right pack.
+They may be deleted at any time, so no function here fails: an unreadable file counts as missing,
+and a failed write leaves no file. Each format must prove that the file is intact and belongs to its
+pack.
 """
 
 from __future__ import annotations
@@ -26,7 +25,7 @@ log = logging.getLogger(__name__)
 
 # A file that is still being written after that time belongs to a process that was killed.
 _ABANDONED_S = 3600
-_FORMER = frozenset({".changes"})  # files of formats that nobody reads any more
+_FORMER = frozenset({".changes"})  # files of obsolete formats
 
 
 def read_derived(pack: PackFile, kind: str) -> mmap.mmap | None:

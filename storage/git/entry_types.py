@@ -1,7 +1,7 @@
-"""Of which type every entry of a pack is, its deltas included.
+"""The table of the object types of a pack's entries, deltas included.
 
-Owns that table, which the other tables of a pack and partial clones are made from; it takes about a
-microsecond for each entry, and is kept as long as the pack is open.
+Partial clones and the other tables of a pack use it. Building it takes about a microsecond per
+entry, and it is kept while the pack is open.
 """
 
 from __future__ import annotations

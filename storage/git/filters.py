@@ -2,7 +2,7 @@
 `combine:`.
 
 Owns the grammar (git's Documentation/rev-list-options.txt, `--filter`) and the decision per
-object; which objects are asked about is the enumeration's matter. A combination is a conjunction,
+object; the caller enumerates the objects. A combination is a conjunction,
 and each of these filters is a bound, so a combination is again one bound per kind.
 """
 

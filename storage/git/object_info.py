@@ -1,8 +1,6 @@
-"""The v2 command `object-info`: sizes of objects, without the objects.
+"""The v2 command `object-info`, which returns the sizes of objects (git's protocol-caps.c).
 
-Owns the lookups of its worker job and the bytes of the answer (git's
-protocol-caps.c). Nothing is told about an object that the client may not fetch: it is answered
-like one that does not exist.
+An object that the client may not fetch gets the same answer as a missing object.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Answering a negotiated fetch: what is sent is selected, written to a file, and told about.
+"""Answers a negotiated fetch: selects objects, writes the pack and reports progress.
 
-Owns that order, the progress lines and what becomes of a file that could not be written. Selecting
-is `selection.py`'s matter, the bytes of the pack are `pack_writer.py`'s.
+`storage/git/selection.py` selects and `storage/git/pack_writer.py` writes. This module calls them
+in order and cleans up after a failed write.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def _select(
     pack, roots = found
     kinds = request.filter and request.filter.types_kept()
     part = part_of_types(reader.objects, pack, kinds) if kinds else None
-    # The pack is closed: whoever has its roots has all of it, and all that its objects refer to.
+    # The pack is closed: a client with its roots has all its objects and all they refer to.
     as_had = Negotiation(common=(*roots.commits, *roots.tags))
     others = replace(request, wants=tuple(oid for oid in request.wants if pack.find(oid) is None))
     selection = Selection()
@@ -131,7 +131,7 @@ def _select(
 class _Meter:
     """Progress in the words of git's pack-objects, at most one line per interval.
 
-    Of work that is over sooner nothing is told: nobody would be shown it, and each line wakes the
+    Shorter work reports nothing: the user would not see it, and each line wakes the
     process that waits for the pack.
     """
 

@@ -146,7 +146,7 @@ class PackChanges:
         if first > rank:
             return []
         found = [first]
-        # In the order of ranks: whoever goes back through a history passes every item once.
+        # In the order of ranks: a walk back through a history passes every item once.
         place = self._items + self._starts[first + 1] * _NUMBER_BYTES
         end = self._items + self._starts[rank + 1] * _NUMBER_BYTES
         wanted = number.to_bytes(_NUMBER_BYTES, sys.byteorder)
@@ -190,7 +190,7 @@ _changes: WeakKeyDictionary[PackFile, PackChanges] = WeakKeyDictionary()
 
 
 def pack_changes(objects: PackSet, pack: PackFile) -> PackChanges | None:
-    """Those of a pack of `objects`; None as long as nobody has made its file."""
+    """The table of a pack of `objects`; None until its file exists."""
     changes = _changes.get(pack)
     if changes is None and pack.object_count >= CHANGES_OBJECTS_MIN:
         contents = read_derived(pack, CHANGES_KIND)

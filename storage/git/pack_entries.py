@@ -1,7 +1,6 @@
-"""What stands before the zlib stream of a pack entry (gitformat-pack(5)).
+"""Encodes the header of a pack entry: type, size and distance to a delta's base.
 
-Owns the encodings of type, size and distance to a delta's base. Reading whole headers is
-`packfile.py`'s matter.
+The format is gitformat-pack(5). `storage/packs/packfile.py` reads whole headers.
 """
 
 from __future__ import annotations

@@ -1,9 +1,8 @@
-"""Small packs as they came with a push, and how much of their start can be copied in one piece.
+"""Finds how much of the start of a small pushed pack a fetch can copy in one piece.
 
-A push is mostly sent on whole, and its entries lie in its pack in the order they came in; behind
-them are the bases that the client did not send. Copied from its start on, every distance between a
-delta and its base stays the same. Owns what has to be known of such a pack, which is read once.
-Must not know what is sent.
+A fetch usually sends a whole push. The pack holds the pushed entries in their original order,
+followed by the bases that the client left out. A copy from the start keeps every distance between a
+delta and its base. Each pack is read once. Must not know what is sent.
 """
 
 from __future__ import annotations

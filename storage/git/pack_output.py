@@ -1,7 +1,6 @@
-"""The bytes of a pack on their way into a file, or into a list of what lies where.
+"""Buffers and hashes the bytes of a pack, and writes them to a file or lists them as parts.
 
-Owns the buffer, the hash and the parts of the result: stored packs that are sent whole may be named
-instead of copied. Must not know objects.
+A part can refer to a stored pack instead of copying it. Must not know objects.
 """
 
 from __future__ import annotations
@@ -16,7 +15,7 @@ __all__ = ["HEADER_BYTES", "PackOutput"]
 
 HEADER_BYTES = 12
 _BUFFER_BYTES = 1 << 20
-_HASHED_BYTES_MAX = 1 << 20  # of a larger one whoever sends it computes the hash meanwhile
+_HASHED_BYTES_MAX = 1 << 20  # a larger pack is hashed while it is sent
 
 
 class PackOutput:

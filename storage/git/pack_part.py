@@ -1,11 +1,11 @@
-"""The part of an answer that one large pack holds, by the numbers of its entries.
+"""Selects and copies the entries that one large pack contributes to an answer.
 
-Owns the choice by the table of changes (`pack_changes.py`), which reads no tree, and the copying of
-those entries. What cannot be copied, since it is a delta of something that is neither sent nor at
-the client, is handed back and goes the long way (`pack_writer.py`).
+It selects by the table of changes (`storage/git/pack_changes.py`) and reads no tree. A delta whose
+base is neither sent nor at the client cannot be copied, and goes to `storage/git/pack_writer.py`.
 
-The client has what a commit brought that it has; a table names one such commit per entry, so of an
-object that several commits brought this may know too little, and it is sent again; never too much.
+A client that has a commit has the objects that the commit added. The table names only one such
+commit per entry. So an object that several commits added may be sent again, but a needed object is
+never left out.
 """
 
 from __future__ import annotations

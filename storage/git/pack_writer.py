@@ -1,9 +1,9 @@
 """Writing a selection of objects as a pack: the order of entries and the form of each one.
 
 Compressed bytes are copied wherever they can be: an entry keeps its zlib stream, a delta stays a
-delta when its base is in the answer, or at the client if that offered `thin-pack`. What else it
-would take whole is written as a new delta against its predecessor when that is smaller. What
-belongs into the pack is `selection.py`'s matter. Format: gitformat-pack(5).
+delta when its base is in the answer, or at the client if that offered `thin-pack`. Any other delta
+is written as a new delta against its predecessor when that is smaller. `storage/git/selection.py`
+chooses the objects. Format: gitformat-pack(5).
 """
 
 from __future__ import annotations
@@ -311,8 +311,8 @@ class _PackWriter:
         """Write one object, and before it the chain of its bases that are sent but not written yet.
 
         Such chains lead over several packs, or to the bases at the end of a completed thin pack.
-        Two packs may hold two objects as deltas of each other: whoever closes such a cycle is
-        resolved.
+        Two packs may hold two objects as deltas of each other: the entry that closes such a cycle
+        is resolved.
         """
         chain: _Chain = [(oid, pack, offset)]
         on_chain = {oid}

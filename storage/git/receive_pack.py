@@ -295,7 +295,7 @@ def _format_of(oid: bytes) -> ObjectFormat:
 
 
 def _named_format(features: bytes) -> ObjectFormat:
-    """What the client has. Raises InvalidArgument for what nobody offered it."""
+    """The client's object format. Raises InvalidArgument for a format that was not offered."""
     named = [word[14:] for word in features.split() if word.startswith(b"object-format=")]
     return ObjectFormat.from_name(named[-1]) if named else ObjectFormat.SHA1
 

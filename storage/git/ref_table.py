@@ -3,7 +3,7 @@
 Owns sorted blocks of about `_BLOCK_ROWS` refs, each written once as the lines of `ls-refs`. The
 table of the next revision shares every block in which nothing changed, so what a push costs its
 next reader depends on what it changed and not on how many refs there are; and a table that is read
-from its file (`ref_table_file.py`) is not parsed before somebody asks for a row.
+from its file (`ref_table_file.py`) is parsed only when a row is needed.
 
 Immutable; threads may share it. Must not know what a client may see, nor where the refs come from.
 """

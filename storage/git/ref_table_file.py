@@ -1,8 +1,8 @@
-"""A table of refs as a file, for the first reader after a start.
+"""Stores a table of refs in a file, to speed up the first read after a start.
 
-Owns the format. The file is derived from the state: its header says from which repository, revision
-and state file, a checksum that it is whole; whoever reads it brings it up to date with what changed
-since then, or makes it anew. It decides nothing and may be deleted at any time.
+The header names the repository, revision and state file that the table came from, and a checksum
+shows that the file is whole. The reader applies later changes or builds a new table. The file may
+be deleted at any time.
 """
 
 from __future__ import annotations

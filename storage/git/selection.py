@@ -1,7 +1,7 @@
 """Which objects a fetch is sent: the closure of its wants without what the client has.
 
 Owns the enumeration: commits by a walk, then the trees and blobs of the new commits without those
-of the boundary, with filters. How the objects are written is `pack_builder.py`'s matter.
+of the boundary, with filters. `storage/git/pack_writer.py` writes the objects.
 Iterative, and bounded by about 200 bytes per object selected.
 """
 

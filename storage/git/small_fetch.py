@@ -1,9 +1,8 @@
-"""The pack of a fetch that brings a few objects, made in the process that was asked.
+"""Builds the pack of a small fetch in the serving process.
 
-Most fetches are of a commit or two. Their pack is a matter of a millisecond, and asking a worker
-for it costs two. Owns what has to be open for that, and when a fetch turns out to be none of these
-(`storage/packs/patience.py`). What is sent, and in which form, is decided where it is for all
-others.
+Most fetches bring a commit or two. Their pack takes a millisecond to build, and a round trip to a
+worker takes two. This module gives up when a pack is not open or the fetch turns out larger
+(`storage/packs/patience.py`). It selects and writes objects with the same code as a worker.
 """
 
 from __future__ import annotations

@@ -126,7 +126,7 @@ class TreeChanges:
                         earlier[oid] = same_path[0]
 
     def _compare(self, tree: bytes, bases: Sequence[bytes]) -> tuple[Collection[Entry], Replaced]:
-        """As `TreeEntries.compared`; who has a base has what is in it."""
+        """As `TreeEntries.compared`; a client that has a base has its entries."""
         known = self._selection.known
         for base in bases:
             if base in known:
@@ -135,7 +135,7 @@ class TreeChanges:
         return self._trees.compared(tree, bases)
 
     def _may_have(self, mode: bytes) -> bool:
-        """Whether who has a tree has an entry of this mode, too."""
+        """Whether a client that has a tree has an entry of this mode, too."""
         kind = KIND_OF[mode]
         return kind == TREE or (self._keeps_blobs and kind == BLOB)
 

@@ -1,8 +1,7 @@
-"""What a delta changes in a tree: mostly the ids of a few entries, in a folder of hundreds.
+"""Finds the entries of a tree that a delta replaces.
 
-Owns where the entries of trees lie, and which of them a delta replaces. So the next version of a
-folder is looked at by what it changed, not entry by entry. Must not know what makes an entry right
-(fsck.py).
+A delta usually changes a few ids in a folder of hundreds, so callers need to read only those
+entries. `storage/verify/fsck.py` decides whether an entry is valid.
 """
 
 from __future__ import annotations

@@ -1,8 +1,4 @@
-"""The entries of trees, and the comparison of one tree with those that came before it.
-
-Whoever walks a history compares each tree with those of the commit before. Must not know what is
-compared for what reason.
-"""
+"""Parses trees, and compares a tree with its versions in the parent commits."""
 
 from __future__ import annotations
 
@@ -182,7 +178,7 @@ def _replace(replaced: Replaced, mode: bytes, name: bytes, oid: bytes) -> None:
 def _unequal(old: bytes, new: bytes, ends: Sequence[int]) -> list[int]:
     """The places of the entries in which two trees of one size differ, if both end there."""
     found = []
-    middle = len(ends) // 2  # as a whole they differ, or nobody would ask
+    middle = len(ends) // 2  # the caller knows that they differ as a whole
     pending = [(middle, len(ends)), (0, middle)]
     while pending:
         low, high = pending.pop()

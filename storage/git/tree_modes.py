@@ -1,8 +1,7 @@
-"""What an entry of a tree is, by its mode.
+"""Classifies a tree entry by its mode.
 
-git looks at the type bits alone (tree-walk.h, S_ISDIR and its like): `40755` and `040000` are
-folders as `40000` is. Whoever compares the text of a mode takes such a folder for a file, and what
-is in it for nothing.
+git reads only the type bits (tree-walk.h, S_ISDIR): `40755` and `040000` are folders like `40000`.
+Code that compares modes as text would take such a folder for a file and miss its content.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
-"""upload-pack: listing refs, and what a fetch asks for in terms of this repository's refs.
+"""upload-pack: lists refs, and resolves the ref names in a fetch request.
 
-Pure. Requests are read by `fetch_parser.py`, reading objects is the worker's business
-(`fetch_jobs.py`), the bytes of an answer are in `fetch_answer.py`; this module gives all of it to
-the edge. Refusals use git's words.
+Pure. The edge also imports the parsers (`storage/git/fetch_parser.py`) and encoders
+(`storage/git/fetch_answer.py`) from here. Workers read the objects (`storage/git/fetch_jobs.py`).
+Refusals use git's words.
 """
 
 from __future__ import annotations

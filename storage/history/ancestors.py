@@ -1,7 +1,7 @@
-"""What one commit leads to, found as it is asked for.
+"""Finds the ancestors of one commit on demand.
 
-A forge asks of one branch whether it has this commit, and that one, and the next: each question
-goes on where the last one ended. Must not know who asks, nor how long that may take.
+A forge asks for many commits whether one branch contains them. Each question resumes the walk where
+the last question stopped. Must not know callers or time limits.
 """
 
 from __future__ import annotations

@@ -30,7 +30,7 @@ def write_bundle(
 ) -> None:
     """Writes the bundle of `refs` (name, raw id) to `out`. `pack_path` is used meanwhile.
 
-    Whoever uses the bundle has to have the commits `exclusions`. Raises InvalidArgument when there
+    The bundle's reader must have the commits `exclusions`. Raises InvalidArgument when there
     is nothing to send, LimitExceeded.
     """
     if not refs:

@@ -1,7 +1,7 @@
 """Which paths differ between two trees.
 
-Owns the comparison: only folders that differ are read. Renames are `renames.py`'s matter. A file
-that becomes a folder is a deletion and additions, as in git.
+Owns the comparison: only folders that differ are read. `storage/history/renames.py` finds renames.
+A file that becomes a folder is a deletion and additions, as in git.
 """
 
 from __future__ import annotations

@@ -138,7 +138,7 @@ class History:
     def named(self, tree: bytes, name: bytes) -> tuple[bytes, bytes] | None:
         """(mode, id) of the entry of that name in one tree. Raises NotFound, InvalidArgument.
 
-        A tree that nobody has read yet is not read entry by entry for the one that is wanted.
+        A tree that is not cached is searched for the name, not parsed entry by entry.
         """
         known = self._caches.trees.get(tree)
         if known is None:

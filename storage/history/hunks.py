@@ -45,7 +45,7 @@ def hunks(old: bytes, new: bytes) -> list[Hunk]:
 class _Texts(pygit2.OdbBackend):
     """Two texts as the blobs of a repository that has nothing else.
 
-    Given as texts, libgit2 hashes them for a header that nobody reads, which takes longer than to
+    Given as texts, libgit2 hashes them for an unused header, which takes longer than to
     compare them. It hashes what it reads from a repository, too, unless told not to: all that it
     ever reads in our processes is what we have just given it.
     """

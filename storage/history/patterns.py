@@ -1,9 +1,9 @@
 """Regular expressions of clients: what they mean is Python's `re`; RE2 runs those that it can.
 
-`re` tries one way after another, and `(x+x+)+y` has more ways than anybody can wait for. RE2 needs
-time in proportion to the text, but writes some things otherwise and knows no lookaround and no
-references back. So an expression is taken apart here, and goes to RE2 only if all of its parts mean
-the same to both, or can be written so that they do. Must not know what is searched.
+`re` backtracks, so `(x+x+)+y` takes exponential time. RE2 needs
+time in proportion to the text, but has a different syntax, no lookaround and no backreferences. So
+an expression is taken apart here, and goes to RE2 only if all of its parts mean the same to both,
+or can be written so that they do. Must not know what is searched.
 
 Whatever runs, the same texts match, from the same byte on; ends and groups are not asked for.
 """

@@ -1,7 +1,7 @@
 """Which added files are renames or copies of others.
 
 Owns git's method (diffcore-rename.c): equal content first, then files whose name is unique on both
-sides, then the most similar pairs. How similar two files are is likeness.py's matter.
+sides, then the most similar pairs. `storage/history/likeness.py` scores the pairs.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Where the versions of a file are: the commit that brought one, and what its parents have.
+"""Finds the commit that introduced a version of a file, and the versions in its parents.
 
-Owns how these are found without looking at every commit and every entry between them: by the table
-of what each commit of a pack changed, where there is one, else by the trees. Must not know lines.
+It skips unrelated commits by a pack's table of changes, and reads trees where the pack has no
+table. Must not know lines.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
-"""Lines of one version of a file, each with the line of the asked-for file that came of it.
+"""Maps the lines of one version of a file to the lines of the blamed file.
 
-Owns their way to an older version. A version mostly differs in few lines, so they are kept line by
-line and moved as a whole, not looked at one by one. Must not know where versions come from.
+Versions usually differ in few lines, so the map moves to an older version in slices, not line by
+line. Must not know where versions come from.
 """
 
 from __future__ import annotations

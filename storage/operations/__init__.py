@@ -1,5 +1,5 @@
-"""New objects that the server makes itself: trees edited, commits and tags written, as one pack.
+"""Commits, tags and merges that the server makes itself.
 
-Runs in workers. What is made is distrusted as a push is: the pack goes through the same ingest.
-Must not know refs, Raft or messages.
+The new objects form one pack, which passes the same checks as a push. Must not know refs, Raft or
+the API.
 """

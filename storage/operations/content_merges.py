@@ -1,7 +1,7 @@
-"""Merges of what is in files, by libgit2, which offers them only as merges of trees.
+"""Merges the content of files with libgit2.
 
-So the three versions of a file are written into a private repository, each alone in a tree: it
-needs to know neither the stored repository nor its object format.
+libgit2 merges only trees, so each of the three versions goes into its own tree in a private
+repository. libgit2 thus needs neither the stored repository nor its object format.
 """
 
 from __future__ import annotations

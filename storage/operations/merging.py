@@ -1,6 +1,7 @@
 """Merges, cherry-picks, reverts and rebases.
 
-Owns the commits: what is merged with what, and who made it. The trees are threeway.py's matter.
+This module chooses the commits to merge and writes the new commits.
+`storage/operations/threeway.py` merges the trees.
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""Where the files went that one side of a merge removed and the other one changed.
+"""Finds the new paths of files that one side of a merge removed and the other side changed.
 
-Owns the pairing, by git's rules (merge-ort.c, diffcore-rename.c): equal content first, then names,
-then likeness. But git takes the first of several equal files in an order that comes from the other
-side's changes and from hash tables, and so puts an edit into another file than the edited one. What
-depends on an order is in doubt here, and a conflict for whoever merges: a guess would be silent.
+It pairs files by git's rules (merge-ort.c, diffcore-rename.c): equal content first, then names,
+then similarity. Among several equal files git takes the first, in an order that depends on hash
+tables, and can put an edit into the wrong file. Here a pairing that depends on order is a conflict,
+because a wrong guess would go unnoticed.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Objects in the making: over the packs of a repository, until they are written as one pack."""
+"""Holds new objects on top of a repository's packs, until they are written as one pack."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A tree with other files at some paths. Not recursive: trees may be thousands of folders deep."""
+"""Replaces files in a tree. Not recursive: trees may be thousands of folders deep."""
 
 from __future__ import annotations
 

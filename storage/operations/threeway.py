@@ -1,8 +1,7 @@
 """Three-way merges of trees, path by path, as git's merge-ort does them.
 
-Owns what becomes of a path that both sides changed. Where moved files are is moves.py's matter, and
-lines are content_merges.py's. Only folders that differ are read, and objects are made in
-`NewObjects`.
+This module decides about paths that both sides changed. `storage/operations/moves.py` finds moved
+files, and `storage/operations/content_merges.py` merges lines. Only folders that differ are read.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""Packs that can be read without waiting, for a thread that others wait for.
+"""Opens packs ahead, so that the event loop can read them without waiting.
 
-A pack is opened when it is first read: that may take the disk, and tables of its offsets. Owns
-which of them may be opened at once: the few small ones that came last. `patience.give_up` is what
-the event loop meets in all others.
+The first read of a pack may wait for the disk and build offset tables. The event loop may open only
+the few newest small packs; any other closed pack makes it give up (`patience.give_up`).
 """
 
 from __future__ import annotations

@@ -1,9 +1,9 @@
-"""What nothing else in a pack refers to, and the derived file that keeps it.
+"""The roots of a pack, and the derived file that stores them.
 
-A pack is *closed* when all that its objects refer to is in it; its *roots* are the objects that
-nothing in it refers to. Everything in a closed pack is reached from its roots. Whoever reads all of
-a pack can tell them: the push that brings it (`ingest.py`), or a look at all its trees
-(`git/whole_pack.py`). Must not know who may see what.
+A pack is *closed* when it holds every object that its objects refer to. Its *roots* are the objects
+that nothing in it refers to; they reach all of a closed pack. Finding them means reading the whole
+pack, which `storage/verify/ingest.py` and `storage/git/whole_pack.py` do. Must not know
+permissions.
 """
 
 from __future__ import annotations

@@ -350,7 +350,7 @@ class PackCache:
 
     def let_removed_go(self) -> frozenset[PackFile]:
         """Keeps no pack open whose file was removed: only then the disk has its space back. Returns
-        those packs; whoever keeps a PackSet for later has to let go of them, too."""
+        those packs; a caller that keeps a PackSet must release them, too."""
         with self._lock:
             packs = list(self._living.values())
         removed = frozenset(pack for pack in packs if pack.is_removed())

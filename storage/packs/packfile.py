@@ -182,7 +182,7 @@ class PackFile:
         self._lock = threading.Lock()
         self._contents: Contents | None = None
         self._index: PackIndex | None = None
-        # How many ids begin with each byte or a smaller one, once the index was read: who looks
+        # How many ids begin with each byte or a smaller one, once the index was read: a search
         # through many packs tells by it which of them can't hold an object, without a call.
         self.fanout: tuple[int, ...] | None = None
         self._reverse: tuple[array[int], array[int]] | None = None

@@ -1,8 +1,8 @@
-"""How much a thread that others wait for may read of packs before it has to leave it to another.
+"""Limits how much the event loop reads from packs before it hands the work over.
 
-The event loop answers what is small at once: handing it to a thread costs more than the answer.
-What small means is decided while it is read, for nobody knows before: `at_once` runs a function
-that ends with `TooMuchWork` when it needs more. Must not know what is read.
+The event loop answers small requests itself, because a thread would cost more than the answer. The
+size is not known in advance, so `at_once` runs a function and raises `TooMuchWork` when the
+function exceeds its budget.
 """
 
 from __future__ import annotations

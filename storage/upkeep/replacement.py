@@ -2,8 +2,8 @@
 
 Owns the comparison: the new packs are what their digests say, each object in them hashes to its
 id, their indexes are the ones that their bytes have, and they hold exactly the objects of the packs
-that they replace (for a prune: exactly those of them that are retained). Runs in a worker. Must not
-know who proposed the replacement; nothing that the proposer computed is believed.
+that they replace (for a prune: exactly those of them that are retained). Runs in a worker. It
+trusts nothing that the proposer computed.
 
 Packs are looked for wherever a pack may be on this node: a replacement may wait for a place in the
 log before the pushes that it consolidates are applied, or after another one removed them.

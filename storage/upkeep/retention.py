@@ -1,7 +1,7 @@
-"""Which objects of a repository are needed: the closure of its refs, recent ones included.
+"""Finds the objects that a repository needs: all that its current and recent refs reach.
 
-Owns the walk, and the question whether something came since that needs what was found to be dead.
-Iterative; about 100 bytes per object that is retained. Must not know what becomes of the rest.
+It also checks whether later pushes need an object that was found dead. The walk is iterative and
+takes about 100 bytes per retained object.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ def needed_again(
     """One of the objects `gone` that is among `roots`, or that a pack of `new` holds or refers to;
     None when there is none.
 
-    Nothing else is read. Whoever knows that the other packs and roots lead to nothing in `gone`
-    knows it of all of them then: every way to such an object has a first step to one.
+    Nothing else is read. That suffices if the other packs and roots reach nothing in `gone`,
+    because every path into `gone` has a first step into it.
     """
     for oid in roots:
         if oid in gone:

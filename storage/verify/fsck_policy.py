@@ -87,7 +87,7 @@ _INFOS: Final[tuple[str, ...]] = (
 )
 
 # All but the first are known, so that a policy that was written for git is taken, and have no
-# effect: git reports them of its own files of refs, and of signatures, which nobody looks at here.
+# effect: git reports them of its own files of refs, and of signatures, which are not checked here.
 _IGNORED: Final[tuple[str, ...]] = (
     "extraHeaderEntry",
     *("badPackedRefEntry", "badPackedRefHeader", "badRefContent", "badRefFiletype", "badRefName"),

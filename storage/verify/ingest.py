@@ -147,7 +147,7 @@ def index_in_progress(upload: Path) -> Path:
 
 
 def _no_progress(_: str) -> None:
-    """Nobody listens."""
+    """Discards progress lines."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,6 +1,6 @@
 """Reading every entry of a pack that came in, and resolving its deltas.
 
-Owns: the pack format as an enemy would write it, delta chains, the limits on sizes, and the memory
+Owns: parsing hostile packs, delta chains, the limits on sizes, and the memory
 all of that takes. Objects are handed to a callback as soon as they are known; nothing but ids,
 offsets and a cache of bounded size is kept. Must not know what an object may contain (fsck.py) or
 refer to.

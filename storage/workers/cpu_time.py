@@ -1,8 +1,7 @@
-"""A budget of CPU time for calls that can't look at the clock themselves.
+"""A budget of CPU time for calls that cannot check the clock themselves.
 
-A signal tells when it is spent, and ends such a call from within: Python's `re` looks for signals
-while it matches. Nothing else is ever broken off. For the main thread of a worker process; must not
-know what the calls do.
+A signal interrupts such a call when the budget is spent; Python's `re` checks for signals while it
+matches. No other code is interrupted. Use it only in the main thread of a worker.
 """
 
 from __future__ import annotations

@@ -1,8 +1,7 @@
-"""A worker process that is there for rows of short jobs, and gone soon after the last of them.
+"""A worker process that stays for a series of short jobs, and ends soon after the last job.
 
-Starting one takes a quarter of a second, a look at what a push brought a few milliseconds. Owns
-when the process starts and ends; what jobs are is worker_pool.py's and jobs.py's matter. One event
-loop owns it.
+Starting a worker takes a quarter of a second, while checking one push takes a few milliseconds. One
+event loop owns it.
 """
 
 from __future__ import annotations
@@ -40,7 +39,7 @@ class KeptWorker:
         return self._pool is not None
 
     async def start(self) -> None:
-        """Sees to it that the next job need not wait for a process. Raises Unavailable."""
+        """Starts the process ahead of the next job. Raises Unavailable."""
         async with self._turn:
             await self._started()
             self._stay_for_a_while()
@@ -74,7 +73,7 @@ class KeptWorker:
             self._timer = None
 
     def _end(self) -> None:
-        """Who comes from now on is given another process."""
+        """Ends the process; the next job starts a new one."""
         pool, self._pool = self._pool, None
         if pool is not None:
             task = asyncio.create_task(pool.close())

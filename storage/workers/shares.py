@@ -1,6 +1,6 @@
-"""Places that several callers share, so that one with much work leaves some for the others.
+"""Shares places among callers, so that a busy caller leaves some for the others.
 
-Owns who is next: of those who wait, who holds the fewest. Must not know what a place is.
+The waiting caller that holds the fewest places is next. Must not know what a place is.
 """
 
 from __future__ import annotations
@@ -23,15 +23,15 @@ _Place = TypeVar("_Place")
 
 @dataclasses.dataclass(slots=True, eq=False)
 class Waiter(Generic[_Place]):
-    """One who wants a place."""
+    """A request for a place."""
 
     caller: str
     given: asyncio.Future[_Place]
-    about: str = ""  # what whoever gives places wants to know
+    about: str = ""  # helps the owner of the line to choose a place
 
 
 class Line(Generic[_Place]):
-    """Who holds how many places, and who waits for one."""
+    """Counts the places of each caller, and queues the waiters."""
 
     def __init__(self, each_max: int, waiting_max: int) -> None:
         """`each_max`: most places that one caller holds at a time."""
@@ -41,15 +41,15 @@ class Line(Generic[_Place]):
         self.waiting: list[Waiter[_Place]] = []
 
     def join(self, caller: str, about: str = "") -> Waiter[_Place]:
-        """The newest who waits."""
+        """Adds a waiter at the end of the line."""
         given: asyncio.Future[_Place] = asyncio.get_running_loop().create_future()
         waiter = Waiter(caller, given, about)
         self.waiting.append(waiter)
         return waiter
 
     def check_room(self, waiter: Waiter[_Place], what: str) -> None:
-        """Forgets one who has to wait where too many do already, and raises Unavailable; `what`
-        they are, for people."""
+        """Removes the waiter and raises Unavailable if the line is full. `what` names the waiters
+        in the message."""
         if waiter.given.done():
             return
         count = len(self.waiting) - 1
@@ -64,12 +64,12 @@ class Line(Generic[_Place]):
             raise Unavailable(why, next_step="try again in a few seconds, or try another node")
 
     def leave(self, waiter: Waiter[_Place]) -> None:
-        """Waits no longer."""
+        """Removes the waiter from the line."""
         with contextlib.suppress(ValueError):
             self.waiting.remove(waiter)
 
     def next(self) -> Waiter[_Place] | None:
-        """Who gets the next place, and holds it from now on; None: nobody who may."""
+        """Gives a place to the next waiter; None if no waiter may have one."""
         able = [
             waiter
             for waiter in self.waiting
@@ -82,7 +82,7 @@ class Line(Generic[_Place]):
         return chosen
 
     def take(self, waiter: Waiter[_Place]) -> None:
-        """This one gets a place now."""
+        """Gives the waiter a place."""
         self.waiting.remove(waiter)
         self._held[waiter.caller] += 1
 
@@ -94,14 +94,13 @@ class Line(Generic[_Place]):
 
 
 class Places:
-    """A number of places, and some more for those whom others would keep waiting; lives in one
-    event loop."""
+    """A number of places, plus extra places for long waits. One event loop owns it."""
 
     def __init__(
         self, count: int, waiting_max: int, what: str, extra: int, patience_s: float
     ) -> None:
-        """`what` waits for them, for people. Whoever waited for `patience_s` may have one of the
-        `extra` places, and no caller has two of those."""
+        """`what` names the waiters in errors. A caller that waited for `patience_s` may have one of
+        the `extra` places, and no caller has two of those."""
         self._free, self._extra_free = count, extra
         self._line: Line[bool] = Line(count + extra, waiting_max)
         self._what = what
@@ -111,7 +110,7 @@ class Places:
 
     @contextlib.asynccontextmanager
     async def place(self, caller: str) -> AsyncIterator[bool]:
-        """Holds one; gives whether it is an extra one. Raises Unavailable when too many wait."""
+        """Holds a place; yields whether it is extra. Raises Unavailable when too many wait."""
         waiter = self._line.join(caller)
         self._serve()
         self._line.check_room(waiter, self._what)

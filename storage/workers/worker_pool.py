@@ -151,7 +151,7 @@ class _Worker:
                 self.process.kill()
 
     async def end(self) -> None:
-        """Kills the process and waits until it and its pipes are gone; nobody may be receiving."""
+        """Kills the process and waits for it and its pipes. No `receive` may be running."""
         self.kill()
         self._stdin.close()
         with contextlib.suppress(OSError):
@@ -191,8 +191,8 @@ class WorkerPool:
         caller: Callable[[], str] = lambda: "",
     ) -> None:
         """`size` processes; at most `queue_max` jobs wait for one of them. `on_wait` hears how many
-        seconds each job waited. `caller` tells for whom the running task asks: of three processes
-        or more nobody has all, and who has fewest is next.
+        seconds each job waited. `caller` names the user of the running task. The user with the
+        fewest workers is next, and no user gets all of three or more workers.
         """
         if size < 1 or queue_max < 0:
             raise ValueError(f"a pool of {size} workers with a queue of {queue_max}")
@@ -343,7 +343,7 @@ class WorkerPool:
             self._line.leave(waiter)
 
     def _serve(self) -> None:
-        """Gives idle workers to those who wait."""
+        """Gives idle workers to waiting jobs."""
         for worker in [worker for worker in self._idle if worker.process.returncode is not None]:
             self._idle.remove(worker)
             self._spawn(self._replace(worker))
