@@ -1,4 +1,4 @@
-"""Objects in the making: over the packs of a repository, until they are written as one pack."""
+"""Holds new objects on top of a repository's packs, until they are written as one pack."""
 
 from __future__ import annotations
 
@@ -40,10 +40,6 @@ class NewObjects:
     def packs(self) -> PackSet:
         """What is stored."""
         return self._packs
-
-    def drop(self) -> None:
-        """Forgets what was made."""
-        self._new.clear()
 
     def keep_only(self, tip: bytes) -> None:
         """Forgets what was made on the way: all that a commit does not lead to."""

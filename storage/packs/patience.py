@@ -1,15 +1,15 @@
-"""How much a thread that others wait for may read of packs before it has to leave it to another.
+"""Limits how much the event loop reads from packs before it hands the work over.
 
-The event loop answers what is small at once: handing it to a thread costs more than the answer.
-What small means is decided while it is read, for nobody knows before: `at_once` runs a function
-that ends with `TooMuchWork` when it needs more. Must not know what is read.
+The event loop answers small requests itself, because a thread would cost more than the answer. The
+size is not known in advance, so `at_once` runs a function and raises `TooMuchWork` when the
+function exceeds its budget.
 """
 
 from __future__ import annotations
 
 import contextvars
-from collections.abc import Callable, Mapping
-from typing import Any, TypeVar
+from collections.abc import Callable
+from typing import TypeVar
 
 __all__ = ["Patience", "TooMuchWork", "at_once", "charge", "give_up", "is_limited"]
 
@@ -20,14 +20,7 @@ _OBJECTS, _BYTES = 100, 256 * 1024
 
 
 class TooMuchWork(Exception):
-    """The question needs more than its budget: ask it in a thread, or in a worker process.
-
-    `begun`: JSON, to be among the arguments then; it says what was found already.
-    """
-
-    def __init__(self, begun: Mapping[str, Any] | None = None) -> None:
-        super().__init__()
-        self.begun = begun or {}
+    """The question needs more than its budget: ask it in a thread, or in a worker process."""
 
 
 class Patience:

@@ -1,23 +1,25 @@
-"""A worker process that is there for rows of short jobs, and gone soon after the last of them.
+"""A worker process that stays for a series of short jobs, and ends soon after the last job.
 
-Starting one takes a quarter of a second, a look at what a push brought a few milliseconds. Owns
-when the process starts and ends; what jobs are is worker_pool.py's and jobs.py's matter. One event
-loop owns it.
+Starting a worker takes a quarter of a second, while checking one push takes a few milliseconds. One
+event loop owns it.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final, TypeVar
 
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.packs.pack_set import PackSetDescription
+from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["KeptWorker"]
 
 _IDLE_S: Final = 30.0
+
+_T = TypeVar("_T")
 
 
 class KeptWorker:
@@ -37,17 +39,17 @@ class KeptWorker:
         return self._pool is not None
 
     async def start(self) -> None:
-        """Sees to it that the next job need not wait for a process. Raises Unavailable."""
+        """Starts the process ahead of the next job. Raises Unavailable."""
         async with self._turn:
             await self._started()
             self._stay_for_a_while()
 
-    async def run(self, job: str, arguments: Mapping[str, Any], timeout_s: float) -> dict[str, Any]:
+    async def run(self, job: Job[_T], repository: PackSetDescription, timeout_s: float) -> _T:
         """What `WorkerPool.run` does. Raises Unavailable, too, when no process can be started."""
         async with self._turn:
             pool = await self._started()
             try:
-                return await pool.run(job, arguments, timeout_s)
+                return await pool.run(job, repository, timeout_s)
             finally:
                 self._stay_for_a_while()
 
@@ -71,7 +73,7 @@ class KeptWorker:
             self._timer = None
 
     def _end(self) -> None:
-        """Who comes from now on is given another process."""
+        """Ends the process; the next job starts a new one."""
         pool, self._pool = self._pool, None
         if pool is not None:
             task = asyncio.create_task(pool.close())
