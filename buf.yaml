@@ -32,10 +32,14 @@ lint:
       - protos/quorepo/internal
     RPC_REQUEST_STANDARD_NAME:
       - protos/quorepo/internal
-    # A change of membership is one resource, which all its calls answer (AIP-131, AIP-136).
+    # A change of membership or of access is one resource, which all its calls answer (AIP-131, AIP-136).
     RPC_RESPONSE_STANDARD_NAME:
       - protos/quorepo/internal
+      - protos/quorepo/v1/access.proto
       - protos/quorepo/v1/cluster.proto
+      - protos/quorepo/v1/user.proto
     RPC_REQUEST_RESPONSE_UNIQUE:
       - protos/quorepo/internal
+      - protos/quorepo/v1/access.proto
       - protos/quorepo/v1/cluster.proto
+      - protos/quorepo/v1/user.proto

@@ -14,8 +14,10 @@ import time
 from collections.abc import Callable, Coroutine, Iterator
 from typing import Any, TypeVar
 
-from quorepo.rpc.access.auth import Authenticator
+from quorepo.rpc.access.guard import Guard
 from quorepo.rpc.access.refused_logins import RefusedLogins
+from quorepo.rpc.access.users_file import FileUsers
+from quorepo.rpc.access.visits import current_visit
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.core.core_client import Core
@@ -110,7 +112,7 @@ class EdgeContext:
     pack_cache: PackCache
     workers: WorkerPool
     metrics: EdgeMetrics
-    authenticator: Authenticator
+    file_users: FileUsers
     fetch_cache: FetchCache
     small_replies: SmallReplies
     push_slots: Slots
@@ -125,6 +127,7 @@ class EdgeContext:
     on_fatal: Callable[[FatalError], None] = _exit_at_once
     upkeep_lock: asyncio.Lock = dataclasses.field(default_factory=asyncio.Lock)
     _running: set[asyncio.Task[Any]] = dataclasses.field(default_factory=set)
+    guard: Guard = dataclasses.field(init=False)
     picture: ClusterPicture = dataclasses.field(init=False)
     readiness: Readiness = dataclasses.field(init=False)
     old_reads: OldReads = dataclasses.field(init=False)
@@ -134,6 +137,7 @@ class EdgeContext:
 
     def __post_init__(self) -> None:
         self.git = self.config.git
+        self.guard = Guard(self)
         self.picture = ClusterPicture(self)
         self.readiness = Readiness(self)
         self.old_reads = OldReads(self)
@@ -150,7 +154,7 @@ class EdgeContext:
         Raises:
             InvalidArgument: a given request id is not 16 bytes long.
         """
-        origin = Origin.new(actor, request_id, self.clock_ms)
+        origin = Origin.new(actor, request_id, self.clock_ms, current_visit())
         work = current_work()
         if work is None:
             work_for(Work(origin.request_id))

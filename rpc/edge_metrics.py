@@ -33,7 +33,17 @@ class EdgeMetrics:
         self._cluster_id = ""
         self._declare_tls()
         self._declare_config()
+        self._declare_access()
         self._declare_ssh()
+        self._declare_git()
+        self._declare_upkeep()
+        self._declare_imports()
+        self._declare_fetches()
+        self._declare_operations()
+        self._declare_calls()
+        self._declare_health()
+
+    def _declare_git(self) -> None:
         self.pushes = Counter(
             "quorepo_pushes",
             "Pushes by result: ok, partial, rejected (by a rule), failed (this node or the cluster"
@@ -93,12 +103,6 @@ class EdgeMetrics:
             ["status"],
             registry=self.registry,
         )
-        self._declare_upkeep()
-        self._declare_imports()
-        self._declare_fetches()
-        self._declare_operations()
-        self._declare_calls()
-        self._declare_health()
 
     def _declare_health(self) -> None:
         self.ready = Gauge(
@@ -156,6 +160,24 @@ class EdgeMetrics:
             "Calls of the API that ended before their answer did: the client left, or its deadline"
             " was over.",
             ["method"],
+            registry=self.registry,
+        )
+
+    def _declare_access(self) -> None:
+        self.access_refusals = Counter(
+            "quorepo_access_refusals",
+            "Requests of known callers that lacked a right, by the action that they wanted.",
+            ["action"],
+            registry=self.registry,
+        )
+        self.visits_ended = Counter(
+            "quorepo_access_ended",
+            "Requests and connections that were ended because their credential or grant ended.",
+            registry=self.registry,
+        )
+        self.access_age = Gauge(
+            "quorepo_access_age_seconds",
+            "How long this node has judged users without a majority; 0 while it hears a majority.",
             registry=self.registry,
         )
 

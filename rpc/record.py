@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.access.rights import Identity
 from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.storage.errors import (
     AppliedBefore,
@@ -281,7 +281,7 @@ class Change(Work):
             "action": self.action,
             "outcome": self.outcome,
             "user": "" if identity is None else identity.user,
-            "role": "" if identity is None else identity.role,
+            "role": "" if identity is None or identity.is_replicated else identity.role,
             "via": self.via,
             "client": self.client,
             "path": self.path[:_TEXT_CHARACTERS_MAX],

@@ -57,6 +57,7 @@ CommandKind = Literal[
     "end_membership_change",
     "set_node_draining",
     "raise_level",
+    "change_access",
 ]
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
 _MEMBERSHIP_KINDS = ("begin_membership_change", "end_membership_change", "set_node_draining")
@@ -68,6 +69,7 @@ _DIRECTORY_KINDS = (
     *_JOIN_KINDS,
     *_MEMBERSHIP_KINDS,
     "raise_level",
+    "change_access",
 )
 
 

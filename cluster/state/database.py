@@ -21,6 +21,7 @@ import os
 import sqlite3
 from pathlib import Path
 
+from quorepo.cluster.state.access_schema import ACCESS_FORMAT
 from quorepo.storage.errors import FatalError, Unavailable
 
 __all__ = [
@@ -36,7 +37,8 @@ __all__ = [
     "reader_error",
 ]
 
-FORMAT_VERSION = 2  # the first one that was released
+_FORMAT_MIN = 2  # of schema.sql, and the first format that was released
+FORMAT_VERSION = ACCESS_FORMAT  # the newest; a log entry migrates the directory to it
 _APPLICATION_ID = 0x71726570  # "qrep", shown by file(1)
 SQLITE_VERSION_MIN = (3, 37, 0)  # STRICT tables
 
@@ -173,7 +175,7 @@ def initialize(connection: sqlite3.Connection, group: int) -> None:
         (group,),
     )
     connection.execute(f"PRAGMA application_id={_APPLICATION_ID}")
-    connection.execute(f"PRAGMA user_version={FORMAT_VERSION}")
+    connection.execute(f"PRAGMA user_version={_FORMAT_MIN}")
     connection.execute("COMMIT")
 
 
@@ -186,7 +188,7 @@ def check_format(connection: sqlite3.Connection, path: Path, group: int) -> None
     if application_id != _APPLICATION_ID:
         raise _refuse(f"{path} is not a quorepo state file (application id {application_id:#x})")
     version = connection.execute("PRAGMA user_version").fetchone()[0]
-    if version != FORMAT_VERSION:
+    if not _FORMAT_MIN <= version <= FORMAT_VERSION:
         age = "newer" if version > FORMAT_VERSION else "unknown"
         raise _refuse(
             f"{path} has the {age} state format {version}; this program knows {FORMAT_VERSION}:"

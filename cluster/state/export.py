@@ -12,6 +12,8 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Any
 
+from quorepo.cluster.state.access_schema import has_access_tables
+
 __all__ = ["export_lines"]
 
 _QUERIES = (
@@ -88,12 +90,23 @@ _QUERIES = (
     ),
     ("buried", "SELECT repository_id, tombstone FROM buried ORDER BY repository_id"),
 )
+_ACCESS_QUERIES = (
+    ("users", "SELECT * FROM users ORDER BY name"),
+    ("credentials", "SELECT * FROM credentials ORDER BY digest"),
+    ("group_members", "SELECT * FROM group_members ORDER BY user, group_name"),
+    ("grants", "SELECT * FROM grants ORDER BY subject, scope"),
+    ("policies", "SELECT * FROM policies ORDER BY kind, scope, name"),
+    ("issuers", "SELECT * FROM issuers ORDER BY name"),
+    ("revocations", "SELECT * FROM revocations ORDER BY issuer, sub"),
+    ("signing_key", "SELECT key FROM signing_key"),
+    ("access_history", "SELECT * FROM access_history ORDER BY log_index"),
+)
 
 
 def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
     """The dump's lines. The caller opened a transaction, so that all tables show the same
     moment."""
-    for table, query in _QUERIES:
+    for table, query in (*_QUERIES, *(_ACCESS_QUERIES if has_access_tables(connection) else ())):
         for row in connection.execute(query):
             line = json.dumps([table, *row], default=_hex, separators=(",", ":"))
             yield line.encode("ascii") + b"\n"

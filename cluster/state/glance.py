@@ -84,11 +84,11 @@ class Glance:
     def path(self, path: str) -> PathRow | None:
         """Which repository a normalized path names, by the file of the last `moment`; None: none,
         or cannot say."""
-        return self._read(lambda connection: path_in(connection, path))
+        return self.read(lambda connection: path_in(connection, path))
 
     def repository(self, repository_id: str) -> RepositoryRow | None:
         """The row of a repository, a deleted one's too; None: none, or cannot say."""
-        return self._read(lambda connection: repository_in(connection, repository_id))
+        return self.read(lambda connection: repository_in(connection, repository_id))
 
     def snapshot(self, repository_id: str, refs_max: int) -> RepositorySnapshot | None:
         """A small repository as a reader shows it; None: not that small, none, or cannot say."""
@@ -99,7 +99,7 @@ class Glance:
             connection.execute("COMMIT")
             return found
 
-        return self._read(read)
+        return self.read(read)
 
     def result(self, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
         """See `lookups.result_in`; of the state as it is now. Raises TooMuchWork: cannot say."""
@@ -117,7 +117,7 @@ class Glance:
         Empty when another one made that revision."""
         if self.moment() is None:
             return None
-        return self._read(
+        return self.read(
             lambda connection: dict(
                 connection.execute(
                     "SELECT name, old_oid FROM ref_changes JOIN transactions"
@@ -132,12 +132,19 @@ class Glance:
         """See `lookups.lost_races_in`; none where it cannot say."""
         if self.moment() is None:
             return []
-        found = self._read(
+        found = self.read(
             lambda connection: lost_races_in(connection, repository_id, ref, age_ms, limit)
         )
         return found or []
 
-    def _read(self, function: Callable[[sqlite3.Connection], _Row | None]) -> _Row | None:
+    def log_time_ms(self) -> int:
+        """The state's log time; 0: cannot say."""
+        query = "SELECT log_time_ms FROM position"
+        row = self.moment() and self.read(lambda connection: connection.execute(query).fetchone())
+        return int(row[0]) if row else 0
+
+    def read(self, function: Callable[[sqlite3.Connection], _Row | None]) -> _Row | None:
+        """A quick read of the file of the last `moment`; None: cannot say."""
         if self._connection is None:
             return None
         try:

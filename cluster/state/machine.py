@@ -34,6 +34,7 @@ from google.protobuf.message import DecodeError
 
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state import (
+    machine_access,
     machine_copies,
     machine_directory,
     machine_join,
@@ -289,6 +290,8 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_membership.set_draining(context, command.set_node_draining)
         case "raise_level":
             return machine_level.raise_level(context, command.raise_level)
+        case "change_access":
+            return machine_access.change_access(context, command.change_access)
 
 
 def _outside_window(command: log_pb2.Command, log_time_ms: int) -> str | None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from quorepo.cluster.state.commands import DIRECTORY_GROUP, rejection
 from quorepo.cluster.state.effects import Applied, Context
+from quorepo.cluster.state.machine_access import end_grants, note_rename
 from quorepo.internal.v1 import log_pb2
 
 __all__ = ["register_node", "release_path", "rename_path", "reserve_path"]
@@ -33,6 +34,7 @@ def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
         context.connection.execute(
             "DELETE FROM paths WHERE repository_id = ?", (command.repository_id,)
         )
+        end_grants(context, command.repository_id)
     elif holder is not None:
         return _path_result(command.path, *holder, created=False)
     context.connection.execute(
@@ -48,6 +50,7 @@ def release_path(context: Context, command: log_pb2.ReleasePath) -> Applied:
     if isinstance(holder, Applied):
         return holder
     context.connection.execute("DELETE FROM paths WHERE path = ?", (command.path,))
+    end_grants(context, command.repository_id)
     return _path_result(command.path, *holder, created=False)
 
 
@@ -67,6 +70,7 @@ def rename_path(context: Context, command: log_pb2.RenamePath) -> Applied:
     context.connection.execute(
         "UPDATE paths SET path = ? WHERE path = ?", (command.new_path, command.path)
     )
+    note_rename(context, command)
     return _path_result(command.new_path, *holder, created=False)
 
 

@@ -191,6 +191,15 @@ class StateReader:
                 (repository_id, before[0] if before else 0, *oids),
             ).fetchall()
 
+    def creator(self, repository_id: str) -> str:
+        """The actor of a repository's first transaction; empty for an unknown id."""
+        with self._reading() as (_, connection):
+            row = connection.execute(
+                "SELECT actor FROM transactions WHERE repository_id = ? ORDER BY counter LIMIT 1",
+                (repository_id,),
+            ).fetchone()
+        return "" if row is None else str(row[0])
+
     def undeletable(self, after: str, limit: int) -> list[RepositoryRow]:
         """Tombstones that can be taken back, by repository id, from behind `after`."""
         with self._reading() as (_, connection):

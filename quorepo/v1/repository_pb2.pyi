@@ -9,6 +9,7 @@ from google.protobuf import message as _message
 from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorepo.v1 import access_pb2 as _access_pb2
 from quorepo.v1 import common_pb2 as _common_pb2
 import builtins as _builtins
 import sys
@@ -113,12 +114,17 @@ class CreateRepositoryRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     DEFAULT_BRANCH_FIELD_NUMBER: _builtins.int
     OBJECT_FORMAT_FIELD_NUMBER: _builtins.int
+    MINT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
     default_branch: _builtins.bytes
     """refs/heads/NAME or NAME; empty: follows the first push"""
     object_format: _common_pb2.ObjectFormat.ValueType
+    @_builtins.property
+    def mint(self) -> _access_pb2.MintOptions:
+        """set: the answer has a token for the new repository, and its URL"""
+
     def __init__(
         self,
         *,
@@ -126,10 +132,11 @@ class CreateRepositoryRequest(_message.Message):
         path: _builtins.str = ...,
         default_branch: _builtins.bytes = ...,
         object_format: _common_pb2.ObjectFormat.ValueType = ...,
+        mint: _access_pb2.MintOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mint", b"mint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_branch", b"default_branch", "object_format", b"object_format", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["default_branch", b"default_branch", "mint", b"mint", "object_format", b"object_format", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -141,19 +148,25 @@ class CreateRepositoryResponse(_message.Message):
 
     REPOSITORY_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    MINTED_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def repository(self) -> Global___Repository: ...
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def minted(self) -> _access_pb2.MintedToken:
+        """if the request asked for it"""
+
     def __init__(
         self,
         *,
         repository: Global___Repository | None = ...,
         revision: _common_pb2.Revision | None = ...,
+        minted: _access_pb2.MintedToken | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["repository", b"repository", "revision", b"revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["minted", b"minted", "repository", b"repository", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["repository", b"repository", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["minted", b"minted", "repository", b"repository", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -429,21 +442,27 @@ class ForkRepositoryRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     NEW_PATH_FIELD_NUMBER: _builtins.int
+    MINT_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
     """of the repository to copy"""
     new_path: _builtins.str
+    @_builtins.property
+    def mint(self) -> _access_pb2.MintOptions:
+        """set: the answer has a token for the fork, and its URL"""
+
     def __init__(
         self,
         *,
         request_id: _builtins.str = ...,
         path: _builtins.str = ...,
         new_path: _builtins.str = ...,
+        mint: _access_pb2.MintOptions | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["mint", b"mint"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["new_path", b"new_path", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["mint", b"mint", "new_path", b"new_path", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -457,6 +476,7 @@ class ForkRepositoryResponse(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     SOURCE_REVISION_FIELD_NUMBER: _builtins.int
+    MINTED_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     """of the fork"""
     path: _builtins.str
@@ -469,6 +489,10 @@ class ForkRepositoryResponse(_message.Message):
     def source_revision(self) -> _common_pb2.Revision:
         """the revision of the source that was copied"""
 
+    @_builtins.property
+    def minted(self) -> _access_pb2.MintedToken:
+        """if the request asked for it"""
+
     def __init__(
         self,
         *,
@@ -476,10 +500,11 @@ class ForkRepositoryResponse(_message.Message):
         path: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
         source_revision: _common_pb2.Revision | None = ...,
+        minted: _access_pb2.MintedToken | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["minted", b"minted", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["minted", b"minted", "path", b"path", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

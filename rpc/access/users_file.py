@@ -6,6 +6,9 @@ Owns its format. Must not know how a credential is presented. Errors never repea
 from __future__ import annotations
 
 import binascii
+import dataclasses
+import hashlib
+import hmac
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -17,15 +20,65 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
 from quorepo.cluster.peer.certificates import read_private
-from quorepo.rpc.access.auth import ROLES, Identity, TokenDigest
+from quorepo.rpc.access.rights import NAME, Identity, Proof, Role
+from quorepo.rpc.tokens import token_digest
 from quorepo.storage.errors import ConfigError
 
-__all__ = ["load_ssh_keys", "load_tokens"]
+__all__ = ["FileUsers", "TokenDigest", "load_ssh_keys", "load_tokens", "ssh_key"]
 
-_USER_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
+_ROLES = ("read", "write", "admin")
 _TOKEN_CHARACTERS_MIN = 20
 _SHA256_HEX = re.compile(r"[0-9a-f]{64}")
 _RSA_BITS_MIN = 2048
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TokenDigest:
+    """What the file keeps of a token."""
+
+    sha256: bytes
+    role: Role
+
+    @classmethod
+    def of(cls, token: str, role: Role = "admin") -> TokenDigest:
+        """The digest of a token."""
+        return cls(token_digest(token), role)
+
+
+class FileUsers:
+    """The users of one version of the file. Each has one role on all repositories."""
+
+    def __init__(
+        self, tokens: Mapping[str, str | TokenDigest], keys: Mapping[bytes, Identity] | None = None
+    ) -> None:
+        """Takes what `load_tokens` and `load_ssh_keys` give."""
+        self._digests: dict[str, bytes] = {}
+        self._identities: dict[Proof, Identity] = {}
+        self.roles: dict[str, Role] = {}
+        for user, given in tokens.items():
+            token = given if isinstance(given, TokenDigest) else TokenDigest.of(given)
+            self._digests[user] = token.sha256
+            self._add(user, token.role, Proof("token", token.sha256))
+        for key, owner in (keys or {}).items():
+            self._add(owner.user, owner.role, Proof("key", hashlib.sha256(key).digest()))
+
+    def find(self, proof: Proof) -> Identity | None:
+        """The owner of a token or key. Digests are compared, so the time tells nothing of it."""
+        return self._identities.get(proof)
+
+    def with_token(self, user: str, digest_start: bytes) -> Identity | None:
+        """The user, while the digest of the user's token begins so."""
+        digest = self._digests.get(user, b"")
+        return self.find(Proof("token", digest)) if digest.startswith(digest_start) else None
+
+    def derived_key(self, purpose: bytes) -> bytes:
+        """The secret with which members below level 5 sign."""
+        digests = b"".join(sorted(self._digests.values()))
+        return hmac.new(digests, b"quorepo " + purpose, hashlib.sha256).digest()
+
+    def _add(self, user: str, role: Role, proof: Proof) -> None:
+        self._identities[proof] = Identity(user, role, account=user, proof=proof)
+        self.roles[user] = role
 
 
 def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
@@ -42,7 +95,7 @@ def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
         elif "sha256" in value:
             tokens[user] = TokenDigest(bytes.fromhex(value["sha256"]), value["role"])
     digests = [t if isinstance(t, TokenDigest) else TokenDigest.of(t) for t in tokens.values()]
-    if not digests:  # what the nodes sign with (`Authenticator.derived_key`) would be no secret
+    if not digests:  # what the nodes sign with (`FileUsers.derived_key`) would be no secret
         raise ConfigError(f"auth.tokens_file {str(path)!r}: no user has a token")
     if len({token.sha256 for token in digests}) != len(digests):
         raise ConfigError(f"auth.tokens_file {str(path)!r}: two users have the same token")
@@ -72,7 +125,7 @@ def _users(path: Path) -> Iterator[tuple[str, Any, list[bytes]]]:
     except ValueError as error:
         raise ConfigError(f"auth.tokens_file {str(path)!r} is not TOML: {error}") from error
     for user, value in data.items():
-        if not _USER_NAME.fullmatch(user):
+        if not NAME.fullmatch(user):
             raise ConfigError(f"auth.tokens_file {str(path)!r}: user name {user!r} is not usable")
         try:
             yield user, value, _check(user, value)
@@ -84,16 +137,16 @@ def _check(user: str, value: object) -> list[bytes]:
     """The user's SSH keys. Raises ValueError."""
     if isinstance(value, dict):
         known = value.keys() <= {"sha256", "role", "ssh_keys"} and len(value) > 1
-        if not known or value.get("role") not in ROLES:
+        if not known or value.get("role") not in _ROLES:
             raise ValueError(
-                f"{user!r} needs a `role` of {', '.join(ROLES)}, and `sha256`, `ssh_keys` or both"
+                f"{user!r} needs a `role` of {', '.join(_ROLES)}, and `sha256`, `ssh_keys` or both"
             )
         digest, keys = value.get("sha256", "0" * 64), value.get("ssh_keys", [])
         if not isinstance(digest, str) or not _SHA256_HEX.fullmatch(digest):
             raise ValueError(f"the sha256 of {user!r} must be 64 lowercase hex digits")
         if not isinstance(keys, list):
             raise ValueError(f"the ssh_keys of {user!r} must be a list of public keys")
-        return [_ssh_key(user, number, key) for number, key in enumerate(keys, 1)]
+        return [ssh_key(key, f"SSH key {n} of {user!r}") for n, key in enumerate(keys, 1)]
     if not isinstance(value, str) or len(value) < _TOKEN_CHARACTERS_MIN:
         raise ValueError(
             f"the token of {user!r} must be a string of at least {_TOKEN_CHARACTERS_MIN} characters"
@@ -101,9 +154,8 @@ def _check(user: str, value: object) -> list[bytes]:
     return []
 
 
-def _ssh_key(user: str, number: int, line: object) -> bytes:
-    """A line of `~/.ssh/*.pub`, in the bytes that SSH sends."""
-    what = f"SSH key {number} of {user!r}"
+def ssh_key(line: object, what: str) -> bytes:
+    """A line of `~/.ssh/*.pub`, in the bytes that SSH sends. Raises ValueError about `what`."""
     if str(line).startswith("ssh-dss"):
         raise ValueError(f"{what} is a DSA key, which nobody takes any more")
     try:

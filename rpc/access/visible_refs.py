@@ -12,7 +12,7 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
-from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.access.rights import Identity
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
@@ -26,7 +26,9 @@ __all__ = ["check_not_hidden", "hidden_from", "shown_to"]
 
 def hidden_from(edge: EdgeContext, identity: Identity) -> tuple[bytes, ...]:
     """The starts of the ref names that a caller does not see; empty: it sees all."""
-    return () if identity.role == "admin" else edge.config.git.hidden_prefixes
+    hidden = edge.config.git.hidden_prefixes
+    # Admins of `/` only: every reader is the admin of a fork, which has the same refs.
+    return () if not hidden or edge.guard.may(identity, "admin") else hidden
 
 
 def shown_to(edge: EdgeContext, identity: Identity, view: RepositoryView) -> RepositoryView:

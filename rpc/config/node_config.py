@@ -92,6 +92,15 @@ class AuthSection(Section):
         '["ssh-ed25519 …"]` beside the digest or in its place, or `user = "token"` for an admin '
         "whose token may be stored in plain text."
     )
+    stale_max_s: float = Field(
+        default=900.0,
+        ge=0,
+        description="How long a node that hears no majority goes by the users and grants that it "
+        "last knew. After that it lets in only the users of `tokens_file`.",
+    )
+    credentials_per_user_max: int = Field(
+        default=1000, ge=1, description="Tokens and SSH keys that one user may have."
+    )
 
 
 class PushSection(Section):

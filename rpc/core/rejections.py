@@ -139,4 +139,6 @@ _REJECTIONS: dict[int, type[QuorepoError]] = {
     log_pb2.REJECTION_REASON_RETENTION_OVER: RetentionOver,
     log_pb2.REJECTION_REASON_PATH_EXISTS: AlreadyExists,
     log_pb2.REJECTION_REASON_TOMBSTONE: Overtaken,
+    log_pb2.REJECTION_REASON_ACCESS_NOT_FOUND: NotFound,
+    log_pb2.REJECTION_REASON_ACCESS_EXISTS: AlreadyExists,
 }

@@ -117,6 +117,6 @@ async def _offered(edge: EdgeContext, view: RepositoryView) -> tuple[str, Bundle
 
 
 def _sign(edge: EdgeContext, view: RepositoryView, digest: str, expires_s: int) -> str:
-    key = edge.authenticator.derived_key(b"bundle URLs")
+    key = edge.file_users.derived_key(b"bundle URLs")
     what = f"{view.repository_id}\n{digest}\n{expires_s}".encode("utf-8", "replace")
     return hmac.new(key, what, hashlib.sha256).hexdigest()

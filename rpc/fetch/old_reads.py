@@ -11,10 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 from typing import TYPE_CHECKING
 
 from quorepo.rpc.health.picture import CORE_TIMEOUT_S
+from quorepo.rpc.reads.noted_time import NotedTime
 from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import Unavailable
@@ -31,7 +31,6 @@ log = logging.getLogger(__name__)
 _PATIENCE_S = 3.0
 _PATIENCE_AGAIN_S = 0.5  # while the majority is missing; a live majority answers in 0.01 s
 _INTERVAL_S = 5.0
-_DIGITS = 16  # of the time in the file: it is written over in place, and never cut
 
 
 class OldReads:
@@ -39,7 +38,7 @@ class OldReads:
 
     def __init__(self, edge: EdgeContext) -> None:
         self._edge = edge
-        self._file = edge.config.node.data_dir / "majority-seen"
+        self._noted = NotedTime(edge.config.node.data_dir / "majority-seen")
         self._is_allowed = edge.config.git.serve_without_majority
         # Everything that was acknowledged before is in this node's state. Unix ms; 0: not known.
         self._seen_ms = 0
@@ -85,14 +84,9 @@ class OldReads:
         while self._is_allowed:
             try:
                 if await self._confirm():
-                    await asyncio.to_thread(self._write, self._seen_ms)
+                    await self._noted.write(self._seen_ms)
             except Unavailable as error:
                 log.debug("no majority", extra=fields(error=str(error)))
-            except OSError as error:  # what stands there is older, which is no lie
-                log.warning(
-                    "cannot record when a majority was last seen",
-                    extra=fields(path=str(self._file), error=str(error)),
-                )
             await asyncio.sleep(interval_s)
 
     async def _confirm(self) -> bool:
@@ -135,19 +129,7 @@ class OldReads:
     def _read(self) -> int:
         """What is known from before this process: when a majority was seen, or what the newest
         entries say that it gave this node."""
-        try:
-            seen_ms = int(self._file.read_bytes())
-        except (OSError, ValueError):
-            seen_ms = 0
-        return max(seen_ms, self._edge.reads.log_time_ms())
-
-    def _write(self, seen_ms: int) -> None:
-        """In place: a full disk has room for it, and a copy of the disk has it with the state."""
-        file = os.open(self._file, os.O_WRONLY | os.O_CREAT, 0o600)
-        try:
-            os.pwrite(file, b"%0*d\n" % (_DIGITS, seen_ms), 0)
-        finally:
-            os.close(file)
+        return max(self._noted.read(), self._edge.reads.log_time_ms())
 
 
 def age_text(age_ms: int) -> str:

@@ -10,7 +10,6 @@ from typing import Any
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
 from quorepo.rpc.grpc.error_status import Context
-from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
 from quorepo.rpc.grpc.message_groups import INLINE_BYTES_MAX, Group
 from quorepo.rpc.grpc.read_messages import (
@@ -55,7 +54,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self, request: blob_pb2.GetBlobRequest, context: Context
     ) -> blob_pb2.GetBlobResponse:
         """A small blob."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
 
@@ -83,7 +82,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     ) -> AsyncIterator[blob_pb2.ReadBlobResponse]:
         """A blob in chunks; writing waits for the client, so a slow one costs one blob of
         memory."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
         size = await self._edge.reads.in_thread(lambda: objects.blob_size(view, oid))
@@ -104,7 +103,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self, request: blob_pb2.BatchGetBlobsRequest, context: Context
     ) -> AsyncIterator[blob_pb2.BatchGetBlobsResponse]:
         """Small blobs are read in groups, a large one by itself; all within one bound."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         api = self._edge.config.api
         if len(request.items) > api.batch_objects_max:
             raise LimitExceeded(
@@ -156,7 +155,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self, request: blob_pb2.ListBlobsRequest, context: Context
     ) -> blob_pb2.ListBlobsResponse:
         """A page of files with their sizes."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         flags = str(request.lfs_pointers_only)
         key = PageKey("blobs", request.repository, request.commit, folder, flags)

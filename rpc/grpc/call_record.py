@@ -13,7 +13,15 @@ from urllib.parse import unquote
 from quorepo.rpc.record import REFS_MAX, Change
 from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.storage.logs import request_text
-from quorepo.v1 import cluster_pb2, import_pb2, operation_pb2, ref_pb2, repository_pb2
+from quorepo.v1 import (
+    access_pb2,
+    cluster_pb2,
+    import_pb2,
+    operation_pb2,
+    ref_pb2,
+    repository_pb2,
+    user_pb2,
+)
 
 __all__ = [
     "CHANGES",
@@ -48,6 +56,14 @@ CHANGES: Mapping[str, str] = {
     **{method: method.rpartition("/")[2] for method in WRITING_METHODS},
     "/quorepo.v1.TransferService/ReceivePack": "push",
     "/quorepo.v1.ImportService/CancelOperation": "CancelOperation",
+    "/quorepo.v1.AccessService/MintToken": "MintToken",
+    **{
+        f"/{service.full_name}/{method.name}": method.name
+        for file in (access_pb2, user_pb2)
+        for service in file.DESCRIPTOR.services_by_name.values()
+        for method in service.methods
+        if "request_id" in method.input_type.fields_by_name
+    },
     **{
         f"/quorepo.v1.ClusterService/{name}": name
         for name in (
@@ -62,6 +78,7 @@ CHANGES: Mapping[str, str] = {
 # `node` is the one that writes the line.
 _TOLD = {
     **{name: name for name in ("new_path", "repository_id", "group", "change_id", "read_only")},
+    **dict.fromkeys(("user", "subject", "issuer_name"), "subject"),
     "node": "member",
     "to_node": "to_member",
 }

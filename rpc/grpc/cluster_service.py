@@ -53,7 +53,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.GetStatusRequest, context: Context
     ) -> cluster_pb2.GetStatusResponse:
         """The cluster as this node sees it. Works without a leader, and without a core."""
-        self._edge.authenticator.authorize(caller(), "read")
+        await self._edge.guard.authorize("read")
         return await self._status(context, this_node_only=request.this_node_only)
 
     async def _status(
@@ -67,7 +67,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.CreateJoinTokenResponse:
         """The token is in the answer and nowhere else."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "admin")
+        await self._edge.guard.authorize("admin")
         self._edge.origin(identity.user)  # a new request in the lines about it
         made = await self._edge.core.create_join_token(
             request.node,
@@ -88,7 +88,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def ListJoinTokens(
         self, request: cluster_pb2.ListJoinTokensRequest, context: Context
     ) -> cluster_pb2.ListJoinTokensResponse:
-        self._edge.authenticator.authorize(caller(), "admin")
+        await self._edge.guard.authorize("admin")
         rows = await self._members.join_tokens()
         now_ms = time.time_ns() // 1_000_000
         return cluster_pb2.ListJoinTokensResponse(
@@ -98,7 +98,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def RevokeJoinToken(
         self, request: cluster_pb2.RevokeJoinTokenRequest, context: Context
     ) -> cluster_pb2.RevokeJoinTokenResponse:
-        self._edge.authenticator.authorize(caller(), "admin")
+        await self._edge.guard.authorize("admin")
         row = await self._members.revoke(request.id, Asked(caller().user, request.request_id))
         message = join_token_message(row, time.time_ns() // 1_000_000)
         return cluster_pb2.RevokeJoinTokenResponse(token=message)
@@ -108,7 +108,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def ListNodes(
         self, request: cluster_pb2.ListNodesRequest, context: Context
     ) -> cluster_pb2.ListNodesResponse:
-        self._edge.authenticator.authorize(caller(), "read")
+        await self._edge.guard.authorize("read")
         status = await self._status(context, this_node_only=False)
         response = cluster_pb2.ListNodesResponse(nodes=status.nodes, level=status.level)
         with contextlib.suppress(Unavailable):  # no state yet
@@ -121,7 +121,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def GetNode(
         self, request: cluster_pb2.GetNodeRequest, context: Context
     ) -> cluster_pb2.GetNodeResponse:
-        self._edge.authenticator.authorize(caller(), "read")
+        await self._edge.guard.authorize("read")
         status = await self._status(context, this_node_only=False)
         node = next((node for node in status.nodes if node.name == request.node), None)
         if node is None:
@@ -139,7 +139,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def AddNode(
         self, request: cluster_pb2.AddNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
-        asked = self._asked(request)
+        asked = await self._asked(request)
         return await self._answer(
             await self._members.add(request.node, request.peer_address, request.keep_learner, asked)
         )
@@ -147,19 +147,19 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def PromoteNode(
         self, request: cluster_pb2.PromoteNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
-        asked = self._asked(request)
+        asked = await self._asked(request)
         return await self._answer(await self._members.promote(request.node, asked))
 
     async def RemoveNode(
         self, request: cluster_pb2.RemoveNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
-        asked = self._asked(request)
+        asked = await self._asked(request)
         return await self._answer(await self._members.remove(request.node, asked))
 
     async def ReplaceNode(
         self, request: cluster_pb2.ReplaceNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
-        asked = self._asked(request)
+        asked = await self._asked(request)
         return await self._answer(
             await self._members.replace(request.node, request.peer_address, asked)
         )
@@ -167,14 +167,14 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def GetMembershipChange(
         self, request: cluster_pb2.GetMembershipChangeRequest, context: Context
     ) -> cluster_pb2.MembershipChange:
-        self._edge.authenticator.authorize(caller(), "read")
+        await self._edge.guard.authorize("read")
         row = await self._members.change(_change_id(request.change_id))
         return change_message(row, None if row.ended else await self._core_status(context))
 
     async def ListMembershipChanges(
         self, request: cluster_pb2.ListMembershipChangesRequest, context: Context
     ) -> cluster_pb2.ListMembershipChangesResponse:
-        self._edge.authenticator.authorize(caller(), "read")
+        await self._edge.guard.authorize("read")
         limit = min(request.limit or _HISTORY_DEFAULT, HISTORY_ROWS_MAX)
         rows, found = await self._members.history(limit)
         return cluster_pb2.ListMembershipChangesResponse(
@@ -185,7 +185,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def CancelMembershipChange(
         self, request: cluster_pb2.CancelMembershipChangeRequest, context: Context
     ) -> cluster_pb2.MembershipChange:
-        self._edge.authenticator.authorize(caller(), "admin")
+        await self._edge.guard.authorize("admin")
         asked = Asked(caller().user, request.request_id)
         row = await self._members.cancel(_change_id(request.change_id), asked)
         return change_message(row, await self._core_status(context))
@@ -207,7 +207,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         *,
         draining: bool,
     ) -> cluster_pb2.DrainNodeResponse:
-        self._edge.authenticator.authorize(caller(), "admin")
+        await self._edge.guard.authorize("admin")
         asked = Asked(caller().user, request.request_id, request.dry_run)
         plan = await self._members.drain(request.node, draining, asked)
         status = await self._status(context, this_node_only=False)
@@ -217,7 +217,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def TransferLeader(
         self, request: cluster_pb2.TransferLeaderRequest, context: Context
     ) -> cluster_pb2.TransferLeaderResponse:
-        self._edge.authenticator.authorize(caller(), "admin")
+        await self._edge.guard.authorize("admin")
         groups = [request.group] if request.HasField("group") else []
         asked = Asked(caller().user, dry_run=request.dry_run)
         plan, transfers = await self._members.transfer(groups, request.to_node, asked)
@@ -226,12 +226,12 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def Verify(
         self, request: cluster_pb2.VerifyRequest, context: Context
     ) -> cluster_pb2.VerifyResponse:
-        self._edge.authenticator.authorize(caller(), "admin")
+        await self._edge.guard.authorize("admin")
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
         return verification_message(await self._edge.core.verify(request.start, timeout_s))
 
-    def _asked(self, request: _Change) -> Asked:
-        self._edge.authenticator.authorize(caller(), "admin")
+    async def _asked(self, request: _Change) -> Asked:
+        await self._edge.guard.authorize("admin")
         return Asked(
             caller().user,
             request.request_id,

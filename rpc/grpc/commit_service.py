@@ -12,7 +12,6 @@ from quorepo.rpc.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
 from quorepo.rpc.grpc.diff_service import comparison_of
 from quorepo.rpc.grpc.error_status import Context
-from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
 from quorepo.rpc.grpc.read_messages import (
     ANSWER_BYTES_MAX,
@@ -70,7 +69,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetCommitRequest, context: Context
     ) -> commit_pb2.GetCommitResponse:
         """One commit."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.GetCommitResponse:
@@ -84,7 +83,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetTagRequest, context: Context
     ) -> commit_pb2.GetTagResponse:
         """One annotated tag."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.GetTagResponse:
@@ -97,7 +96,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetSignedBytesRequest, context: Context
     ) -> commit_pb2.GetSignedBytesResponse:
         """Never truncates: the caller could not verify a part."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
         at_most = self._edge.config.api.unary_bytes_max
 
@@ -128,7 +127,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.ListTreeRequest, context: Context
     ) -> commit_pb2.ListTreeResponse:
         """Returns a page of entries. The token names the tree, because the branch may move."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         flags = f"{request.recursive}{request.with_folders}{request.with_last_commit}"
         key = PageKey("tree", request.repository, request.commit, folder, flags)
@@ -175,7 +174,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetTreeEntryRequest, context: Context
     ) -> commit_pb2.GetTreeEntryResponse:
         """Returns the entry at a path, with its content if that is small enough."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         if request.data_bytes_max > ANSWER_BYTES_MAX:
             raise InvalidArgument(
                 f"data_bytes_max is {request.data_bytes_max}, at most {ANSWER_BYTES_MAX} is "
@@ -204,7 +203,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.ListCommitsRequest, context: Context
     ) -> commit_pb2.ListCommitsResponse:
         """Returns a page of the log. The token holds the commits that the log began with."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         api = self._edge.config.api
         paths = self._log_paths(request)
         if request.order not in commit_pb2.CommitOrder.values():
@@ -262,7 +261,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.CountCommitsRequest, context: Context
     ) -> commit_pb2.CountCommitsResponse:
         """How many commits a log has."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         paths = self._log_paths(request)
         _check_count_max(request.count_max)
         view = await open_view(self._edge, context, request.repository, request.consistency)
@@ -289,7 +288,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.CountDivergingCommitsRequest, context: Context
     ) -> commit_pb2.CountDivergingCommitsResponse:
         """Counts the commits that only one of two histories has."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         _check_count_max(request.count_max)
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
@@ -316,7 +315,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.IsAncestorRequest, context: Context
     ) -> commit_pb2.IsAncestorResponse:
         """Whether one commit leads to another."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
         def prepare(history: History) -> questions.IsAncestor:
@@ -335,7 +334,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetLastCommitForPathRequest, context: Context
     ) -> commit_pb2.GetLastCommitForPathResponse:
         """The newest commit that changed a path."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         path = objects.normal_path(request.path)
         view = await open_view(self._edge, context, request.repository, request.consistency)
 
@@ -361,7 +360,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.BlameRequest, context: Context
     ) -> AsyncIterator[commit_pb2.BlameResponse]:
         """Streams hunks. Each commit is sent once, with its first hunk."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         api = self._edge.config.api
         path = objects.normal_path(request.path)
         if request.last_line and request.last_line < request.first_line:
@@ -403,7 +402,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetCommitStatsRequest, context: Context
     ) -> commit_pb2.GetCommitStatsResponse:
         """Counts the changes between a commit and its first parent."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
         heads: list[str] = []
 
@@ -434,7 +433,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.CheckObjectsExistRequest, context: Context
     ) -> commit_pb2.CheckObjectsExistResponse:
         """Resolves each name. A name that matches no object is not an error."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         at_most = self._edge.config.api.batch_objects_max
         if len(request.revisions) > at_most:
             raise LimitExceeded(
@@ -468,7 +467,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.ListFilesRequest, context: Context
     ) -> commit_pb2.ListFilesResponse:
         """A page of paths."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         key = PageKey("files", request.repository, request.commit, folder)
         token = decoded_page(key, request.page_token, ("tree", "after", "commit"))
@@ -507,7 +506,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.SearchContentRequest, context: Context
     ) -> commit_pb2.SearchContentResponse:
         """Searches in a worker, because a pattern can take very long."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         api = self._edge.config.api
         paths = normal_paths(api, request.paths)
         if request.matches_max < 0:

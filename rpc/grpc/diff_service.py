@@ -12,7 +12,6 @@ from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
 from quorepo.rpc.grpc.diff_stream import diff_messages
 from quorepo.rpc.grpc.error_status import Context
-from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
 from quorepo.rpc.grpc.read_messages import (
     change_message,
@@ -85,7 +84,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         self, request: diff_pb2.DiffRequest, context: Context
     ) -> AsyncIterator[diff_pb2.DiffResponse]:
         """The changes one by one."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         kind = _FORMATS.get(request.format)
         if kind is None:
             raise InvalidArgument(f"format {request.format} is unknown")
@@ -116,7 +115,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         self, request: diff_pb2.ListChangedPathsRequest, context: Context
     ) -> diff_pb2.ListChangedPathsResponse:
         """A page. The token holds the trees of the first one."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         api = self._edge.config.api
         question = request.options.SerializeToString(deterministic=True)
         asked = request.range.SerializeToString(deterministic=True)
@@ -159,7 +158,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         self, request: diff_pb2.GetDiffStatsRequest, context: Context
     ) -> diff_pb2.GetDiffStatsResponse:
         """The numbers alone."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view, ends, comparison = await self._start(context, request, request.range, request.options)
 
         def finish(history: History, found: questions.DiffTotals) -> diff_pb2.GetDiffStatsResponse:

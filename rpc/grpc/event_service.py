@@ -80,7 +80,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         self, request: event_pb2.WatchRequest, context: Context
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """Until the client leaves, or the node stops."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository or None)
         at_most = self._edge.config.api.watchers_max
         if self._feed.watchers >= at_most:
             raise LimitExceeded(

@@ -18,6 +18,7 @@ from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.grpc.access_service import AccessService
 from quorepo.rpc.grpc.blob_service import BlobService
 from quorepo.rpc.grpc.cluster_service import ClusterService
 from quorepo.rpc.grpc.commit_service import CommitService
@@ -29,10 +30,13 @@ from quorepo.rpc.grpc.operation_service import OperationService
 from quorepo.rpc.grpc.ref_service import RefService
 from quorepo.rpc.grpc.repository_service import RepositoryService
 from quorepo.rpc.grpc.transfer_service import TransferService
+from quorepo.rpc.grpc.user_service import UserService
 from quorepo.rpc.reads.history import HistoryReads
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
 from quorepo.v1 import (
+    access_pb2,
+    access_pb2_grpc,
     blob_pb2,
     blob_pb2_grpc,
     cluster_pb2,
@@ -53,6 +57,8 @@ from quorepo.v1 import (
     repository_pb2_grpc,
     transfer_pb2,
     transfer_pb2_grpc,
+    user_pb2,
+    user_pb2_grpc,
 )
 
 __all__ = ["LIVENESS", "READINESS", "GrpcServer"]
@@ -192,6 +198,8 @@ class GrpcServer:
         import_pb2_grpc.add_ImportServiceServicer_to_server(self._imports, server)
         transfer_pb2_grpc.add_TransferServiceServicer_to_server(self._transfers, server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self._cluster, server)
+        user_pb2_grpc.add_UserServiceServicer_to_server(UserService(edge), server)
+        access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(edge), server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
         names = [
             module.DESCRIPTOR.services_by_name[name].full_name
@@ -206,6 +214,8 @@ class GrpcServer:
                 (transfer_pb2, "TransferService"),
                 (import_pb2, "ImportService"),
                 (cluster_pb2, "ClusterService"),
+                (user_pb2, "UserService"),
+                (access_pb2, "AccessService"),
                 (health_pb2, "Health"),
             )
         ]

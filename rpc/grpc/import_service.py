@@ -78,7 +78,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         identity = caller()
         with telling_request_id(request_id := request_uuid(header.request_id)):
             path = normalize_path(header.path)
-            self._edge.authenticator.authorize(identity, "create", path)
+            await self._edge.guard.authorize("create", path)
             origin = self._edge.origin(identity.user, request_id.bytes)
             with telling_the_end(self._edge, "bundle", path) as told:
                 made = await self._new.made_before(path, origin)
@@ -117,7 +117,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         identity = caller()
         with telling_request_id(request_id := request_uuid(request.request_id)):
             path = normalize_path(request.path)
-            self._edge.authenticator.authorize(identity, "create", path)
+            await self._edge.guard.authorize("create", path)
             operation = await self._imports.start(
                 path,
                 Source(request.url, request.authorization),
@@ -131,7 +131,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         self, request: PB.GetOperationRequest, context: Context
     ) -> PB.GetOperationResponse:
         """How far it is."""
-        self._edge.authenticator.authorize(caller(), "read")
+        await self._edge.guard.authorize("read")
         answer, why = await self._elsewhere(
             "GetOperation", request, PB.GetOperationResponse, context, _ASK_S
         )
@@ -144,7 +144,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         self, request: PB.ListOperationsRequest, context: Context
     ) -> PB.ListOperationsResponse:
         """Those of this node."""
-        self._edge.authenticator.authorize(caller(), "read")
+        await self._edge.guard.authorize("read")
         key = PageKey("operations")
         after = key.key(request.page_token).decode("utf-8", "replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
@@ -162,7 +162,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         """Waits for its end, within the deadline."""
         if not 0 <= request.timeout_s <= _WAIT_S_MAX:
             raise InvalidArgument(f"timeout_s must be 0 to {_WAIT_S_MAX:g}")
-        self._edge.authenticator.authorize(caller(), "read")
+        await self._edge.guard.authorize("read")
         wait_s = time_left_s(context, request.timeout_s or _WAIT_S_MAX)
         answer, why = await self._elsewhere(
             "WaitOperation", request, PB.WaitOperationResponse, context, wait_s + _ASK_S
@@ -179,7 +179,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         self, request: PB.CancelOperationRequest, context: Context
     ) -> PB.CancelOperationResponse:
         """Stops it, unless it is over or proposed."""
-        self._edge.authenticator.authorize(caller(), "create")
+        await self._edge.guard.authorize("create")
         answer, why = await self._elsewhere(
             "CancelOperation", request, PB.CancelOperationResponse, context, _WAIT_S_MAX
         )

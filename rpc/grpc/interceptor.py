@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import contextvars
 import logging
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, NoReturn
@@ -19,7 +18,8 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
-from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.access.rights import Identity
+from quorepo.rpc.access.visits import Visit, current_visit
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.call_record import CHANGES, WRITING_METHODS, address_of, answered, describe
@@ -49,12 +49,12 @@ _OPEN_SERVICES = frozenset(
 
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
 
-_caller: contextvars.ContextVar[Identity] = contextvars.ContextVar("caller")
-
 
 def caller() -> Identity:
     """Who makes the call that is being served; only inside a service method."""
-    return _caller.get()
+    visit = current_visit()
+    assert visit is not None
+    return visit.identity
 
 
 class Methods(grpc.GenericRpcHandler):
@@ -113,8 +113,8 @@ class Methods(grpc.GenericRpcHandler):
         async def call(request: Any, context: Context) -> Any:
             change = self._begin(action, request, context)
             try:
-                self._admit(context, writes, change)
-                response = await behaviour(received(request, change), context)
+                with await self._admit(context, writes, change):
+                    response = await behaviour(received(request, change), context)
                 if change is not None:
                     answered(change, response)
                 return response
@@ -136,11 +136,11 @@ class Methods(grpc.GenericRpcHandler):
         async def call(request: Any, context: Context) -> None:
             change = self._begin(action, request, context)
             try:
-                self._admit(context, writes, change)
-                answers = behaviour(received(request, change), context)
-                async with contextlib.aclosing(answers) as responses:
-                    async for response in responses:
-                        await _write(context, response)
+                with await self._admit(context, writes, change):
+                    answers = behaviour(received(request, change), context)
+                    async with contextlib.aclosing(answers) as responses:
+                        async for response in responses:
+                            await _write(context, response)
             except grpc.aio.AbortError:
                 raise
             except asyncio.CancelledError as error:
@@ -163,22 +163,22 @@ class Methods(grpc.GenericRpcHandler):
         work_for(change)  # this task ends with the call
         return change
 
-    def _admit(self, context: Context, writes: bool, change: Change | None) -> None:
+    async def _admit(self, context: Context, writes: bool, change: Change | None) -> Visit:
         if self._edge.stopping:
             raise Unavailable("this node is stopping", next_step="use another node")
         authorization = dict(context.invocation_metadata() or ()).get("authorization")
         text = authorization if isinstance(authorization, str) else None
         try:
-            identity = self._edge.authenticator.authenticate_header(text)
+            identity = await self._edge.guard.logins.by_header(text)
         except Unauthenticated:
             why = "wrong credential" if text else "no credential"
             self._edge.refused_logins.tell("grpc", address_of(context.peer()), why=why)
             raise
-        _caller.set(identity)
         if change is not None:
             change.identity = identity
         if writes:
             self._edge.push_slots.check_open()
+        return Visit(self._edge.guard, identity)
 
     def _cancelled(self, name: str, change: Change | None, error: asyncio.CancelledError) -> None:
         self._edge.metrics.cancelled_calls.labels(name).inc()

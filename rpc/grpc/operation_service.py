@@ -118,7 +118,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         header = await stream.header()
         branch = self._branch(header.branch)
         with telling_request_id(request_id := request_uuid(header.request_id)):
-            self._authorize(header.repository)
+            await self._edge.guard.authorize("write", header.repository)
             author, committer = self._people(header.author, header.committer)
             message = _message(header.message)
             left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
@@ -280,7 +280,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         self, request: PB.MergeCheckRequest, context: Context
     ) -> PB.MergeCheckResponse:
         """Tries a merge and writes nothing."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
         ours = await self._commit(view, request.target)
         theirs = await self._commit(view, request.source)
@@ -367,7 +367,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         expected: PB.BranchExpectation | None = None,
     ) -> Done:  # fmt: skip
         with telling_request_id(request_id := request_uuid(request.request_id)):
-            self._authorize(request.repository)
+            await self._edge.guard.authorize("write", request.repository)
             # Without an expectation of the client's a creation expects nothing to be there.
             wanted = PB.BranchExpectation(oid="") if expected is None else expected
             left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
@@ -392,9 +392,6 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         )
         _raise_refusal(done)
         return done
-
-    def _authorize(self, path: str) -> None:
-        self._edge.authenticator.authorize(caller(), "write", path)
 
     def _branch(self, name: bytes, *, is_new: bool = False) -> bytes:
         return branch_name(name, self._edge.config.limits, is_new=is_new)

@@ -82,7 +82,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     ) -> ref_pb2.ListRefsResponse:
         """Returns a page of refs. The next page continues after the last ref, whatever was
         written meanwhile (by date: see `left_by_date`)."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         key = PageKey(
             *("refs", request.repository, request.prefix, request.pointing_at),
             *(request.containing, f"{request.order}{request.descending}"),
@@ -135,7 +135,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.GetRefRequest, context: Context
     ) -> ref_pb2.GetRefResponse:
         """Finds one ref by its full name, or `HEAD`."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
         is_head = request.name == b"HEAD"
         if is_head and view.row.detached_head is not None:
@@ -159,7 +159,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.CheckRefExistsRequest, context: Context
     ) -> ref_pb2.CheckRefExistsResponse:
         """Whether there is such a ref; HEAD exists when its branch does."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         if not request.name:
             raise InvalidArgument("name must not be empty")
         view = await open_view(self._edge, context, request.repository, request.consistency)
@@ -172,7 +172,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.GetDefaultBranchRequest, context: Context
     ) -> ref_pb2.GetDefaultBranchResponse:
         """Returns the branch that HEAD points to."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
         oid = head_of(view)
         return ref_pb2.GetDefaultBranchResponse(
@@ -185,7 +185,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.FindMergeBaseRequest, context: Context
     ) -> ref_pb2.FindMergeBaseResponse:
         """All best common ancestors."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         if len(request.commits) < 2:
             raise InvalidArgument(f"a merge base needs two commits, got {len(request.commits)}")
         check_count(self._edge.config.api, len(request.commits), "commits")
@@ -207,7 +207,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.ListRefsContainingRequest, context: Context
     ) -> ref_pb2.ListRefsContainingResponse:
         """A page of the refs that reach a commit."""
-        self._edge.authenticator.authorize(caller(), "read", request.repository)
+        await self._edge.guard.authorize("read", request.repository)
         key = PageKey("containing", request.repository, request.commit, request.prefix)
         token = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, self._edge.config.api.page_size_max)
@@ -267,7 +267,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     ) -> ref_pb2.DeleteRefsResponse:
         """Deletes the refs in one transaction, whatever their values are."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "write", request.repository)
+        await self._edge.guard.authorize("write", request.repository)
         request_id = request_uuid(request.request_id)
         limits = self._edge.config.limits
         with telling_request_id(request_id):
@@ -313,7 +313,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     ) -> ref_pb2.SetHeadResponse:
         """Points HEAD to a branch or detaches it."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "write", request.repository)
+        await self._edge.guard.authorize("write", request.repository)
         request_id = request_uuid(request.request_id)
         origin = self._edge.origin(identity.user, request_id.bytes)
         with telling_request_id(request_id):

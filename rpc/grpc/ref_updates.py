@@ -15,8 +15,9 @@ import uuid
 from collections.abc import Iterable, Sequence
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.access.rights import Identity
 from quorepo.rpc.access.visible_refs import check_not_hidden
+from quorepo.rpc.access.visits import opened
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.conversions import request_uuid, telling_request_id
@@ -128,7 +129,7 @@ class RefUpdates:
         """One outcome per request, in their order; a refused one holds up no other. `records`: of
         each; none: the call has one."""
         accepted = [
-            self._accept(message, identity, record)
+            await self._accept(message, identity, record)
             for message, record in itertools.zip_longest(messages, records)
         ]
         requests = [request for request in accepted if isinstance(request, _Request)]
@@ -206,12 +207,12 @@ class RefUpdates:
                 next_step="give every request an id of its own",
             )
 
-    def _accept(
+    async def _accept(
         self, message: ref_pb2.UpdateRefsRequest, identity: Identity, record: Change | None
     ) -> _Request | Outcome:
         request_id = ""
         try:
-            self._edge.authenticator.authorize(identity, "write", message.repository)
+            await self._edge.guard.authorize("write", message.repository)
             made = request_uuid(message.request_id)
             request_id = str(made)
             with telling_request_id(made):
@@ -259,6 +260,7 @@ class RefUpdates:
         self, request: _Request, ready: _Ready, identity: Identity, timeout_s: float
     ) -> ref_pb2.UpdateRefsResponse:
         view, changes = ready.view, ready.changes
+        opened(view.path, view.repository_id)
 
         async def verify(target: Target) -> Verified:
             """Again, because objects were pruned meanwhile."""

@@ -12,6 +12,9 @@ from collections.abc import AsyncIterator
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.access.access_changes import make_creator_admin
+from quorepo.rpc.access.minting import Minting
+from quorepo.rpc.access.rights import Place
 from quorepo.rpc.access.visible_refs import shown_to
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, check_result
 from quorepo.rpc.core.rejections import NotDeleted
@@ -90,28 +93,34 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.CreateRepositoryResponse:
         """Idempotent by request id."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "create", request.path)
+        await self._edge.guard.authorize("create", request.path)
         request_id = request_uuid(request.request_id)
         branch = request.default_branch
         with telling_request_id(request_id):
             if branch:
                 branch = branch_name(branch, self._edge.config.limits)
+            minting = await self._minting(request, request.path)
+            origin = self._edge.origin(identity.user, request_id.bytes)
             view = await self._edge.repositories.create(
                 request.path,
-                origin=self._edge.origin(identity.user, request_id.bytes),
+                origin=origin,
                 default_branch=branch,
                 object_format=object_format_of(request.object_format),
                 timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
             )
+            place = Place(view.path, view.repository_id)
+            await make_creator_admin(self._edge, origin, place)
         return repository_pb2.CreateRepositoryResponse(
-            repository=repository_message(view), revision=revision_message(view)
+            minted=minting.token(place) if minting else None,
+            repository=repository_message(view),
+            revision=revision_message(view),
         )
 
     async def GetRepository(
         self, request: repository_pb2.GetRepositoryRequest, context: Context
     ) -> repository_pb2.GetRepositoryResponse:
         """One repository by path."""
-        self._edge.authenticator.authorize(caller(), "read", request.path)
+        await self._edge.guard.authorize("read", request.path)
         view = await open_view(self._edge, context, request.path, request.consistency)
         return repository_pb2.GetRepositoryResponse(
             repository=repository_message(view), revision=revision_message(view)
@@ -121,7 +130,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.ListRepositoriesRequest, context: Context
     ) -> repository_pb2.ListRepositoriesResponse:
         """A page of repositories in order of their paths."""
-        self._edge.authenticator.authorize(caller(), "read", request.path_prefix)
+        await self._edge.guard.authorize("read")
         chosen = [request.filter.SerializeToString(deterministic=True)]
         key = PageKey("repositories", request.path_prefix, *filter(None, chosen))
         token = key.key(request.page_token)
@@ -143,7 +152,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.UpdateRepositoryResponse:
         """Changes only the fields that the request sets."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "admin", request.path)
+        await self._edge.guard.authorize("admin", request.path)
         request_id = request_uuid(request.request_id)
         with telling_request_id(request_id):
             if not (request.HasField("description") or request.HasField("read_only")):
@@ -172,8 +181,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.RenameRepositoryResponse:
         """Renames with one log entry of the directory. A repeat gets its first answer."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "admin", request.path)
-        self._edge.authenticator.authorize(identity, "create", request.new_path)
+        await self._edge.guard.authorize("admin", request.path)
+        await self._edge.guard.authorize("create", request.new_path)
         request_id = request_uuid(request.request_id)
         origin = self._edge.origin(identity.user, request_id.bytes)
         with telling_request_id(request_id):
@@ -216,13 +225,14 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.ForkRepositoryResponse:
         """Reserves the path, then copies in one entry; packs are linked."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "read", request.path)
-        self._edge.authenticator.authorize(identity, "create", request.new_path)
+        await self._edge.guard.authorize("read", request.path)
+        await self._edge.guard.authorize("create", request.new_path)
         request_id = request_uuid(request.request_id)
         origin = self._edge.origin(identity.user, request_id.bytes)
         with telling_request_id(request_id):
             new_path = normalize_path(request.new_path)
             view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
+            minting = await self._minting(request, new_path)
 
             def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
                 command = (origin.step(f"fork {attempt}") if attempt else origin).command()
@@ -233,8 +243,11 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             result = await self._edge.repositories.reservations.make(
                 new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
             )
-        made = result.repository
+            made = result.repository
+            place = Place(new_path, made.repository_id)
+            await make_creator_admin(self._edge, origin, place)
         return repository_pb2.ForkRepositoryResponse(
+            minted=minting.token(place) if minting else None,
             repository_id=made.repository_id,
             path=new_path,
             revision=revision_of(made.revision),
@@ -246,7 +259,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.DeleteRepositoryResponse:
         """Idempotent by request id: a repeated request never deletes a successor at the path."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "delete", request.path)
+        await self._edge.guard.authorize("delete", request.path)
         request_id = request_uuid(request.request_id)
         origin = self._edge.origin(identity.user, request_id.bytes)
         with telling_request_id(request_id):
@@ -270,7 +283,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.UndeleteRepositoryResponse:
         """Reserves the path for the tombstone's id, then takes the tombstone back."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "delete", request.path)
+        await self._edge.guard.authorize("delete")
         request_id = request_uuid(request.request_id)
         origin = self._edge.origin(identity.user, request_id.bytes)
         with telling_request_id(request_id):
@@ -295,7 +308,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.ListDeletedRepositoriesRequest, context: Context
     ) -> repository_pb2.ListDeletedRepositoriesResponse:
         """Returns a page of deleted repositories, sorted by id."""
-        self._edge.authenticator.authorize(caller(), "delete")
+        await self._edge.guard.authorize("delete")
         key = PageKey("deleted")
         token = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
@@ -323,7 +336,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.OptimizeRepositoryResponse:
         """Merges packs; goes on when the client goes away, since the work is half done then."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "admin", request.path)
+        await self._edge.guard.authorize("admin", request.path)
         request_id = request_uuid(request.request_id)
         with telling_request_id(request_id):
             outcome = await self._edge.finish(
@@ -343,7 +356,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.PruneRepositoryResponse:
         """Removes unreachable objects; goes on when the client goes away."""
         identity = caller()
-        self._edge.authenticator.authorize(identity, "admin", request.path)
+        await self._edge.guard.authorize("admin", request.path)
         request_id = request_uuid(request.request_id)
         grace_s = self._edge.config.storage.prune_grace_s
         if request.HasField("grace_s"):
@@ -367,7 +380,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.CheckRepositoryExistsRequest, context: Context
     ) -> repository_pb2.CheckRepositoryExistsResponse:
         """Whether a path has a repository."""
-        self._edge.authenticator.authorize(caller(), "read", request.path)
+        await self._edge.guard.authorize("read", request.path)
         path = normalize_path(request.path)
         await confirm(self._edge, context, request.consistency)
         view = await self._edge.reads.find(path, consistency="local")
@@ -381,7 +394,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.GetRepositorySizeRequest, context: Context
     ) -> repository_pb2.GetRepositorySizeResponse:
         """Measures what one replica stores."""
-        self._edge.authenticator.authorize(caller(), "read", request.path)
+        await self._edge.guard.authorize("read", request.path)
         view = await open_view(self._edge, context, request.path, request.consistency)
 
         def read() -> repository_pb2.GetRepositorySizeResponse:
@@ -400,7 +413,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.GetRepositoryChecksumRequest, context: Context
     ) -> repository_pb2.GetRepositoryChecksumResponse:
         """The checksum that apply keeps."""
-        self._edge.authenticator.authorize(caller(), "read", request.path)
+        await self._edge.guard.authorize("read", request.path)
         view = await open_view(self._edge, context, request.path, request.consistency)
         return repository_pb2.GetRepositoryChecksumResponse(
             checksum=view.row.checksum.hex(), revision=revision_message(view)
@@ -410,7 +423,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.FsckRepositoryRequest, context: Context
     ) -> repository_pb2.FsckRepositoryResponse:
         """Reads and checks every object in a worker."""
-        self._edge.authenticator.authorize(caller(), "admin", request.path)
+        await self._edge.guard.authorize("admin", request.path)
         api = self._edge.config.api
         view = await open_view(self._edge, context, request.path, request.consistency)
 
@@ -445,7 +458,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.GetArchiveRequest, context: Context
     ) -> AsyncIterator[repository_pb2.GetArchiveResponse]:
         """Streams the files of a commit."""
-        self._edge.authenticator.authorize(caller(), "read", request.path)
+        await self._edge.guard.authorize("read", request.path)
         kind = _FORMATS.get(request.format)
         if kind is None:
             raise InvalidArgument(f"format {request.format} is unknown")
@@ -484,7 +497,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.CreateBundleRequest, context: Context
     ) -> AsyncIterator[repository_pb2.CreateBundleResponse]:
         """Streams refs with their history."""
-        self._edge.authenticator.authorize(caller(), "read", request.path)
+        await self._edge.guard.authorize("read", request.path)
         api = self._edge.config.api
         check_count(api, len(request.exclusions), "exclusions")
         view = await open_view(self._edge, context, request.path, request.consistency)
@@ -526,6 +539,16 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         yield repository_pb2.CreateBundleResponse(
             trailer=repository_pb2.CreateBundleResponse.Trailer(sha256=digest.digest(), size=size)
         )
+
+    async def _minting(
+        self,
+        request: repository_pb2.CreateRepositoryRequest | repository_pb2.ForkRepositoryRequest,
+        path: str,
+    ) -> Minting | None:
+        if not request.HasField("mint"):
+            return None
+        place = Place(normalize_path(path))
+        return await Minting.prepare(self._edge, caller(), place, request.mint)
 
     def _deleted_by(self, origin: Origin) -> repository_pb2.DeleteRepositoryResponse | None:
         """Returns the first answer to this request, or None if the request deleted nothing."""

@@ -12,7 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.access.auth import Action
+from quorepo.rpc.access.rights import Action
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import (
     RECEIVE_PACK,
@@ -60,7 +60,7 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
         header = await request.header()
         if header.request_id:
             raise InvalidArgument("a fetch changes nothing and has no request_id")
-        path = self._admit(header, "read")
+        path = await self._admit(header, "read")
         version = protocol_version(header.git_protocol)
 
         async def serve(incoming: Incoming, reply: StreamReply) -> log_pb2.Revision | None:
@@ -81,7 +81,7 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
         """One push; goes on without its client once the transaction is proposed."""
         request = ByteRequest(requests, "ReceivePack")
         header = await request.header()
-        path = self._admit(header, "write")
+        path = await self._admit(header, "write")
         identity = caller()
         request_id = request_uuid(header.request_id).bytes if header.request_id else None
 
@@ -100,10 +100,10 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
 
     # ---- what they share
 
-    def _admit(self, header: PB.TransferHeader, action: Action) -> str:
-        """The path, normalized. Never touches Raft."""
+    async def _admit(self, header: PB.TransferHeader, action: Action) -> str:
+        """The path, normalized."""
         path = normalize_path(header.repository)
-        self._edge.authenticator.authorize(caller(), action, path)
+        await self._edge.guard.authorize(action, path)
         return path
 
     def _reply(self, service: str) -> StreamReply:

@@ -1,16 +1,18 @@
 """`go get HOST/team/lib`: which repository an import path is in (go help importpath, "Remote import
 paths").
 
-Owns the answer's form. Whoever may not read gets the same answer whether a repository is there or
-not.
+Owns the answer's form. A caller that may not read gets the same answer whether a repository is
+there or not.
 """
 
 from __future__ import annotations
 
+import contextlib
 import html
 
 from aiohttp import web
 
+from quorepo.rpc.access.rights import ANONYMOUS
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.storage.errors import InvalidArgument, QuorepoError
 from quorepo.storage.names import normalize_path
@@ -41,16 +43,17 @@ async def go_import(edge: EdgeContext, request: web.Request) -> web.Response:
 async def _longest_repository(
     edge: EdgeContext, request: web.Request, parts: list[str]
 ) -> str | None:
-    try:
-        identity = edge.authenticator.authenticate_header(request.headers.get("Authorization"))
-        edge.authenticator.authorize(identity, "read")
-    except QuorepoError:  # it comes back with a credential when it clones
+    identity = ANONYMOUS
+    with contextlib.suppress(QuorepoError):  # the client comes back with a credential to clone
+        identity = await edge.guard.logins.by_header(request.headers.get("Authorization"))
+    if not (identity.user or edge.guard.directory.is_in_use):
         return None
     for count in range(min(len(parts), _PARTS_MAX), 0, -1):
         try:
             path = normalize_path("/".join(parts[:count]))
         except InvalidArgument:
             continue
-        if await edge.reads.find(path, consistency="local") is not None:
+        may_read = edge.guard.may(identity, "read", edge.guard.directory.place(path))
+        if may_read and await edge.reads.find(path, consistency="local") is not None:
             return path
     return None

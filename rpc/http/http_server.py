@@ -18,6 +18,7 @@ from aiohttp import web
 from aiohttp.http_exceptions import HttpProcessingError
 
 from quorepo.cluster.peer.sockets import host_to_bind
+from quorepo.rpc.access.rights import EVERYTHING
 from quorepo.rpc.config.node_config import split_address
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.health.process_metrics import ProcessMetrics
@@ -159,8 +160,8 @@ def metrics_application(edge: EdgeContext) -> web.Application:
         if not open_to_all:
             try:
                 header = request.headers.get("Authorization")
-                identity = edge.authenticator.authenticate_header(header)
-                edge.authenticator.authorize(identity, "read")
+                identity = await edge.guard.logins.by_header(header)
+                edge.guard.require(identity, "read", EVERYTHING)
             except QuorepoError as error:
                 if isinstance(error, Unauthenticated):
                     edge.refused_logins.tell("metrics", request.remote or "", request.path)

@@ -13,11 +13,13 @@ from __future__ import annotations
 import contextlib
 import zlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
 from typing import Any
 
 from aiohttp import HttpVersion11, StreamReader, web
 
-from quorepo.rpc.access.auth import Action, Identity
+from quorepo.rpc.access.rights import ANONYMOUS, Action, Identity
+from quorepo.rpc.access.visits import Visit
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import (
     RECEIVE_PACK,
@@ -137,10 +139,10 @@ class SmartHttp:
         if service not in _ACTIONS:
             return _text(403, f"service {service[:64]!r} is not served")
         with _record(request, service, is_read=True):
-            return await self._advertise(request, service)
+            async with self._admitted(request, service) as (path, _identity):
+                return await self._advertise(request, service, path)
 
-    async def _advertise(self, request: web.Request, service: str) -> web.Response:
-        path, _identity = self._admit(request, service)
+    async def _advertise(self, request: web.Request, service: str, path: str) -> web.Response:
         preamble = encode(b"# service=" + service.encode() + b"\n") + FLUSH
         edge, version, headers = self._edge, _version(request), dict(_NO_CACHE)
         if service == UPLOAD_PACK:
@@ -210,7 +212,8 @@ class SmartHttp:
         serve: Callable[[Identity, str, Incoming, HttpReply], Awaitable[None]],
     ) -> web.StreamResponse:
         with _record(request, service) as change:
-            response = await self._answer(request, service, serve)
+            async with self._admitted(request, service) as (path, identity):
+                response = await self._answer(request, service, partial(serve, identity, path))
             if change is not None and response.status >= _BAD_REQUEST:
                 change.settle("refused", f"HTTP_{response.status}", response.reason or "")
             return response
@@ -219,9 +222,8 @@ class SmartHttp:
         self,
         request: web.Request,
         service: str,
-        serve: Callable[[Identity, str, Incoming, HttpReply], Awaitable[None]],
+        serve: Callable[[Incoming, HttpReply], Awaitable[None]],
     ) -> web.StreamResponse:
-        path, identity = self._admit(request, service)
         expected = f"application/x-{service}-request"
         if request.content_type != expected:
             return _text(415, f"expected content type {expected!r}, got {request.content_type!r}")
@@ -236,29 +238,37 @@ class SmartHttp:
         incoming = Incoming(body, idle_s, received, body.at_hand)
         reply = HttpReply(request, service, metrics.bytes_sent.labels(service).inc)
         with metrics.in_flight.labels(service).track_inprogress():
-            await serve(identity, path, incoming, reply)
+            await serve(incoming, reply)
         return await reply.finish()
 
-    def _admit(self, request: web.Request, service: str) -> tuple[str, Identity]:
-        """Who is it, and which repository. Never touches Raft.
+    @contextlib.asynccontextmanager
+    async def _admitted(
+        self, request: web.Request, service: str
+    ) -> AsyncIterator[tuple[str, Identity]]:
+        """The visit of a caller that may use this service; gives the path and the caller.
 
-        Raises: Unauthenticated, PermissionDenied, InvalidArgument.
+        Raises: what `Logins` and `Guard.authorize` raise, also in the middle of the block.
         """
-        authenticator = self._edge.authenticator
+        guard, asked = self._edge.guard, request.match_info["path"]
         header, change = request.headers.get("Authorization"), current_change()
         try:
-            identity = authenticator.authenticate_header(header)
-        except Unauthenticated:
-            if header or request.method != "GET":  # every git begins by asking without one
+            # Without a credential git may fetch what is public.
+            is_anonymous = not header and service == UPLOAD_PACK and guard.directory.is_in_use
+            identity = ANONYMOUS if is_anonymous else await guard.logins.by_header(header)
+            if change is not None:
+                change.identity, change.path = identity, asked
+            with Visit(guard, identity):
+                path = normalize_path(asked)
+                await guard.authorize(_ACTIONS[service], path)
+                yield path, identity
+        except QuorepoError as error:
+            # Every git begins by asking without a credential.
+            if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
                 why = "wrong credential" if header else "no credential"
-                told = self._edge.refused_logins.tell
-                told("http", request.remote or "", request.match_info["path"], why)
+                self._edge.refused_logins.tell("http", request.remote or "", asked, why)
+            if request.writer.output_size and request.transport is not None:
+                request.transport.abort()  # a second answer would pass for a part of the first
             raise
-        if change is not None:
-            change.identity, change.path = identity, request.match_info["path"]
-        path = normalize_path(request.match_info["path"])
-        authenticator.authorize(identity, _ACTIONS[service], path)
-        return path, identity
 
     def _refuse_large(self, request: web.Request, service: str) -> None:
         """A body that says itself that it is too large is not read at all.
@@ -282,8 +292,8 @@ class SmartHttp:
             service = request.path.rpartition("/")[2]
             if service in _ACTIONS:
                 with _record(request, service, is_read=True):  # it is not done yet
-                    self._admit(request, service)
-                    self._refuse_large(request, service)
+                    async with self._admitted(request, service):
+                        self._refuse_large(request, service)
         except QuorepoError as error:
             return error_response(error)
         if request.version < HttpVersion11:  # it would take the first line for the answer

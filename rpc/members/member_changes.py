@@ -28,6 +28,7 @@ from quorepo.cluster.state.members import (
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.access.visits import current_visit
 from quorepo.rpc.config.config_types import NODE_NAME
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.members.membership_plan import (
@@ -352,6 +353,8 @@ class Members:
         request_id = asked.request_id or new_request_uuid().bytes
         if (change := current_change()) is not None:
             change.request_id = request_id
+        if (visit := current_visit()) is not None:
+            visit.about_to_propose()
         command = log_pb2.Command(
             version=COMMAND_VERSION,
             request_id=request_id,

@@ -5,13 +5,15 @@ Must not know sockets that clients connect to.
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.access.auth import Authenticator, user_served
+from quorepo.rpc.access.users_file import FileUsers
+from quorepo.rpc.access.visits import user_served
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.core.core_client import Core, CoreClient
 from quorepo.rpc.edge_context import EdgeContext, Slots
@@ -35,7 +37,7 @@ __all__ = ["open_edge"]
 async def open_edge(
     config: NodeConfig,
     core: Core | Path,
-    authenticator: Authenticator,
+    file_users: FileUsers,
     *,
     on_fatal: Callable[[FatalError], None] | None = None,
     changes: Changes | None = None,
@@ -81,7 +83,7 @@ async def open_edge(
         pack_cache=pack_cache,
         workers=workers,
         metrics=metrics,
-        authenticator=authenticator,
+        file_users=file_users,
         fetch_cache=fetch_cache,
         small_replies=SmallReplies(limits.fetch_replies_bytes_max),
         push_slots=Slots("pushes", config.workers.queue_max),
@@ -95,7 +97,8 @@ async def open_edge(
         edge.on_fatal = on_fatal
     await workers.start()
     try:
-        yield edge
+        async with _guarding(edge):
+            yield edge
     finally:
         await workers.close()
         await edge.picture.close()
@@ -104,3 +107,26 @@ async def open_edge(
             reader.close()
         if client is not None:
             await client.close()
+
+
+@contextlib.asynccontextmanager
+async def _guarding(edge: EdgeContext) -> AsyncIterator[None]:
+    """An edge that no longer notices revocations must not serve."""
+
+    def ended(task: asyncio.Task[None]) -> None:
+        if not task.cancelled():
+            error = task.exception()
+            edge.on_fatal(error if isinstance(error, FatalError) else FatalError(f"{task}"))
+
+    guard = edge.guard
+    edge.metrics.access_age.set_function(lambda: guard.directory.age_ms / 1000)
+    tasks = [asyncio.create_task(watch) for watch in (guard.watch(), guard.directory.watch())]
+    for task in tasks:
+        task.add_done_callback(ended)
+    try:
+        yield
+    finally:
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)
+        guard.directory.close()

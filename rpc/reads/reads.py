@@ -16,6 +16,7 @@ from quorepo.cluster.state.glance import Glance
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.access.visits import opened
 from quorepo.rpc.core.core_client import NO_MAJORITY_STEP, Core
 from quorepo.rpc.reads.glances import Glances
 from quorepo.rpc.reads.ref_tables import PeeledCache, RefTables, StoredTable
@@ -66,6 +67,7 @@ class Reads:
         `hidden_prefixes` are those of refs that git clients may not see. `changes`: see `Glances`.
         """
         self._core = core
+        self.changes = changes
         self._readers = readers
         self._rounds: Rounds[None, None] = Rounds(self._ask_core)
         self._layouts = layouts
@@ -164,6 +166,10 @@ class Reads:
         """Everything that was acknowledged before is in this node's state; Unix ms. Blocks."""
         return min(reader.log_time_ms() for reader in self._readers.values())
 
+    def newest_log_time_ms(self) -> int:
+        """The latest time that a majority's clocks are known to have reached. Does not block."""
+        return self._glances.log_time_ms()
+
     async def in_thread(self, function: Callable[[], _T]) -> _T:
         """Runs a blocking read of SQLite or of packs off the event loop."""
         return await asyncio.get_running_loop().run_in_executor(self._threads, function)
@@ -198,7 +204,10 @@ class Reads:
             finding = asyncio.create_task(self.in_thread(lambda: self._find(path)), name="find")
             self._finding[path] = finding
             finding.add_done_callback(lambda task: self._found(path, task))
-        return await asyncio.shield(finding)
+        view = await asyncio.shield(finding)
+        if view is not None:
+            opened(path, view.repository_id)
+        return view
 
     def _found(self, path: str, finding: asyncio.Task[RepositoryView | None]) -> None:
         del self._finding[path]
@@ -212,6 +221,7 @@ class Reads:
         view = None if found is None else self._views.get(found.row.repository_id)
         if found is None or view is None:
             return None
+        opened(path, found.row.repository_id)
         if view.path == path and view.row == found.row:
             view.let_healed_packs_close()
             return view
@@ -256,7 +266,20 @@ class Reads:
 
     async def path_row(self, path: str) -> PathRow | None:
         """The reservation of a path on this node, whether or not its repository exists."""
-        return await self.in_thread(lambda: self._directory.path(path))
+        row = await self.in_thread(lambda: self._directory.path(path))
+        if row is not None:
+            opened(path, row.repository_id)
+        return row
+
+    async def creator(self, repository_id: str) -> str:
+        """The actor that created a repository; empty if this node does not know it."""
+
+        def look() -> str:
+            for row in self._directory.paths_of(repository_id):
+                return self._readers[row.group].creator(repository_id)
+            return ""
+
+        return await self.in_thread(look)
 
     async def named_alike(self, path: str) -> list[str]:
         """The paths of other repositories that differ from this one in case alone, as far as this

@@ -14,7 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from quorepo.cluster.peer.certificates import read_private
-from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.access.rights import Identity
 from quorepo.rpc.access.users_file import load_ssh_keys
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.errors import ConfigError

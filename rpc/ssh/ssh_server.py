@@ -11,10 +11,11 @@ import contextlib
 import logging
 import time
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 
 from quorepo.cluster.peer.sockets import host_to_bind
-from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.access.rights import Identity
+from quorepo.rpc.access.visits import Visit
 from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import RECEIVE_PACK
@@ -22,7 +23,7 @@ from quorepo.rpc.listening import when_free
 from quorepo.rpc.record import Change
 from quorepo.rpc.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.ssh.ssh_session import GitCommand
-from quorepo.storage.errors import FatalError, QuorepoError
+from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
 from quorepo.storage.logs import fields
 
 with warnings.catch_warnings():
@@ -45,7 +46,7 @@ async def start_ssh(edge: EdgeContext, address: str) -> SshServer:
         OSError: the address is in use.
     """
     key, keys = load_ssh_credentials(edge.config)
-    server = SshServer(edge, address, key, keys)
+    server = SshServer(edge, address, key)
     await server.start()
     log.info(
         "ssh serving", extra=fields(address=address, host_key=server.fingerprint, keys=len(keys))
@@ -56,12 +57,9 @@ async def start_ssh(edge: EdgeContext, address: str) -> SshServer:
 class SshServer:
     """Serves git at `listen.ssh`."""
 
-    def __init__(
-        self, edge: EdgeContext, address: str, host_key: bytes, keys: Mapping[bytes, Identity]
-    ) -> None:
-        """`host_key`, `keys`: see credentials.py."""
+    def __init__(self, edge: EdgeContext, address: str, host_key: bytes) -> None:
+        """`host_key`: see credentials.py."""
         self.edge = edge
-        self.keys = keys
         self.logging_in: set[_Connection] = set()
         self.running: set[asyncio.Task[None]] = set()
         self.connections: set[asyncssh.SSHServerConnection] = set()
@@ -142,7 +140,7 @@ class _Connection(asyncssh.SSHServer):
     def __init__(self, server: SshServer) -> None:
         self._server = server
         self._offered: Identity | None = None  # whose key was shown last
-        self._identity: Identity | None = None
+        self._visit: Visit | None = None  # of the whole connection
         self._connection: asyncssh.SSHServerConnection | None = None
         self._peer = ""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -161,6 +159,8 @@ class _Connection(asyncssh.SSHServer):
     def connection_lost(self, exc: Exception | None) -> None:
         if self._connection is not None:
             self._server.connections.discard(self._connection)
+        if self._visit is not None:
+            self._server.edge.guard.visits.discard(self._visit)
         if self in self._server.logging_in:
             self._server.logging_in.discard(self)
             self._count("refused")
@@ -172,14 +172,25 @@ class _Connection(asyncssh.SSHServer):
     def public_key_auth_supported(self) -> bool:
         return True
 
-    def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
+    async def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
         """The key alone decides who it is: git's users all log in as `git`. Called for each key
         that a client offers, and again right before its signature is checked."""
-        self._offered = self._server.keys.get(key.public_data)
-        return self._offered is not None
+        try:
+            self._offered = await self._server.edge.guard.logins.by_key(key.public_data)
+        except Unauthenticated:
+            return False
+        except Unavailable as error:
+            assert self._connection is not None
+            self._connection.send_auth_banner(f"quorepo: {error}\n")
+            return False
+        return True
 
     def auth_completed(self) -> None:
-        self._identity = self._offered
+        assert self._offered is not None
+        assert self._connection is not None
+        guard = self._server.edge.guard
+        self._visit = Visit(guard, self._offered, close=self._connection.abort)
+        guard.visits.add(self._visit)
         self._server.logging_in.discard(self)
         self._count("ok")
 
@@ -215,8 +226,8 @@ class _Connection(asyncssh.SSHServer):
         stderr: asyncssh.SSHWriter[bytes],
     ) -> int:
         """Serves one command; gives its exit status."""
-        edge, identity, started = self._server.edge, self._identity, time.monotonic()
-        assert identity is not None
+        assert self._visit is not None
+        edge, identity, started = self._server.edge, self._visit.identity, time.monotonic()
         channel = stdin.channel
         asked = channel.get_command()
         if asked is None:
@@ -237,7 +248,8 @@ class _Connection(asyncssh.SSHServer):
             if command.service == RECEIVE_PACK:
                 change = Change("push", "ssh", self._peer, agent)
                 change.identity, change.path = identity, command.path
-            with change or contextlib.nullcontext():
+            identity = edge.guard.logins.again(identity)  # the connection may be days old
+            with change or contextlib.nullcontext(), Visit(edge.guard, identity):
                 result = await command.run(_Streams(stdin, stdout))
         except QuorepoError as error:
             result = error.reason

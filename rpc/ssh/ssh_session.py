@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.access.rights import Identity
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import (
     UPLOAD_PACK,
@@ -74,7 +74,7 @@ class GitCommand:
                 if self.service == UPLOAD_PACK:
                     await self._fetch(path, client, reply)
                 elif self.service == ARCHIVE:
-                    self._edge.authenticator.authorize(self._identity, "read", path)
+                    await self._edge.guard.authorize("read", path)
                     await send_archive(self._edge, path, await client.section(), reply)
                 else:
                     await self._push(path, client, reply)
@@ -88,7 +88,7 @@ class GitCommand:
 
     async def _fetch(self, path: str, client: Client, reply: SshReply) -> None:
         edge, version = self._edge, self._version
-        edge.authenticator.authorize(self._identity, "read", path)
+        await edge.guard.authorize("read", path)
         await reply.write((await advertise_fetches(edge, path, version, may_be_old=True)).body)
         if warning := edge.old_reads.warning():
             # Here, once: `git ls-remote`, and a fetch that brings nothing, show it too.
@@ -107,7 +107,7 @@ class GitCommand:
 
     async def _push(self, path: str, client: Client, reply: SshReply) -> None:
         edge = self._edge
-        edge.authenticator.authorize(self._identity, "write", path)
+        await edge.guard.authorize("write", path)
         # git runs OpenSSH. Its version is not known, and so not whether it takes what is offered.
         program: PushClient = "git" if "OpenSSH" in self._agent else "any"
         told = await advertise_pushes(edge, path, self._version, client=program)

@@ -15,6 +15,8 @@ from pathlib import Path
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.access.access_changes import make_creator_admin
+from quorepo.rpc.access.rights import Place
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.core.core_batches import beside_the_log
 from quorepo.rpc.edge_context import EdgeContext
@@ -234,6 +236,7 @@ class NewRepositories:
         # The next reader finds a picture, and what is derived from a large pack is made.
         look = self._edge.reads.find(path, consistency="local")
         self._edge.spawn(look, f"look at {path}")
+        await make_creator_admin(self._edge, origin, Place(path, series.place.repository_id))
         return Made(path, result.revision)
 
     async def _made_elsewhere(self, origin: Origin) -> Made | None:

@@ -8,6 +8,7 @@ import time
 from collections.abc import Callable
 
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.access.visits import Visit
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
 from quorepo.storage.errors import InvalidArgument
 
@@ -27,6 +28,7 @@ class Origin:
     request_id: bytes
     first_seen_ms: int
     asked_as: bytes = b""  # of a step: the request that it belongs to, for log lines
+    visit: Visit | None = dataclasses.field(default=None, compare=False)  # None: the node's own
 
     @classmethod
     def new(
@@ -34,6 +36,7 @@ class Origin:
         actor: str,
         request_id: bytes | None = None,
         clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        visit: Visit | None = None,
     ) -> Origin:
         """A request that this node has just received.
 
@@ -46,9 +49,9 @@ class Origin:
             raise InvalidArgument(f"a request id has 16 bytes, got {len(request_id)}")
         now_ms = clock_ms()
         if request_id is None:
-            return cls(actor, new_request_uuid(now_ms).bytes, now_ms)
+            return cls(actor, new_request_uuid(now_ms).bytes, now_ms, visit=visit)
         made_ms = made_at_ms(request_id)
-        return cls(actor, request_id, now_ms if made_ms is None else made_ms)
+        return cls(actor, request_id, now_ms if made_ms is None else made_ms, visit=visit)
 
     def step(self, name: str) -> Origin:
         """The origin of one command among several of this request; the same every time."""
@@ -69,7 +72,12 @@ class Origin:
         return dataclasses.replace(self, request_id=request_id, asked_as=asked_as)
 
     def command(self) -> log_pb2.Command:
-        """A command of this request, its kind still to be filled in."""
+        """A command of this request, its kind still to be filled in.
+
+        Raises why the visit was ended, if it was.
+        """
+        if self.visit is not None:
+            self.visit.about_to_propose()
         return log_pb2.Command(
             version=1,
             request_id=self.request_id,

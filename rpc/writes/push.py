@@ -20,7 +20,8 @@ import logging
 from collections.abc import Callable
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.access.auth import Identity
+from quorepo.rpc.access.access_changes import make_creator_admin
+from quorepo.rpc.access.rights import Identity, Place
 from quorepo.rpc.core.core_batches import beside_the_log
 from quorepo.rpc.core.rejections import RequestExpired
 from quorepo.rpc.edge_context import EdgeContext
@@ -41,7 +42,6 @@ from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,
     OutcomeUnknown,
-    PermissionDenied,
     QuorepoError,
     RepositoryNotFound,
     StorageFull,
@@ -250,6 +250,8 @@ class _Push:
                 else:
                     self._refuse_early(target)
             if self._outcome.open():
+                if target.view is None:
+                    await self._edge.guard.authorize("create", self._path)
                 with self._edge.push_slots.take():
                     await self._receive_and_commit(target)
         except RequestExpired as error:
@@ -370,21 +372,32 @@ class _Push:
                 may_be_repeated=self._may_be_repeated,
             )
             self.revision = self._parts.revision
+            if series.is_begun and verified.target.view is None:
+                await self._become_admin(Place(self._path, series.place.repository_id))
         finally:
             self._tell_record()  # of all parts, whether or not the client waits for it
+
+    async def _become_admin(self, place: Place) -> None:
+        try:
+            await make_creator_admin(self._edge, self._origin, place)
+        except OutcomeUnknown as error:  # the push itself is done
+            self._outcome.explanation += f"warning: {error.message}\n"
 
     async def _warn_of_names_alike(self) -> None:
         """Whoever mistypes the case of a name gets a new repository, and would not notice."""
         others: list[str] = []
         with contextlib.suppress(QuorepoError):  # the push is done, whatever else is known
-            others = await self._edge.reads.named_alike(self._path)
+            guard = self._edge.guard
+            others = [
+                other
+                for other in await self._edge.reads.named_alike(self._path)
+                if guard.may(self._identity, "read", guard.directory.place(other))
+            ]
         for other in others[:_WARNINGS_MAX]:
-            with contextlib.suppress(PermissionDenied):  # whoever may not read it hears nothing
-                self._edge.authenticator.authorize(self._identity, "read", other)
-                self._outcome.explanation += (
-                    f"warning: this push made {self._path!r}, and there is {other!r}, which "
-                    "differs in upper and lower case alone\n"
-                )
+            self._outcome.explanation += (
+                f"warning: this push made {self._path!r}, and there is {other!r}, which "
+                "differs in upper and lower case alone\n"
+            )
 
     def _progress(self, alive: Liveness) -> Callable[[str], None]:
         def say(text: str) -> None:

@@ -11,7 +11,7 @@ from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorepo.rpc.access.auth import Authenticator
+from quorepo.rpc.access.users_file import FileUsers, load_ssh_keys
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.http.http_server import git_application, metrics_application, start_server
@@ -115,8 +115,9 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
     async def start() -> EdgeUnderTest:
         core = FakeCore(config.node.data_dir)
         stack.push_async_callback(core.close)
+        keys = load_ssh_keys(config.auth.tokens_file) if config.listen.ssh else {}
         edge = await stack.enter_async_context(
-            open_edge(config, core, Authenticator({"admin": TOKEN}))
+            open_edge(config, core, FileUsers({"admin": TOKEN}, keys))
         )
         http = await start_server(git_application(edge), config.listen.http)
         stack.push_async_callback(http.cleanup)

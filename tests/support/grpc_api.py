@@ -15,6 +15,7 @@ from google.rpc import error_details_pb2, status_pb2
 
 from quorepo.rpc.grpc.grpc_server import GrpcServer
 from quorepo.v1 import (
+    access_pb2_grpc,
     blob_pb2_grpc,
     cluster_pb2_grpc,
     commit_pb2_grpc,
@@ -24,6 +25,7 @@ from quorepo.v1 import (
     operation_pb2_grpc,
     ref_pb2_grpc,
     repository_pb2_grpc,
+    user_pb2_grpc,
 )
 from support.edge import TOKEN, EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree
@@ -82,6 +84,8 @@ class Api:
         self.commits = commit_pb2_grpc.CommitServiceStub(self.channel)
         self.diffs = diff_pb2_grpc.DiffServiceStub(self.channel)
         self.blobs = blob_pb2_grpc.BlobServiceStub(self.channel)
+        self.users = user_pb2_grpc.UserServiceStub(self.channel)
+        self.access = access_pb2_grpc.AccessServiceStub(self.channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(self.channel)
 
     def call(self, method: Any, request: Any, token: str | None = TOKEN) -> Any:

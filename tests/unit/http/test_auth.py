@@ -5,11 +5,17 @@ from __future__ import annotations
 import base64
 
 import pytest
+from support.edge import edge_config, running_edge
 
-from quorepo.rpc.access.auth import Authenticator
+from quorepo.rpc.access.users_file import FileUsers
 from quorepo.storage.errors import Unauthenticated
 
-AUTHENTICATOR = Authenticator({"alice": "token-of-alice", "bob": "token-of-bob"})
+
+@pytest.fixture(scope="module")
+def log_in(tmp_path_factory):
+    with running_edge(edge_config(tmp_path_factory.mktemp("logins") / "data")) as server:
+        server.edge.file_users = FileUsers({"alice": "token-of-alice", "bob": "token-of-bob"})
+        yield lambda header: server.do(server.edge.guard.logins.by_header(header))
 
 
 def basic(text: str) -> str:
@@ -29,8 +35,8 @@ def basic(text: str) -> str:
         ("bearer  token-of-alice ", "alice"),
     ],
 )
-def test_the_token_decides_who_it_is(header: str, user: str) -> None:
-    assert AUTHENTICATOR.authenticate_header(header).user == user
+def test_the_token_decides_who_it_is(log_in, header: str, user: str) -> None:
+    assert log_in(header).user == user
 
 
 @pytest.mark.parametrize(
@@ -51,7 +57,7 @@ def test_the_token_decides_who_it_is(header: str, user: str) -> None:
         "Bearer " + "x" * 5000,
     ],
 )
-def test_anything_else_is_refused(header: str | None) -> None:
+def test_anything_else_is_refused(log_in, header: str | None) -> None:
     with pytest.raises(Unauthenticated) as caught:
-        AUTHENTICATOR.authenticate_header(header)
+        log_in(header)
     assert "token-of" not in str(caught.value)

@@ -18,7 +18,7 @@ from quorepo.cluster.core_service import _refuse, _response, serve_edge
 from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
-from quorepo.rpc.access.auth import Authenticator
+from quorepo.rpc.access.users_file import FileUsers
 from quorepo.rpc.config.proposals_config import ProposalsSection
 from quorepo.rpc.core.core_client import CoreClient, RepositoryDeleted, Reverify
 from quorepo.rpc.core.rejections import MembersTooOld, RequestExpired
@@ -356,7 +356,7 @@ async def test_an_edge_batches_as_its_configuration_says(socket_path: Path, tmp_
     core = ScriptedCore(APPLIED)
     async with (
         serving(core, socket_path),
-        open_edge(config, socket_path, Authenticator({})) as edge,
+        open_edge(config, socket_path, FileUsers({})) as edge,
     ):
         await edge.core.read_index([1], 60.0)
         await asyncio.gather(*(edge.core.propose(1, moving(n), 60.0) for n in range(4)))

@@ -9,11 +9,12 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.edge import edge_config, running_edge
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.certificates import issue_certificate
-from quorepo.rpc.access.auth import Authenticator
-from quorepo.rpc.access.users_file import load_tokens
+from quorepo.rpc.access.rights import Place
+from quorepo.rpc.access.users_file import FileUsers, load_tokens
 from quorepo.rpc.config.node_config import (
     NodeConfig,
     load_config,
@@ -244,12 +245,17 @@ def test_a_node_is_named_like_its_machine(tmp_path: Path, monkeypatch: pytest.Mo
 def test_tokens_may_be_digests_with_a_role(tmp_path: Path) -> None:
     digest = hashlib.sha256(b"secret-of-the-bot").hexdigest()
     path = private(tmp_path / "tokens", f'bot = {{ sha256 = "{digest}", role = "read" }}\n')
-    authenticator = Authenticator(load_tokens(path))
-    bot = authenticator.authenticate("secret-of-the-bot")
-    authenticator.authorize(bot, "read", "a")
-    for action in ("write", "create", "delete", "admin"):
-        with pytest.raises(PermissionDenied, match="has the role 'read'"):
-            authenticator.authorize(bot, action, "a")
+    with running_edge(edge_config(tmp_path / "data")) as server:
+        server.edge.file_users, guard = FileUsers(load_tokens(path)), server.edge.guard
+        bot = server.do(guard.logins.by_header("Bearer secret-of-the-bot"))
+
+        async def require(action):
+            guard.require(bot, action, Place("a"))
+
+        server.do(require("read"))
+        for action in ("write", "create", "delete", "admin"):
+            with pytest.raises(PermissionDenied, match="has the role 'read'"):
+                server.do(require(action))
     for content, expected in [
         (f'a = {{ sha256 = "{digest}" }}\n', "`sha256`, `ssh_keys` or both"),
         (f'a = {{ sha256 = "{digest}", role = "root" }}\n', "of read, write, admin"),

@@ -12,7 +12,7 @@ from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import Api, push_history, serving_api
 
-from quorepo.rpc.access.auth import Authenticator, TokenDigest
+from quorepo.rpc.access.users_file import FileUsers, TokenDigest
 from quorepo.v1 import (
     commit_pb2,
     common_pb2,
@@ -38,7 +38,7 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
             "reader": TokenDigest.of(READER, "read"),
             "writer": TokenDigest.of(WRITER, "write"),
         }
-        api.under_test.edge.authenticator = Authenticator(tokens)
+        api.under_test.edge.file_users = FileUsers(tokens)
         push_history(api, WorkTree(tmp_path_factory.mktemp("hiding") / "work"), PATH)
         for name in (HIDDEN, b"refs/heads/private/one", b"refs/tags/private/v1"):
             api.call(api.refs.UpdateRefs, creation(api, name))

@@ -19,7 +19,7 @@ from support.grpc_api import Api, Refused, serving_api
 from support.raw_http import ZERO, blob_entry, blob_id, commands, pack, packets
 from support.waiting import eventually
 
-from quorepo.rpc.access.auth import Authenticator, TokenDigest
+from quorepo.rpc.access.users_file import FileUsers, TokenDigest
 from quorepo.rpc.grpc.grpc_server import GrpcServer
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import repository_pb2, transfer_pb2, transfer_pb2_grpc
@@ -41,7 +41,7 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
             "admin": TOKEN,
             "reader": TokenDigest.of(READER, "read"),
         }
-        api.under_test.edge.authenticator = Authenticator(tokens)
+        api.under_test.edge.file_users = FileUsers(tokens)
         yield api
 
 

@@ -16,8 +16,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.access.auth import Identity
 from quorepo.rpc.access.refused_logins import ADDRESSES_MAX, LINES_MAX, RefusedLogins
+from quorepo.rpc.access.rights import Identity
 from quorepo.rpc.record import REFS_MAX, Change, current_change
 from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.storage.errors import (

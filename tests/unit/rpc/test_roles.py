@@ -9,7 +9,8 @@ import pytest
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
-from quorepo.rpc.access.auth import Authenticator, Role, TokenDigest
+from quorepo.rpc.access.rights import Role
+from quorepo.rpc.access.users_file import FileUsers, TokenDigest
 from quorepo.v1 import cluster_pb2, common_pb2, repository_pb2
 
 CALLS: list[tuple[str, Callable[[Api, str], Any]]] = [
@@ -44,11 +45,11 @@ RANK = {"read": 0, "write": 1, "admin": 2}
 
 @pytest.fixture(params=["read", "write", "admin"])
 def role(api: Api, request: pytest.FixtureRequest) -> Iterator[Role]:
-    before = api.under_test.edge.authenticator
+    before = api.under_test.edge.file_users
     role: Role = request.param
-    api.under_test.edge.authenticator = Authenticator({"someone": TokenDigest.of(TOKEN, role)})
+    api.under_test.edge.file_users = FileUsers({"someone": TokenDigest.of(TOKEN, role)})
     yield role
-    api.under_test.edge.authenticator = before
+    api.under_test.edge.file_users = before
 
 
 def test_a_role_may_do_its_part(api: Api, role: Role, path: str) -> None:

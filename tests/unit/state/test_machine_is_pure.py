@@ -12,6 +12,7 @@ import quorepo.cluster.state
 FOLDER = Path(quorepo.cluster.state.__file__).parent
 MODULES = [
     *sorted(FOLDER.glob("machine*.py")),
+    FOLDER / "access_schema.py",
     FOLDER / "commands.py",
     FOLDER / "effects.py",
     FOLDER / "export.py",
@@ -31,8 +32,10 @@ IMPORTS = {
 QUOREPO_IMPORTS = {
     "quorepo.cluster.raft.interface",
     "quorepo.cluster.state",
+    "quorepo.cluster.state.access_schema",
     "quorepo.cluster.state.commands",
     "quorepo.cluster.state.effects",
+    "quorepo.cluster.state.machine_access",
     "quorepo.cluster.state.machine_batch",
     "quorepo.cluster.state.machine_level",
     "quorepo.cluster.state.machine_packs",

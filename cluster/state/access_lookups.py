@@ -1,0 +1,182 @@
+"""Reads of the directory's tables for users and their rights (access_schema.py).
+
+Every function returns a list of rows and needs a state that has these tables. The lookups that a
+request makes go by primary keys, so their cost does not depend on the number of users or grants.
+"""
+
+from __future__ import annotations
+
+import json
+from sqlite3 import Connection
+from typing import NamedTuple
+
+__all__ = [
+    "CredentialRow",
+    "GrantRow",
+    "PolicyRow",
+    "UserRow",
+    "credentials_of",
+    "grants_below",
+    "grants_on",
+    "groups",
+    "groups_of",
+    "issuer",
+    "issuers",
+    "paths_of",
+    "policies_on",
+    "revocations",
+    "signing_key",
+    "usable_credentials",
+    "user",
+    "users",
+]
+
+
+class UserRow(NamedTuple):
+    """A row of `users`."""
+
+    name: str
+    disabled: int
+    created_ms: int
+
+
+class CredentialRow(NamedTuple):
+    """A row of `credentials`."""
+
+    digest: bytes
+    user: str
+    kind: str
+    label: str
+    created_ms: int
+    expires_ms: int
+    used_ms: int
+
+
+class GrantRow(NamedTuple):
+    """A row of `grants`."""
+
+    subject: str
+    scope: str
+    role: str
+
+
+class PolicyRow(NamedTuple):
+    """A row of `policies`."""
+
+    scope: str
+    name: str
+    record: bytes
+
+
+def usable_credentials(connection: Connection, kind: str, start: bytes) -> list[CredentialRow]:
+    """The credentials of enabled users whose digest begins with `start`."""
+    rows = connection.execute(
+        "SELECT credentials.* FROM credentials JOIN users ON name = user"
+        " WHERE digest BETWEEN ? AND ? AND kind = ? AND NOT disabled",
+        (start, start.ljust(32, b"\xff"), kind),
+    )
+    return [CredentialRow._make(row) for row in rows]
+
+
+def credentials_of(connection: Connection, name: str) -> list[CredentialRow]:
+    """A user's tokens and keys, the oldest first."""
+    query = "SELECT * FROM credentials WHERE user = ? ORDER BY created_ms, digest"
+    return [CredentialRow._make(row) for row in connection.execute(query, (name,))]
+
+
+def user(connection: Connection, name: str) -> list[UserRow]:
+    """The user of this name."""
+    rows = connection.execute("SELECT * FROM users WHERE name = ?", (name,))
+    return [UserRow._make(row) for row in rows]
+
+
+def users(connection: Connection, group: str, after: str, limit: int) -> list[UserRow]:
+    """A page of a group's members by name; of all users if `group` is empty."""
+    query = "SELECT * FROM users WHERE name > :after ORDER BY name LIMIT :limit"
+    if group:
+        query = (
+            "SELECT users.* FROM group_members JOIN users ON name = user"
+            " WHERE group_name = :group AND user > :after ORDER BY user LIMIT :limit"
+        )
+    rows = connection.execute(query, {"group": group, "after": after, "limit": limit})
+    return [UserRow._make(row) for row in rows]
+
+
+def groups(connection: Connection, after: str, limit: int) -> list[tuple[str, int]]:
+    """A page of groups by name, each with its number of members."""
+    return connection.execute(
+        "SELECT group_name, count(*) FROM group_members WHERE group_name > ?"
+        " GROUP BY group_name ORDER BY group_name LIMIT ?",
+        (after, limit),
+    ).fetchall()
+
+
+def groups_of(connection: Connection, name: str) -> list[str]:
+    """The groups that a user is in."""
+    query = "SELECT group_name FROM group_members WHERE user = ? ORDER BY group_name"
+    return [group for (group,) in connection.execute(query, (name,))]
+
+
+def grants_on(
+    connection: Connection, subjects: tuple[str, ...], scopes: tuple[str, ...]
+) -> list[GrantRow]:
+    """The grants of these subjects on exactly these scopes."""
+    rows = connection.execute(
+        "SELECT subject, scope, role FROM json_each(?) AS a CROSS JOIN json_each(?) AS b"
+        " CROSS JOIN grants ON subject = a.value AND scope = b.value",
+        (json.dumps(subjects), json.dumps(scopes)),
+    )
+    return [GrantRow._make(row) for row in rows]
+
+
+def grants_below(
+    connection: Connection, path: str, subject: str, after: tuple[str, str], limit: int
+) -> list[tuple[GrantRow, str]]:
+    """A page of the grants on `path` and below it, by (subject, scope), each with its path."""
+    start = path.removeprefix("/") if path.endswith("/") else None
+    rows = connection.execute(
+        "SELECT subject, scope, role, coalesce(path, scope) AS shown"
+        " FROM grants LEFT JOIN paths ON repository_id = scope"
+        " WHERE (subject, scope) > (?, ?) AND subject <= ?"
+        " AND (shown = ? OR substr(shown, 1, length(?)) = ?) ORDER BY subject, scope LIMIT ?",
+        (*max(after, (subject, "")), subject or "\x7f", path, start, start, limit),
+    )
+    return [(GrantRow._make(row[:3]), row[3]) for row in rows]
+
+
+def paths_of(connection: Connection, repository_id: str) -> list[str]:
+    """The path that a repository has now."""
+    query = "SELECT path FROM paths WHERE repository_id = ?"
+    return [path for (path,) in connection.execute(query, (repository_id,))]
+
+
+def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> list[PolicyRow]:
+    """The rules or callbacks on exactly these scopes."""
+    rows = connection.execute(
+        "SELECT scope, name, record FROM json_each(?) CROSS JOIN policies"
+        " ON kind = ? AND scope = value",
+        (json.dumps(scopes), kind),
+    )
+    return [PolicyRow._make(row) for row in rows]
+
+
+def issuer(connection: Connection, name: str) -> list[bytes]:
+    """The record of the issuer of this name."""
+    query = "SELECT record FROM issuers WHERE name = ?"
+    return [record for (record,) in connection.execute(query, (name,))]
+
+
+def issuers(connection: Connection) -> list[bytes]:
+    """The records of all issuers, by name."""
+    return [record for (record,) in connection.execute("SELECT record FROM issuers ORDER BY name")]
+
+
+def revocations(connection: Connection, name: str, sub: str) -> list[int]:
+    """The times at which an issuer's tokens for `sub` were revoked."""
+    query = "SELECT revoked_ms FROM revocations WHERE issuer = ? AND sub IN ('', ?)"
+    return [revoked_ms for (revoked_ms,) in connection.execute(query, (name, sub))]
+
+
+def signing_key(connection: Connection) -> list[bytes]:
+    """The cluster's key for tokens and bundle URLs."""
+    return [key for (key,) in connection.execute("SELECT key FROM signing_key")]

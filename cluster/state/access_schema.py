@@ -1,0 +1,93 @@
+"""The directory's tables for users and their rights: state format 3. Pure, see machine.py.
+
+The first `ChangeAccess` entry adds them. So every replica migrates at the same index, and only
+after all members know level 5; until then a snapshot can go to a program that knows only format 2.
+
+A scope is `/`, a path with a slash at its end, or a repository id.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+
+__all__ = ["ACCESS_FORMAT", "ID_BYTES", "add_access_tables", "has_access_tables"]
+
+ACCESS_FORMAT = 3
+ID_BYTES = 8  # the start of a credential's digest names it among the credentials of its user
+
+# Single statements, because `executescript` would commit the batch that is being applied.
+_STATEMENTS = (
+    """CREATE TABLE users (
+        name        TEXT PRIMARY KEY,
+        disabled    INTEGER NOT NULL,
+        created_ms  INTEGER NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE credentials (
+        digest      BLOB PRIMARY KEY,   -- SHA-256 of the token or the public key
+        user        TEXT NOT NULL,
+        kind        TEXT NOT NULL,      -- token, key
+        label       TEXT NOT NULL,
+        created_ms  INTEGER NOT NULL,
+        expires_ms  INTEGER NOT NULL,   -- 0: never
+        used_ms     INTEGER NOT NULL    -- a moment on the day of the last use; 0: never
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX credentials_by_user ON credentials (user, digest)",
+    """CREATE TABLE group_members (
+        user        TEXT NOT NULL,
+        group_name  TEXT NOT NULL,      -- with its @
+        PRIMARY KEY (user, group_name)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX group_members_by_group ON group_members (group_name, user)",
+    """CREATE TABLE grants (
+        subject  TEXT NOT NULL,         -- a user, @group or @anyone
+        scope    TEXT NOT NULL,
+        role     TEXT NOT NULL,
+        PRIMARY KEY (subject, scope)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX grants_by_scope ON grants (scope, subject)",
+    """CREATE TABLE policies (
+        kind    TEXT NOT NULL,          -- rule, callback
+        scope   TEXT NOT NULL,
+        name    TEXT NOT NULL,          -- a rule's ref pattern
+        record  BLOB NOT NULL,          -- a serialized quorepo.v1.Rule or Callback
+        PRIMARY KEY (kind, scope, name)
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE issuers (
+        name    TEXT PRIMARY KEY,
+        record  BLOB NOT NULL           -- a serialized quorepo.v1.Issuer
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE revocations (       -- outlive their issuer, which may be added again
+        issuer      TEXT NOT NULL,
+        sub         TEXT NOT NULL,      -- empty: all
+        revoked_ms  INTEGER NOT NULL,
+        PRIMARY KEY (issuer, sub)
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE signing_key (
+        singleton  INTEGER PRIMARY KEY CHECK (singleton = 1),
+        key        BLOB NOT NULL
+    ) STRICT""",
+    """CREATE TABLE access_history (
+        log_index   INTEGER PRIMARY KEY,
+        time_ms     INTEGER NOT NULL,
+        actor       TEXT NOT NULL,
+        request_id  BLOB NOT NULL,
+        action      TEXT NOT NULL,
+        subject     TEXT NOT NULL,      -- the user, group, issuer or ref pattern that changed
+        scope       TEXT NOT NULL,      -- empty: the change has none
+        path        TEXT NOT NULL,      -- the scope as people named it then
+        detail      TEXT NOT NULL
+    ) STRICT""",
+    f"PRAGMA user_version={ACCESS_FORMAT}",
+)
+
+
+def has_access_tables(connection: sqlite3.Connection) -> bool:
+    """Whether this state has applied a `ChangeAccess`."""
+    return bool(connection.execute("PRAGMA user_version").fetchone()[0] >= ACCESS_FORMAT)
+
+
+def add_access_tables(connection: sqlite3.Connection) -> None:
+    """Migrates a state of format 2, in the caller's transaction."""
+    if not has_access_tables(connection):
+        for statement in _STATEMENTS:
+            connection.execute(statement)

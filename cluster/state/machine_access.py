@@ -1,0 +1,257 @@
+"""The machine's command on users and their rights. Pure, see machine.py.
+
+The edge decides whether the caller may make a change. Apply checks only what could have changed
+since: that the user or the repository still exists, and that a name is still free.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any
+
+from quorepo.cluster.state.access_schema import ID_BYTES, add_access_tables, has_access_tables
+from quorepo.cluster.state.commands import rejection
+from quorepo.cluster.state.effects import Applied, Context
+from quorepo.internal.v1 import access_pb2, log_pb2
+from quorepo.storage.errors import FatalError
+
+__all__ = ["change_access", "end_grants", "note_rename"]
+
+
+def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied:
+    """Makes one change and records it in the history."""
+    kind = command.WhichOneof("kind")
+    if kind is None:
+        raise FatalError("log entry has a change of access of no known kind")
+    add_access_tables(context.connection)
+    return _KINDS[kind](context, getattr(command, kind))
+
+
+def end_grants(context: Context, repository_id: str) -> None:
+    """Removes the grants on a deleted repository. Its rules stay, in case it is undeleted."""
+    if has_access_tables(context.connection):
+        _write(context, "DELETE FROM grants WHERE scope = ?", repository_id)
+
+
+def note_rename(context: Context, command: log_pb2.RenamePath) -> None:
+    """Records a rename, because other grants and rules hold at the new path."""
+    if has_access_tables(context.connection):
+        _done(context, "rename", "", command.repository_id, f"from {command.path}")
+
+
+def _add_user(context: Context, command: access_pb2.AddUser) -> Applied:
+    name = command.token.user
+    if _has_user(context, name):
+        return _exists(f"user {name!a} exists already")
+    if _has_issuer(context, name):  # the actor `NAME:x` would stand for both
+        return _exists(f"an issuer has the name {name!a}")
+    if not _store(context, command.token):
+        return _exists("this token is registered already")
+    _write(context, "INSERT INTO users VALUES (?, 0, ?)", name, context.time_ms)
+    if command.role:
+        _write(context, "INSERT INTO grants VALUES (?, '/', ?)", name, command.role)
+    scope = "/" if command.role else ""
+    return _done(context, "user add", name, scope, command.role, command.token)
+
+
+def _disable_user(context: Context, command: access_pb2.DisableUser) -> Applied:
+    name = command.user
+    if not _write(context, "UPDATE users SET disabled = ? WHERE name = ?", command.disabled, name):
+        return _no_user(name)
+    return _done(context, "user disable" if command.disabled else "user enable", name)
+
+
+def _remove_user(context: Context, command: access_pb2.RemoveUser) -> Applied:
+    if not _write(context, "DELETE FROM users WHERE name = ?", command.user):
+        return _no_user(command.user)
+    _write(context, "DELETE FROM credentials WHERE user = ?", command.user)
+    _write(context, "DELETE FROM group_members WHERE user = ?", command.user)
+    _write(context, "DELETE FROM grants WHERE subject = ?", command.user)
+    return _done(context, "user remove", command.user)
+
+
+def _add_credential(context: Context, command: access_pb2.AddCredential) -> Applied:
+    if not _has_user(context, command.user):
+        return _no_user(command.user)
+    if not _store(context, command):
+        return _exists(f"this {command.kind} is registered already")
+    named = command.digest[:ID_BYTES].hex()
+    return _done(context, f"{command.kind} add", command.user, "", named, command)
+
+
+def _store(context: Context, credential: access_pb2.AddCredential) -> bool:
+    return _write(
+        context,
+        "INSERT OR IGNORE INTO credentials VALUES (?, ?, ?, ?, ?, ?, 0)",
+        *(credential.digest, credential.user, credential.kind, credential.label),
+        *(context.time_ms, credential.expires_ms),
+    )
+
+
+def _remove_credential(context: Context, command: access_pb2.RemoveCredential) -> Applied:
+    if not _write(
+        context,
+        "DELETE FROM credentials WHERE user = ? AND kind = ? AND substr(digest, 1, ?) = ?",
+        *(command.user, command.kind, ID_BYTES, command.id),
+    ):
+        return _missing(f"user {command.user!a} has no {command.kind} {command.id.hex()}")
+    return _done(context, f"{command.kind} remove", command.user, "", command.id.hex())
+
+
+def _note_use(context: Context, command: access_pb2.NoteUse) -> Applied:
+    context.connection.executemany(
+        "UPDATE credentials SET used_ms = ? WHERE digest = ?",
+        [(context.time_ms, digest) for digest in command.digests],
+    )
+    return _result(context)
+
+
+def _set_group_member(context: Context, command: access_pb2.SetGroupMember) -> Applied:
+    user, group = command.user, command.group
+    if not _has_user(context, user):
+        return _no_user(user)
+    if command.is_member:
+        _write(context, "INSERT OR IGNORE INTO group_members VALUES (?, ?)", user, group)
+        return _done(context, "group add", user, "", group)
+    if _write(context, "DELETE FROM group_members WHERE user = ? AND group_name = ?", user, group):
+        return _done(context, "group remove", user, "", group)
+    return _missing(f"user {user!a} is not in the group {group!a}")
+
+
+def _set_grant(context: Context, command: access_pb2.SetGrant) -> Applied:
+    subject, scope = command.subject, command.scope
+    path = _path(context, scope)
+    if not path:
+        return _missing("the repository was deleted")
+    if not command.role:
+        if _write(context, "DELETE FROM grants WHERE subject = ? AND scope = ?", subject, scope):
+            return _done(context, "revoke", subject, scope)
+        return _missing(f"{subject!a} has no grant on exactly {path!a}")
+    if not subject.startswith("@") and not _has_user(context, subject):
+        return _no_user(subject)
+    _write(context, "INSERT OR REPLACE INTO grants VALUES (?, ?, ?)", subject, scope, command.role)
+    return _done(context, "grant", subject, scope, command.role)
+
+
+def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
+    path = _path(context, command.scope)
+    if not path:
+        return _missing("the repository was deleted")
+    key = (command.kind, command.scope, command.name)
+    if command.record:
+        _write(context, "INSERT OR REPLACE INTO policies VALUES (?, ?, ?, ?)", *key, command.record)
+        return _done(context, f"{command.kind} set", command.name, command.scope, command.summary)
+    if _write(context, "DELETE FROM policies WHERE kind = ? AND scope = ? AND name = ?", *key):
+        return _done(context, f"{command.kind} remove", command.name, command.scope)
+    named = f" for {command.name!a}" if command.name else ""
+    return _missing(f"there is no {command.kind}{named} on exactly {path!a}")
+
+
+def _set_issuer(context: Context, command: access_pb2.SetIssuer) -> Applied:
+    name = command.name
+    if not command.record:
+        if _write(context, "DELETE FROM issuers WHERE name = ?", name):
+            return _done(context, "issuer remove", name)
+        return _missing(f"issuer {name!a} does not exist")
+    if _has_user(context, name):
+        return _exists(f"a user has the name {name!a}")
+    if _has_issuer(context, name) and not command.replace:
+        return _exists(f"issuer {name!a} exists already")
+    _write(context, "INSERT OR REPLACE INTO issuers VALUES (?, ?)", name, command.record)
+    return _done(context, "issuer add", name, "", command.summary)
+
+
+def _revoke_issued(context: Context, command: access_pb2.RevokeIssued) -> Applied:
+    if not _has_issuer(context, command.issuer):
+        return _missing(f"issuer {command.issuer!a} does not exist")
+    if not command.sub:  # this row covers them all
+        _write(context, "DELETE FROM revocations WHERE issuer = ?", command.issuer)
+    _write(
+        context,
+        "INSERT OR REPLACE INTO revocations VALUES (?, ?, ?)",
+        *(command.issuer, command.sub, context.time_ms),
+    )
+    return _done(context, "issuer revoke", command.issuer, "", command.sub)
+
+
+def _set_signing_key(context: Context, command: access_pb2.SetSigningKey) -> Applied:
+    if command.replace:
+        _write(context, "INSERT OR REPLACE INTO signing_key VALUES (1, ?)", command.key)
+        return _done(context, "signing key rotate", "")
+    _write(context, "INSERT OR IGNORE INTO signing_key VALUES (1, ?)", command.key)
+    return _result(context)
+
+
+_KINDS: Mapping[str, Callable[[Context, Any], Applied]] = {
+    "add_user": _add_user,
+    "disable_user": _disable_user,
+    "remove_user": _remove_user,
+    "add_credential": _add_credential,
+    "remove_credential": _remove_credential,
+    "note_use": _note_use,
+    "set_group_member": _set_group_member,
+    "set_grant": _set_grant,
+    "set_policy": _set_policy,
+    "set_issuer": _set_issuer,
+    "revoke_issued": _revoke_issued,
+    "set_signing_key": _set_signing_key,
+}
+
+
+def _write(context: Context, statement: str, *values: object) -> bool:
+    """Returns whether the statement changed a row."""
+    return context.connection.execute(statement, values).rowcount > 0
+
+
+def _has_user(context: Context, name: str) -> bool:
+    query = "SELECT 1 FROM users WHERE name = ?"
+    return context.connection.execute(query, (name,)).fetchone() is not None
+
+
+def _has_issuer(context: Context, name: str) -> bool:
+    query = "SELECT 1 FROM issuers WHERE name = ?"
+    return context.connection.execute(query, (name,)).fetchone() is not None
+
+
+def _path(context: Context, scope: str) -> str:
+    """The scope as people name it; empty for a repository that has no path."""
+    if scope.endswith("/"):
+        return scope
+    query = "SELECT min(path) FROM paths WHERE repository_id = ?"
+    return context.connection.execute(query, (scope,)).fetchone()[0] or ""
+
+
+def _done(
+    context: Context,
+    action: str,
+    subject: str,
+    scope: str = "",
+    detail: str = "",
+    added: access_pb2.AddCredential | None = None,
+) -> Applied:
+    _write(
+        context,
+        "INSERT INTO access_history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        *(context.log_index, context.time_ms, context.actor, context.request_id),
+        *(action, subject, scope, _path(context, scope), detail),
+    )
+    return _result(context, added)
+
+
+def _result(context: Context, added: access_pb2.AddCredential | None = None) -> Applied:
+    result = access_pb2.AccessResult(log_index=context.log_index)
+    if added is not None:
+        result.digest, result.expires_ms = added.digest, added.expires_ms
+    return Applied(log_pb2.Result(access=result))
+
+
+def _no_user(name: str) -> Applied:
+    return _missing(f"user {name!a} does not exist")
+
+
+def _missing(message: str) -> Applied:
+    return Applied(rejection(log_pb2.REJECTION_REASON_ACCESS_NOT_FOUND, message))
+
+
+def _exists(message: str) -> Applied:
+    return Applied(rejection(log_pb2.REJECTION_REASON_ACCESS_EXISTS, message))

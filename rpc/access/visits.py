@@ -1,0 +1,108 @@
+"""One request or connection of one caller: what it was allowed, and its end when that is revoked.
+
+Every protocol serves a request inside a `Visit`. The read path tells the visit which repository a
+path turned out to name, and the write path tells it before it makes a command. Must not know any
+protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Self
+
+from quorepo.rpc.access.rights import Action, Identity, Place
+from quorepo.storage.errors import QuorepoError
+
+if TYPE_CHECKING:
+    from quorepo.rpc.access.guard import Guard
+
+__all__ = ["Visit", "current_visit", "opened", "user_served"]
+
+_current: contextvars.ContextVar[Visit | None] = contextvars.ContextVar("visit", default=None)
+
+
+def current_visit() -> Visit | None:
+    """The visit that the running task works for; None for the node's own work."""
+    return _current.get()
+
+
+def user_served() -> str:
+    """The actor of the current visit; empty if there is none."""
+    visit = _current.get()
+    return "" if visit is None else visit.identity.user
+
+
+def opened(path: str, repository_id: str) -> None:
+    """The running task is about to use this repository. Raises what `Guard.require` raises.
+
+    A rename may have put another repository at the path since the caller was authorized.
+    """
+    visit = _current.get()
+    if visit is not None and path in visit.allowed:
+        for action, judged_id in visit.allowed[path].items():
+            if judged_id != repository_id:
+                visit.require(action, Place(path, repository_id))
+                visit.allowed[path][action] = repository_id
+
+
+class Visit:
+    """A context manager. When the visit is ended, its block raises the reason."""
+
+    __slots__ = (
+        *("_close", "_guard", "_proposes", "_reset", "_task"),
+        *("allowed", "ended_by", "identity"),
+    )
+
+    def __init__(
+        self, guard: Guard, identity: Identity, close: Callable[[], None] | None = None
+    ) -> None:
+        """`close` ends a connection, which has no block; add such a visit to `guard.visits`."""
+        self._guard = guard
+        self._close = close
+        self._task: asyncio.Task[Any] | None = None
+        self._proposes = False
+        self.identity = identity
+        # What grants or a signed token allowed: by path and action, the repository that was judged.
+        self.allowed: dict[str, dict[Action, str]] = {}
+        self.ended_by: QuorepoError | None = None
+
+    def __enter__(self) -> Self:
+        self._task = asyncio.current_task()
+        self._reset = _current.set(self)
+        self._guard.visits.add(self)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
+        self._guard.visits.discard(self)
+        _current.reset(self._reset)
+        if self.ended_by is not None and self._task is not None:
+            only_we_cancelled = self._task.uncancel() == 0
+            if only_we_cancelled and kind is asyncio.CancelledError:
+                raise self.ended_by from None
+
+    def require(self, action: Action, place: Place) -> None:
+        """Judges credential and right anew. Raises what `Guard.require` and `Logins` raise."""
+        self.identity = self._guard.logins.again(self.identity)
+        self._guard.require(self.identity, action, place)
+
+    def about_to_propose(self) -> None:
+        """From now on the visit is not interrupted: a refusal would claim that nothing happened.
+
+        Raises the reason of its end, if the caller was told that already.
+        """
+        if self.ended_by is not None:
+            raise self.ended_by
+        self._proposes = True
+
+    def end(self, reason: QuorepoError) -> bool:
+        """Interrupts the request or closes the connection. Returns whether it did."""
+        if self._proposes or self.ended_by is not None:
+            return False
+        self.ended_by = reason
+        if self._close is not None:
+            self._close()
+        elif self._task is not None:
+            self._task.cancel()
+        return True

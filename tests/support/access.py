@@ -1,0 +1,59 @@
+"""Users, grants and repositories on an edge under test, made through its API by the admin."""
+
+from __future__ import annotations
+
+import uuid
+
+from quorepo.v1 import access_pb2, repository_pb2, user_pb2
+from support.edge import TOKEN
+from support.grpc_api import Api, Refused
+
+__all__ = ["add_user", "create", "grant", "mint", "outcome", "reading", "revoke", "unique"]
+
+
+def unique(start: str) -> str:
+    return f"{start}-{uuid.uuid4().hex[:8]}"
+
+
+def add_user(api: Api, role: str = "", path: str = "/") -> user_pb2.NewCredential:
+    """A new user (`.user`, `.token`, `.id`), with a grant if a role is given."""
+    made = api.call(api.users.AddUser, user_pb2.AddUserRequest(user=unique("user")))
+    if role:
+        grant(api, made.user, role, path)
+    return made
+
+
+def grant(api: Api, subject: str, role: str, path: str, token: str = TOKEN) -> None:
+    request = access_pb2.SetGrantRequest(subject=subject, role=f"ROLE_{role.upper()}", path=path)
+    api.call(api.access.SetGrant, request, token)
+
+
+def revoke(api: Api, subject: str, path: str, token: str = TOKEN) -> None:
+    request = access_pb2.RevokeGrantRequest(subject=subject, path=path)
+    api.call(api.access.RevokeGrant, request, token)
+
+
+def mint(api: Api, path: str, token: str = TOKEN, **options) -> str:
+    request = access_pb2.MintTokenRequest(path=path, options=options)
+    return api.call(api.access.MintToken, request, token).token
+
+
+def create(api: Api, path: str, token: str = TOKEN) -> str:
+    """Gives the id of the new repository."""
+    request = repository_pb2.CreateRepositoryRequest(path=path)
+    return api.call(api.repositories.CreateRepository, request, token).repository.repository_id
+
+
+def outcome(function, *arguments, **named) -> str:
+    """OK, or the code of the refusal."""
+    try:
+        function(*arguments, **named)
+    except Refused as refused:
+        return refused.code
+    return "OK"
+
+
+def reading(api: Api, path: str, token: str) -> str:
+    """The outcome of a small read."""
+    request = repository_pb2.GetRepositoryRequest(path=path)
+    return outcome(api.call, api.repositories.GetRepository, request, token)
