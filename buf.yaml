@@ -37,9 +37,11 @@ lint:
       - protos/quorepo/internal
       - protos/quorepo/v1/access.proto
       - protos/quorepo/v1/cluster.proto
+      - protos/quorepo/v1/rule.proto
       - protos/quorepo/v1/user.proto
     RPC_REQUEST_RESPONSE_UNIQUE:
       - protos/quorepo/internal
       - protos/quorepo/v1/access.proto
       - protos/quorepo/v1/cluster.proto
+      - protos/quorepo/v1/rule.proto
       - protos/quorepo/v1/user.proto

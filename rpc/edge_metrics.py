@@ -164,6 +164,12 @@ class EdgeMetrics:
         )
 
     def _declare_access(self) -> None:
+        self.rule_refusals = Counter(
+            "quorepo_rule_refusals",
+            "Ref changes that a rule or a token's claim refused, by the check that failed.",
+            ["check"],
+            registry=self.registry,
+        )
         self.access_refusals = Counter(
             "quorepo_access_refusals",
             "Requests of known callers that lacked a right, by the action that they wanted.",

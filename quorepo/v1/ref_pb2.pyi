@@ -60,6 +60,8 @@ class _RefUpdateStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RefUp
     """actual_old_oid is not the expected value"""
     REF_UPDATE_STATUS_NAME_CONFLICT: _RefUpdateStatus.ValueType  # 3
     """`a` against `a/b`: conflicting_name"""
+    REF_UPDATE_STATUS_REFUSED: _RefUpdateStatus.ValueType  # 4
+    """the caller may not make this change: refusal"""
 
 class RefUpdateStatus(_RefUpdateStatus, metaclass=_RefUpdateStatusEnumTypeWrapper): ...
 
@@ -69,6 +71,8 @@ REF_UPDATE_STATUS_STALE: RefUpdateStatus.ValueType  # 2
 """actual_old_oid is not the expected value"""
 REF_UPDATE_STATUS_NAME_CONFLICT: RefUpdateStatus.ValueType  # 3
 """`a` against `a/b`: conflicting_name"""
+REF_UPDATE_STATUS_REFUSED: RefUpdateStatus.ValueType  # 4
+"""the caller may not make this change: refusal"""
 Global___RefUpdateStatus: _TypeAlias = RefUpdateStatus  # noqa: Y015
 
 @_typing.final
@@ -306,12 +310,15 @@ class RefUpdateResult(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     ACTUAL_OLD_OID_FIELD_NUMBER: _builtins.int
     CONFLICTING_NAME_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     status: Global___RefUpdateStatus.ValueType
     actual_old_oid: _builtins.str
     """with STALE; empty: it does not exist"""
     conflicting_name: _builtins.bytes
     """with NAME_CONFLICT; left out where thousands of long ones would not fit"""
+    refusal: _builtins.str
+    """with REFUSED: the reason, for people; left out likewise"""
     def __init__(
         self,
         *,
@@ -319,10 +326,11 @@ class RefUpdateResult(_message.Message):
         status: Global___RefUpdateStatus.ValueType = ...,
         actual_old_oid: _builtins.str = ...,
         conflicting_name: _builtins.bytes = ...,
+        refusal: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actual_old_oid", b"actual_old_oid", "conflicting_name", b"conflicting_name", "name", b"name", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actual_old_oid", b"actual_old_oid", "conflicting_name", b"conflicting_name", "name", b"name", "refusal", b"refusal", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

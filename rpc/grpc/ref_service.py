@@ -72,9 +72,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
         self._edge = edge
         self._history = history
-        self._transactions = Transactions(
-            edge.core, edge.reads, edge.repositories, Room.of(edge.config)
-        )
+        self._transactions = Transactions(edge)
         self._updates = RefUpdates(edge, self._transactions)
 
     async def ListRefs(

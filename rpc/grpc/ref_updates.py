@@ -29,6 +29,7 @@ from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.record import Change, current_change
 from quorepo.rpc.shared_rounds import Rounds
+from quorepo.rpc.writes.gate import REFUSED_BEFORE
 from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.rpc.writes.ref_parts import Room
 from quorepo.rpc.writes.transactions import Target, Transactions, Verified
@@ -289,6 +290,7 @@ class RefUpdates:
         if response.ByteSize() > ANSWER_BYTES_MAX:
             for told in response.results:
                 told.ClearField("conflicting_name")
+                told.ClearField("refusal")
         return response
 
 
@@ -380,15 +382,18 @@ _STATUSES = {
     log_pb2.REF_STATUS_OK: ref_pb2.REF_UPDATE_STATUS_OK,
     log_pb2.REF_STATUS_STALE: ref_pb2.REF_UPDATE_STATUS_STALE,
     log_pb2.REF_STATUS_NAME_CONFLICT: ref_pb2.REF_UPDATE_STATUS_NAME_CONFLICT,
+    log_pb2.REF_STATUS_REFUSED: ref_pb2.REF_UPDATE_STATUS_REFUSED,
 }
 
 
 def _result_message(result: log_pb2.RefResult) -> ref_pb2.RefUpdateResult:
+    is_refused = result.status == log_pb2.REF_STATUS_REFUSED
     return ref_pb2.RefUpdateResult(
         name=result.name,
         status=_STATUSES.get(result.status, ref_pb2.REF_UPDATE_STATUS_UNSPECIFIED),
         actual_old_oid=result.actual_old_oid.hex(),
         conflicting_name=result.conflicting_name,
+        refusal=(result.refusal or REFUSED_BEFORE) if is_refused else "",
     )
 
 

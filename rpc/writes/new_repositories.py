@@ -84,7 +84,7 @@ class NewRepositories:
         self._edge = edge
         self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
         self._room = Room.of(edge.config)
-        self._transactions = Transactions(edge.core, edge.reads, edge.repositories, self._room)
+        self._transactions = Transactions(edge)
         self._unfinished = Unfinished(edge, self._transactions, self._storage)
 
     def close(self) -> None:
@@ -192,7 +192,8 @@ class NewRepositories:
                 self._edge.spawn(self._unfinished.drop(place, origin), f"drop {place.path}")
             raise
         tell(self.COMMITTING)
-        work = self._commit(path, Series(place), verified, parts, content, origin, verifier)
+        series = Series(place, final_path=path)
+        work = self._commit(path, series, verified, parts, content, origin, verifier)
         return await self._edge.finish(work, f"new repository {path}")
 
     async def _commit(

@@ -17,10 +17,11 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.access_changes import make_creator_admin
+from quorepo.rpc.access.ref_rules import rules_for
 from quorepo.rpc.access.rights import Identity, Place
 from quorepo.rpc.core.core_batches import beside_the_log
 from quorepo.rpc.core.rejections import RequestExpired
@@ -33,7 +34,7 @@ from quorepo.rpc.writes.push_checks import ATOMIC_FAILURE, early_refusals
 from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.rpc.writes.push_outcome import Outcome, is_fault
 from quorepo.rpc.writes.push_parts import PushParts
-from quorepo.rpc.writes.ref_parts import Room
+from quorepo.rpc.writes.rule_checks import RefsRefused, RuleChecks
 from quorepo.rpc.writes.transactions import Series, Target, Transactions, Verified
 from quorepo.rpc.writes.uploads import Incoming, Upload
 from quorepo.rpc.writes.verification import Verifier
@@ -149,9 +150,7 @@ class _Push:
         self._error: QuorepoError | None = None  # that ended the push, though not its answer
         self._record = current_change() or Change("push", "", "")
         self._record.path = path
-        self._transactions = Transactions(
-            edge.core, edge.reads, edge.repositories, Room.of(edge.config)
-        )
+        self._transactions = Transactions(edge)
 
     async def run(self) -> None:
         result = "cancelled"
@@ -249,11 +248,14 @@ class _Push:
                     await self._edge.reads.in_thread(lambda: self._refuse_early(target))
                 else:
                     self._refuse_early(target)
+                await self._refuse_by_rules(target)
             if self._outcome.open():
                 if target.view is None:
                     await self._edge.guard.authorize("create", self._path)
                 with self._edge.push_slots.take():
                     await self._receive_and_commit(target)
+        except RefsRefused as error:
+            self._refuse(error.reasons)
         except RequestExpired as error:
             self._error = error if self._may_be_repeated else Unavailable(_CLOCK_OFF)
             if self._may_be_repeated:
@@ -300,6 +302,23 @@ class _Push:
             # Only deletions of refs that do not exist: nothing to create for.
             self._outcome.settle(Ok())
 
+    async def _refuse_by_rules(self, target: Target, push_bytes: int = 0) -> None:
+        """Saves the work on a pack that the gate would refuse without reading it."""
+        place = Place(self._path, "" if target.view is None else target.view.repository_id)
+        if rules := rules_for(self._edge.guard, self._identity, place):
+            changes = [self._changes[i] for i in self._outcome.open()]
+            refused = await self._edge.reads.in_thread(
+                lambda: RuleChecks(self._edge, rules, changes).without_objects(push_bytes)
+            )
+            self._refuse(refused)
+
+    def _refuse(self, reasons: Mapping[bytes, str]) -> None:
+        for position in self._outcome.open():
+            if reason := reasons.get(self._changes[position].name):
+                self._outcome.statuses[position] = Ng(reason)
+        if reasons and self._capabilities.atomic:
+            self._outcome.settle(Ng(ATOMIC_FAILURE))
+
     async def _receive_and_commit(self, target: Target) -> None:
         changes = [self._changes[i] for i in self._outcome.open()]
         # No keepalives before the request was read to its end: HTTP/1.1 has no answer before that.
@@ -310,14 +329,14 @@ class _Push:
             async with Upload(self._edge.reads.layout(_group(target)), self._edge.disk) as upload:
                 with self._edge.metrics.phase("receive"):
                     await upload.receive(self._incoming, self._edge.config.limits.push_bytes_max)
+                await self._refuse_by_rules(target, upload.size_bytes)
+                if not self._outcome.open():
+                    return
                 async with alive:
                     refused: dict[bytes, str] | None = None if self._capabilities.atomic else {}
                     with self._edge.metrics.phase("verify"):
                         verified = await verifier.verify_upload(target, upload.path, refused)
-                    reasons = refused or {}
-                    for position in self._outcome.open():
-                        if reason := reasons.get(self._changes[position].name):
-                            self._outcome.statuses[position] = Ng(reason)
+                    self._refuse(refused or {})
                     await self._commit(verified, verifier, say)
         else:
             async with contextlib.nullcontext() if self._expects_pack else alive:

@@ -16,6 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.writes.gate import REFUSED_BEFORE
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.push_outcome import Outcome
@@ -42,7 +43,6 @@ from quorepo.storage.objectformat import ObjectFormat
 
 __all__ = ["PushParts"]
 
-_REFUSED_BEFORE = "refused when this request was first made"
 _NOT_TRIED = "not tried, because the outcome of refs before it is not known; push again"
 _GONE = "its repository was deleted after the first refs of this push were set"
 _OF_PACKS = (CorruptPack, InvalidArgument, LimitExceeded, StorageFull)
@@ -107,7 +107,7 @@ class PushParts:
         # What never got as far as the log was refused, and still is.
         order = in_order(self._changes) if more else []
         behind = order.index(names[last]) if more else 0
-        self._refuse(order[:behind] if more else range(len(self._changes)), _REFUSED_BEFORE)
+        self._refuse(order[:behind] if more else range(len(self._changes)), REFUSED_BEFORE)
         if target.view is not None or not self._outcome.open():
             return target
         # Deleted since; or made a moment ago, by the same push on its way through another node.

@@ -29,7 +29,6 @@ from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.giving_way import GivingWay
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import Change
-from quorepo.rpc.writes.ref_parts import Room
 from quorepo.rpc.writes.transactions import Target, Transactions, Verified
 from quorepo.rpc.writes.turns import Turns
 from quorepo.storage.errors import LimitExceeded, Unavailable
@@ -122,9 +121,7 @@ class Operations:
 
     def __init__(self, edge: EdgeContext) -> None:
         self._edge = edge
-        self._transactions = Transactions(
-            edge.core, edge.reads, edge.repositories, Room.of(edge.config)
-        )
+        self._transactions = Transactions(edge)
         api = edge.config.api
         self._turns = Turns(api.branch_turn_s, api.branch_writers_max)
         self._giving_way = GivingWay(edge.reads)

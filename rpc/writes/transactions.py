@@ -8,20 +8,23 @@ necessary again.
 from __future__ import annotations
 
 import dataclasses
+import itertools
 import json
+import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.core.core_client import (
     PROPOSE_TIMEOUT_S,
-    Core,
     RepositoryDeleted,
     Reverify,
     check_result,
 )
-from quorepo.rpc.reads.reads import GROUP_STORAGE, Reads
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.record import REFS_MAX, current_change
+from quorepo.rpc.writes.gate import REFUSED_BEFORE, Gate, Proposal, Verdict
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import (
     ATOMIC_FAILURE,
@@ -30,7 +33,7 @@ from quorepo.rpc.writes.push_checks import (
     stale_reason,
 )
 from quorepo.rpc.writes.ref_parts import Room
-from quorepo.rpc.writes.repository_paths import Repositories, object_format_message
+from quorepo.rpc.writes.repository_paths import object_format_message
 from quorepo.rpc.writes.reservations import Reservation
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
@@ -80,6 +83,7 @@ class Series:
     # One of them set a ref: the repository is there and has the packs, and the others go to it or
     # nowhere.
     is_begun: bool = False
+    final_path: str = ""  # of an import: the path whose rights and rules count
 
 
 Verify = Callable[[Target], Awaitable[Verified]]
@@ -88,11 +92,12 @@ Verify = Callable[[Target], Awaitable[Verified]]
 class Transactions:
     """Proposes ref changes until they have a certain result, or none can be had."""
 
-    def __init__(self, core: Core, reads: Reads, repositories: Repositories, room: Room) -> None:
-        self._core = core
-        self._reads = reads
-        self._reservations = repositories.reservations
-        self._room = room
+    def __init__(self, edge: EdgeContext) -> None:
+        self._core = edge.core
+        self._reads = edge.reads
+        self._reservations = edge.repositories.reservations
+        self._room = Room.of(edge.config)
+        self._gate = Gate(edge)
 
     @staticmethod
     def steps(origin: Origin) -> list[Origin]:
@@ -177,7 +182,7 @@ class Transactions:
             LimitExceeded: too many changes for one log entry, whoever asks.
             NotFound: the repository was deleted in between.
             AlreadyExists: `must_create`, and another request has made it.
-            Unavailable: certainly not applied.
+            Unavailable, and what `Gate.judge` raises: certainly not applied.
             OutcomeUnknown: it may be applied, now or later.
         """
         self._room.check_count(len(changes), "ref changes in one transaction")
@@ -186,8 +191,8 @@ class Transactions:
             record.asked(changes)
         place = None if series is None else series.place
         begun = series.place.repository_id if series is not None and series.is_begun else ""
-        if begun or not any(change.new for change in changes):
-            verified = dataclasses.replace(verified, packs=())
+        final_path = "" if series is None else series.final_path
+        extras = log_pb2.Transaction(answer=answer, must_create=must_create, head=head)
         deletions = 0
         for attempt in range(_ATTEMPTS_MAX):
             if place is None:
@@ -195,18 +200,11 @@ class Transactions:
             # A verdict is stored under its request id: asking again needs a new one. Only REVERIFY
             # is not, so that a request that was verified again stays one request.
             step = self.step(origin, deletions)
-            command = _command(step, place, verified, changes, atomic, push_options)
-            command.transaction.answer = answer
-            command.transaction.must_create = must_create
-            command.transaction.head = head
-            if begun:
-                command.transaction.create_if_missing = False
+            proposal = Proposal(
+                step, place, verified, changes, atomic, push_options, bool(begun), final_path
+            )
             try:
-                applied = check_result(await self._core.propose(place.group, command, timeout_s))
-                result = applied.transaction
-                if record is not None:
-                    former = self._former(place, changes, result, step)
-                    record.transacted(changes, result.refs, former)
+                result = await self._propose(proposal, extras, timeout_s)
                 if series is not None and _sets_a_ref(changes, result):
                     series.place, series.is_begun = place, True
                 return result
@@ -223,6 +221,34 @@ class Transactions:
                 deletions += 1
             place = None
         raise Unavailable("objects are pruned faster than they are checked", next_step="try again")
+
+    async def _propose(
+        self, proposal: Proposal, extras: log_pb2.Transaction, timeout_s: float
+    ) -> log_pb2.TransactionResult:
+        """Passes the gate and proposes; again if only a value that the gate pinned was stale."""
+        place, changes, origin = proposal.reservation, proposal.changes, proposal.origin
+        ends = time.monotonic() + timeout_s
+        for attempt in itertools.count(1):
+            verdict = await self._gate.judge(proposal)
+            command = _command(proposal, verdict)
+            command.transaction.MergeFrom(extras)
+            applied = check_result(await self._core.propose(place.group, command, timeout_s))
+            result = applied.transaction
+            if not _missed_a_pin(changes, result):
+                break
+            if (timeout_s := ends - time.monotonic()) <= 0:
+                raise Unavailable(
+                    "others changed the refs before each attempt; nothing was changed",
+                    next_step="try again",
+                )
+            proposal = dataclasses.replace(proposal, origin=origin.attempt(attempt))
+        for ref in result.refs if verdict.refused else ():
+            if ref.status == log_pb2.REF_STATUS_REFUSED:
+                ref.refusal = verdict.refused.get(ref.name, "")
+        if (record := current_change()) is not None:
+            former = self._former(place, changes, result, proposal.origin)
+            record.transacted(changes, result.refs, former)
+        return result
 
     def _former(
         self,
@@ -262,6 +288,8 @@ def refusal_reason(change: Change, ref: log_pb2.RefResult, object_format: Object
         return "funny refname"
     if ref.status == log_pb2.REF_STATUS_ATOMIC_ABORTED:
         return ATOMIC_FAILURE
+    if ref.status == log_pb2.REF_STATUS_REFUSED:
+        return ref.refusal or REFUSED_BEFORE
     return f"refused ({log_pb2.RefStatus.Name(ref.status)})"
 
 
@@ -272,30 +300,36 @@ def _sets_a_ref(changes: Sequence[Change], result: log_pb2.TransactionResult) ->
     )
 
 
+def _missed_a_pin(changes: Sequence[Change], result: log_pb2.TransactionResult) -> bool:
+    """Whether nothing changed, and a ref was stale of which the caller expected no value."""
+    return all(ref.status != log_pb2.REF_STATUS_OK for ref in result.refs) and any(
+        change.any_old and ref.status == log_pb2.REF_STATUS_STALE
+        for change, ref in zip(changes, result.refs, strict=False)
+    )
+
+
 def _gone(target: Target) -> NotFound:
     return NotFound(f"repository {target.path!r} was deleted meanwhile")
 
 
-def _command(
-    origin: Origin,
-    place: Reservation,
-    verified: Verified,
-    changes: Sequence[Change],
-    atomic: bool,
-    push_options: Sequence[str],
-) -> log_pb2.Command:
-    command = origin.command()
+def _command(proposal: Proposal, verdict: Verdict) -> log_pb2.Command:
+    verified, refused = proposal.verified, verdict.refused
+    command = proposal.origin.command()
     transaction = command.transaction
-    transaction.repository_id = place.repository_id
-    transaction.create_if_missing = verified.target.view is None
+    transaction.repository_id = proposal.reservation.repository_id
+    transaction.create_if_missing = verified.target.view is None and not proposal.is_begun
     transaction.object_format = object_format_message(verified.target.object_format)
     transaction.verified_revision = verified.target.revision
     transaction.verified_checksum = verified.target.checksum
     transaction.prune_epoch = verified.target.prune_epoch
-    transaction.atomic = atomic
-    transaction.packs_added.extend(verified.packs)
-    transaction.push_options.extend(push_options)
-    for change in changes:
+    transaction.atomic = proposal.atomic
+    if not proposal.is_begun and any(c.new and c.name not in refused for c in verdict.changes):
+        transaction.packs_added.extend(verified.packs)
+    transaction.push_options.extend(proposal.push_options)
+    for change in verdict.changes:
+        if change.name in refused:
+            transaction.ref_updates.add(name=change.name, refused=True)
+            continue
         transaction.ref_updates.add(
             name=change.name,
             new_oid=change.new or b"",

@@ -48,6 +48,7 @@ __all__ = [
     "is_nearly_read",
     "parse_commit",
     "scan_commits",
+    "scan_in_memory",
 ]
 
 log = logging.getLogger(__name__)
@@ -181,6 +182,14 @@ def commit_graphs(objects: PackSet) -> list[CommitGraph]:
         _provide(objects, missing)
     graphs = [_graphs[pack] for pack in objects.packs]
     return [graph for graph in graphs if graph.count]
+
+
+def scan_in_memory(stored: PackSet, objects: PackSet) -> None:
+    """Makes the graphs of the packs that `objects` has behind those of `stored`. It writes no files
+    for them, because they belong to no repository yet."""
+    found = {pack: scan_commits(objects, pack) for pack in objects.packs[len(stored.packs) :]}
+    _assign_generations(list(found.values()), [graph.get for graph in commit_graphs(stored)])
+    _graphs.update({pack: CommitGraph(commits) for pack, commits in found.items()})
 
 
 def is_at_hand(objects: PackSet) -> bool:

@@ -201,6 +201,11 @@ class PackFile:
         """Size of the pack file in bytes."""
         return len(self._loaded())
 
+    def preload(self, pack: bytes, index: bytes) -> None:
+        """Takes the contents of a pack that has no files yet."""
+        self._contents = pack
+        self._index = PackIndex(index, self.object_format.hash_bytes, self._index_path)
+
     def is_removed(self) -> bool:
         """Whether the file is gone, and its space on the disk only taken because it is open here.
         Looks at the disk."""

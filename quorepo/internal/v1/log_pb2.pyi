@@ -220,6 +220,8 @@ class _RefStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_RefStatus.V
     REF_STATUS_INVALID_NAME: _RefStatus.ValueType  # 4
     REF_STATUS_ATOMIC_ABORTED: _RefStatus.ValueType  # 5
     """fine by itself, but another ref of the atomic push was refused"""
+    REF_STATUS_REFUSED: _RefStatus.ValueType  # 6
+    """see RefUpdate.refused"""
 
 class RefStatus(_RefStatus, metaclass=_RefStatusEnumTypeWrapper): ...
 
@@ -232,6 +234,8 @@ REF_STATUS_NAME_CONFLICT: RefStatus.ValueType  # 3
 REF_STATUS_INVALID_NAME: RefStatus.ValueType  # 4
 REF_STATUS_ATOMIC_ABORTED: RefStatus.ValueType  # 5
 """fine by itself, but another ref of the atomic push was refused"""
+REF_STATUS_REFUSED: RefStatus.ValueType  # 6
+"""see RefUpdate.refused"""
 Global___RefStatus: _TypeAlias = RefStatus  # noqa: Y015
 
 @_typing.final
@@ -653,6 +657,7 @@ class RefUpdate(_message.Message):
     NEW_OID_FIELD_NUMBER: _builtins.int
     EXPECTED_OLD_OID_FIELD_NUMBER: _builtins.int
     ANY_OLD_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     new_oid: _builtins.bytes
     """raw object id; empty: delete"""
@@ -660,6 +665,10 @@ class RefUpdate(_message.Message):
     """raw object id; empty: the ref must not exist"""
     any_old: _builtins.bool
     """do not compare with expected_old_oid"""
+    refused: _builtins.bool
+    """The edge refused this ref; apply only keeps that for a repeated request. Level 5: only what a ChangeAccess has
+    stored can refuse a ref.
+    """
     def __init__(
         self,
         *,
@@ -667,10 +676,11 @@ class RefUpdate(_message.Message):
         new_oid: _builtins.bytes = ...,
         expected_old_oid: _builtins.bytes = ...,
         any_old: _builtins.bool = ...,
+        refused: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_old", b"any_old", "expected_old_oid", b"expected_old_oid", "name", b"name", "new_oid", b"new_oid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["any_old", b"any_old", "expected_old_oid", b"expected_old_oid", "name", b"name", "new_oid", b"new_oid", "refused", b"refused"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1285,10 +1295,13 @@ class RefResult(_message.Message):
     STATUS_FIELD_NUMBER: _builtins.int
     ACTUAL_OLD_OID_FIELD_NUMBER: _builtins.int
     CONFLICTING_NAME_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     status: Global___RefStatus.ValueType
     actual_old_oid: _builtins.bytes
     conflicting_name: _builtins.bytes
+    refusal: _builtins.str
+    """with REFUSED; the edge fills it in, and apply does not keep it"""
     def __init__(
         self,
         *,
@@ -1296,10 +1309,11 @@ class RefResult(_message.Message):
         status: Global___RefStatus.ValueType = ...,
         actual_old_oid: _builtins.bytes = ...,
         conflicting_name: _builtins.bytes = ...,
+        refusal: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actual_old_oid", b"actual_old_oid", "conflicting_name", b"conflicting_name", "name", b"name", "status", b"status"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actual_old_oid", b"actual_old_oid", "conflicting_name", b"conflicting_name", "name", b"name", "refusal", b"refusal", "status", b"status"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,0 +1,183 @@
+"""The gate that every transaction passes between its verification and its proposal.
+
+It asks for the *terms*: the caller's credential and right, and the rules. If there is anything to
+examine, it pins old values, examines the changes, and asks for the terms again, until they are the
+terms that it examined by. So nothing slow lies between the last question and the proposal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from quorepo.cluster.state import access_lookups
+from quorepo.rpc.access.ref_rules import RefRule, rules_for
+from quorepo.rpc.access.rights import Place
+from quorepo.rpc.access.visits import Visit
+from quorepo.rpc.core.rejections import Reverify
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.writes.origin import Origin
+from quorepo.rpc.writes.push_checks import Change
+from quorepo.rpc.writes.reservations import Reservation
+from quorepo.rpc.writes.rule_checks import RefsRefused, RuleChecks, own_bytes
+from quorepo.storage.errors import RepositoryNotFound, Unavailable
+
+if TYPE_CHECKING:
+    from quorepo.rpc.writes.transactions import Verified
+
+__all__ = ["REFUSED_BEFORE", "Gate", "Proposal", "Terms", "Verdict"]
+
+REFUSED_BEFORE = "refused when this request was first made"
+_ROUNDS_MAX = 5
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Proposal:
+    """A transaction that is about to be proposed."""
+
+    origin: Origin  # with the request id of this one command
+    reservation: Reservation
+    verified: Verified  # with the packs of the whole request
+    changes: Sequence[Change]
+    atomic: bool
+    push_options: Sequence[str]
+    is_begun: bool  # an earlier part of the request has stored the packs
+    final_path: str  # of an import, which may fill a temporary path; else empty
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Terms:
+    """Everything in the directory that a verdict depends on."""
+
+    place: Place
+    rules: tuple[RefRule, ...]
+
+    def concern(self, name: bytes) -> bool:
+        """Whether a change of this ref must be examined."""
+        return any(rule.matches(name) for rule in self.rules)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Verdict:
+    """All changes in their order, with the old values that apply must compare."""
+
+    changes: Sequence[Change]
+    refused: Mapping[bytes, str]  # reasons by ref name
+
+
+class Gate:
+    """Lives in the edge's event loop."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        # A batch has more transactions than the workers' queue has places.
+        self._walks = asyncio.Semaphore(edge.config.workers.count)
+
+    async def judge(self, proposal: Proposal) -> Verdict:
+        """The caller must propose without waiting for anything else.
+
+        Raises:
+            RefsRefused: the proposal is atomic, and a ref of it was refused.
+            Reverify: objects were pruned since they were verified.
+            Rejected: what `Visit.require` and workers raise.
+        """
+        visit, changes = proposal.origin.visit, proposal.changes
+        if visit is None:
+            return Verdict(changes, {})
+        terms = await self._terms(visit, proposal)
+        for _round in range(_ROUNDS_MAX):
+            if not terms.rules or not any(terms.concern(change.name) for change in changes):
+                return Verdict(changes, {})
+            # The view comes first, so that a request is never judged against its own effect.
+            view = await self._view(proposal, terms)
+            if await self._is_answered(proposal):  # apply answers a repeat without reading it
+                return Verdict(changes, {change.name: REFUSED_BEFORE for change in changes})
+            pinned, examined = _pin(proposal, terms, view)
+            refused = await self._examine(proposal, terms, view, examined)
+            before, terms = terms, await self._terms(visit, proposal)
+            if terms == before:
+                if refused and proposal.atomic:
+                    raise RefsRefused(refused)
+                return Verdict(pinned, refused)
+        raise Unavailable("the rules change faster than they are checked", next_step="try again")
+
+    async def _terms(self, visit: Visit, proposal: Proposal) -> Terms:
+        """Raises unless the caller has the right, now and on the repository's present path."""
+        guard, reservation = self._edge.guard, proposal.reservation
+        directory, paths = guard.directory, []
+        if directory.is_in_use:
+            if directory.is_due:
+                await directory.confirm()
+            if directory.is_cut_off:  # the proposal could outwait the cut
+                await self._edge.reads.confirm()
+            paths = directory.rows(access_lookups.paths_of, reservation.repository_id)
+        if proposal.final_path:
+            place = Place(proposal.final_path)
+            visit.require("create", place)
+        else:
+            place = Place(paths[0] if paths else reservation.path, reservation.repository_id)
+            if proposal.verified.target.view is None and not proposal.is_begun:
+                visit.require("create", place)
+            try:  # also for a free path: a stranger may have made the repository meanwhile
+                visit.require("write", place)
+            except RepositoryNotFound:  # the caller must not learn a new path
+                raise RepositoryNotFound(reservation.path) from None
+        return Terms(place, rules_for(guard, visit.identity, place))
+
+    async def _view(self, proposal: Proposal, terms: Terms) -> RepositoryView | None:
+        """The repository as it is now, with all refs; None if the proposal creates it."""
+        reservation = proposal.reservation
+        path = reservation.path if proposal.final_path else terms.place.path
+        view = await self._edge.reads.find(path, consistency="local")
+        if view is not None and view.repository_id == reservation.repository_id:
+            return view
+        if proposal.verified.target.view is not None or proposal.is_begun:
+            raise RepositoryNotFound(reservation.path)
+        return None
+
+    async def _is_answered(self, proposal: Proposal) -> bool:
+        place, request_id = proposal.reservation, proposal.origin.request_id
+        return await self._edge.reads.kept(place.group, request_id, place.repository_id) is not None
+
+    async def _examine(
+        self,
+        proposal: Proposal,
+        terms: Terms,
+        view: RepositoryView | None,
+        changes: Sequence[Change],
+    ) -> dict[bytes, str]:
+        """The slow steps. Each change expects the value that `view` has. Returns the refusals."""
+        target, packs = proposal.verified.target, proposal.verified.packs
+        if view and view.row.prune_epoch != target.prune_epoch and any(c.new for c in changes):
+            raise Reverify("objects were pruned since they were verified")
+        stored = view.pack_digests if view else ()
+        new = [] if proposal.is_begun else [pack for pack in packs if pack.digest not in stored]
+        added = sum(pack.pack_bytes for pack in new)
+        checks = RuleChecks(self._edge, terms.rules, changes)
+        checks.without_objects(
+            push_bytes=sum(pack.thin_bytes + target.object_format.hash_bytes for pack in packs),
+            repository_bytes=added and added + own_bytes(view),
+        )
+        async with self._walks:
+            return await checks.with_objects(view, target.object_format, new)
+
+
+def _pin(
+    proposal: Proposal, terms: Terms, view: RepositoryView | None
+) -> tuple[list[Change], list[Change]]:
+    """All changes as they are proposed, and those among them that must be examined."""
+    pinned, examined = [], []
+    for change in proposal.changes:
+        old = view.refs.get(change.name) if view else None
+        if not terms.concern(change.name):
+            pinned.append(change)
+        elif change.any_old or change.expected == old:
+            pinned.append(Change(change.name, change.new, old))
+            examined.append(pinned[-1])
+        else:  # stale now, and it must stay so: no ref ever has the zero id
+            zero = proposal.verified.target.object_format.zero
+            pinned.append(Change(change.name, change.new, zero))
+    return pinned, examined

@@ -1,0 +1,147 @@
+"""The worker jobs behind rules for refs: which updates are forced, and which bring a large file.
+
+Both read a repository together with packs that are verified but not yet part of it. They walk only
+the commits between old and new values, and only the trees that these commits changed.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+from msgspec import Struct
+
+from quorepo.storage.git.commit_graph import scan_in_memory
+from quorepo.storage.git.commit_reader import CommitReader
+from quorepo.storage.git.tree_entries import TreeEntries
+from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.git.walk import commits_between
+from quorepo.storage.history.ancestors import Ancestors
+from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE, PackFile, PackSet, PackSetDescription
+from quorepo.storage.upkeep.replacement import locate_pack
+from quorepo.storage.workers.jobs import Job, JobContext
+
+__all__ = ["FindForced", "FindLargeFiles", "LargeFile", "NewPack"]
+
+_PATH_BYTES_MAX = 200  # the end of a path that a refusal shows
+
+
+class NewPack(Struct):
+    """A verified pack: in quarantine, or here if it travels in its log entry."""
+
+    digest: bytes
+    pack: bytes = b""
+    index: bytes = b""
+
+
+class LargeFile(Struct):
+    """A blob over the limit. A blob that a ref names directly has its id as its path."""
+
+    path: bytes
+    oid: bytes
+    size: int
+
+
+class FindForced(Job[list[bool]]):
+    """For each (old, new): whether it is anything but a fast-forward between commits."""
+
+    name = "rules"
+    packs: Sequence[NewPack]
+    updates: Sequence[tuple[bytes, bytes]]
+
+    def run(self, context: JobContext) -> list[bool]:
+        reader = _open(context.repository, self.packs)
+        return [
+            any(reader.objects.object_type(oid) != COMMIT for oid in (old, new))
+            or not Ancestors(new, reader.get).find(old, reader.get, lambda: None)
+            for old, new in self.updates
+        ]
+
+
+class FindLargeFiles(Job[list[LargeFile | None]]):
+    """For each tip: a file over `bytes_max` in the history that it adds to the `accepted` tips."""
+
+    name = "rules"
+    packs: Sequence[NewPack]
+    tips: Sequence[bytes]
+    accepted: Sequence[bytes]
+    bytes_max: int
+
+    def run(self, context: JobContext) -> list[LargeFile | None]:
+        reader = _open(context.repository, self.packs)
+        roots = reader.roots(self.tips)
+        commits = commits_between(reader, roots.commits, reader.roots(self.accepted).commits)
+        search = _Search(reader, commits.boundary, self.bytes_max)
+        found = {oid: search.in_blob(oid.hex().encode(), oid) for oid in roots.blobs}
+        found |= {oid: search.in_tree(oid, []) for oid in roots.trees}
+        for oid in reversed(commits.new):
+            commit = reader.get(oid)
+            inherited = next(filter(None, map(found.get, commit.parents)), None)
+            bases = [reader.get(parent).tree for parent in commit.parents]
+            found[oid] = inherited or search.in_tree(commit.tree, bases)
+        peeled = (reader.roots([tip]) for tip in self.tips)
+        return [found.get((end.commits or end.trees or end.blobs)[0]) for end in peeled]
+
+
+class _Search:
+    """Finds large files that the `boundary` commits do not have, at whatever path."""
+
+    def __init__(self, reader: CommitReader, boundary: Sequence[bytes], bytes_max: int) -> None:
+        self._reader = reader
+        self._trees = TreeEntries(reader.objects)
+        self._boundary = boundary
+        self._bytes_max = bytes_max
+
+    def in_blob(self, path: bytes, oid: bytes) -> LargeFile | None:
+        size = self._reader.objects.object_size(oid)
+        return LargeFile(path, oid, size) if size > self._bytes_max else None
+
+    def in_tree(self, tree: bytes, bases: list[bytes]) -> LargeFile | None:
+        changed = self._changed(tree, bases, set())
+        return next((file for file in changed if file.oid not in self._accepted), None)
+
+    @functools.cached_property
+    def _accepted(self) -> set[bytes]:
+        """Reads whole trees, so it waits until a large file is found."""
+        seen: set[bytes] = set()
+        trees = [self._reader.get(oid).tree for oid in self._boundary]
+        return {file.oid for tree in trees for file in self._changed(tree, [], seen)}
+
+    def _changed(self, root: bytes, bases: list[bytes], seen: set[bytes]) -> Iterator[LargeFile]:
+        pending = [(b"", root, bases)]
+        while pending:
+            folder, tree, bases = pending.pop()
+            if tree in seen or tree in bases:
+                continue
+            seen.add(tree)
+            changed, replaced = self._trees.compared(tree, bases)
+            for mode, name, oid in changed:
+                path = (folder + name)[-_PATH_BYTES_MAX:]
+                if KIND_OF[mode] == TREE:
+                    before = [base for kind, base in replaced.get(name, ()) if kind == TREE]
+                    pending.append((path + b"/", oid, before))
+                elif KIND_OF[mode] == BLOB and (file := self.in_blob(path, oid)):
+                    yield file
+
+
+def _open(repository: PackSetDescription, new: Sequence[NewPack]) -> CommitReader:
+    stored = repository.open()
+    if not new:
+        return CommitReader(stored)
+    files = [_open_new(repository, pack) for pack in new]
+    objects = PackSet((*stored.packs, *files), repository.object_format)
+    scan_in_memory(stored, objects)
+    return CommitReader(objects)
+
+
+def _open_new(repository: PackSetDescription, new: NewPack) -> PackFile:
+    def elsewhere() -> list[tuple[Path, Path]]:
+        """Another push of the same pack may have taken it out of quarantine."""
+        return [locate_pack(repository.layout, repository.repository_id, new.digest)]
+
+    paths = repository.layout.quarantine_paths(new.digest)
+    file = PackFile(*paths, new.digest, repository.object_format, elsewhere)
+    if new.pack:
+        file.preload(new.pack, new.index)
+    return file
