@@ -52,6 +52,8 @@ _COMMANDS = {
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
     "transfer": ("quorepo.rpc.cli.transfer", "Connect git to the API, as git's core.sshCommand."),
+    "user": ("quorepo.rpc.cli.user_command", "Manage users, their tokens and keys, and groups."),
+    "access": ("quorepo.rpc.cli.access_command", "Control access to repositories."),
     "cluster": ("quorepo.rpc.cli.cluster_command", "Check and repair the whole cluster."),
     "doctor": ("quorepo.rpc.cli.doctor", "Check this machine and the links between the nodes."),
     "config": ("quorepo.rpc.cli.config", "Show, check and describe a node's configuration."),

@@ -25,6 +25,8 @@ __all__ = [
     "PackFaultKind",
     "RefOrder",
     "RefUpdateStatus",
+    "Role",
+    "TokenOperation",
 ]
 
 # What calls take.
@@ -35,6 +37,8 @@ FileActionKind = Literal["create", "update", "write", "delete", "move", "chmod"]
 MergeMode = Literal["", "fast-forward-only", "merge-commit", "squash"]
 ObjectFormat = Literal["sha1", "sha256"]
 RefOrder = Literal["name", "date"]
+Role = Literal["none", "read", "write", "admin"]
+TokenOperation = Literal["read", "write", "create", "delete"]
 
 # What calls return.
 ChangeStatus = Literal["added", "modified", "deleted", "renamed", "copied", "type_changed"]

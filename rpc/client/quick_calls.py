@@ -11,6 +11,16 @@ __all__ = ["QUICK_CALLS"]
 
 QUICK_CALLS = frozenset(
     {
+        "AccessService/AddIssuer",
+        "AccessService/CheckAccess",
+        "AccessService/ListGrants",
+        "AccessService/ListIssuers",
+        "AccessService/MintToken",
+        "AccessService/RemoveIssuer",
+        "AccessService/RevokeGrant",
+        "AccessService/RevokeIssued",
+        "AccessService/RotateSigningKey",
+        "AccessService/SetGrant",
         "BlobService/BatchGetBlobs",
         "BlobService/GetBlob",
         "BlobService/ReadBlob",
@@ -44,5 +54,16 @@ QUICK_CALLS = frozenset(
         "RepositoryService/RenameRepository",
         "RepositoryService/UndeleteRepository",
         "RepositoryService/UpdateRepository",
+        "UserService/AddKey",
+        "UserService/AddUser",
+        "UserService/CreateToken",
+        "UserService/DisableUser",
+        "UserService/GetUser",
+        "UserService/ListGroups",
+        "UserService/ListUsers",
+        "UserService/RemoveKey",
+        "UserService/RemoveUser",
+        "UserService/RevokeToken",
+        "UserService/SetGroupMember",
     }
 )

@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import Self
 
+from quorepo.rpc.client.asynchronous.access import Access
 from quorepo.rpc.client.asynchronous.blobs import Blobs
 from quorepo.rpc.client.asynchronous.cluster import Cluster
 from quorepo.rpc.client.asynchronous.commits import Commits
@@ -18,6 +19,7 @@ from quorepo.rpc.client.asynchronous.repositories import Repositories
 from quorepo.rpc.client.asynchronous.tags import Tags
 from quorepo.rpc.client.asynchronous.transfers import Transfers
 from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.asynchronous.users import Users
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.options import make_options
 from quorepo.rpc.client.session import Session
@@ -30,7 +32,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        cluster: the calls.
+        users, access, cluster: the calls.
     """
 
     def __init__(
@@ -75,6 +77,8 @@ class Client:
         self.imports = Imports(self._transport, session)
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
+        self.users = Users(self._transport, session)
+        self.access = Access(self._transport, session)
         self.cluster = Cluster(self._transport)
 
     async def close(self) -> None:

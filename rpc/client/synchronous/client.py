@@ -10,6 +10,7 @@ from typing import Self
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.options import make_options
 from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.synchronous.access import Access
 from quorepo.rpc.client.synchronous.blobs import Blobs
 from quorepo.rpc.client.synchronous.cluster import Cluster
 from quorepo.rpc.client.synchronous.commits import Commits
@@ -22,6 +23,7 @@ from quorepo.rpc.client.synchronous.repositories import Repositories
 from quorepo.rpc.client.synchronous.tags import Tags
 from quorepo.rpc.client.synchronous.transfers import Transfers
 from quorepo.rpc.client.synchronous.transport import Transport
+from quorepo.rpc.client.synchronous.users import Users
 
 __all__ = ["Client"]
 
@@ -31,7 +33,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        cluster: the calls.
+        users, access, cluster: the calls.
     """
 
     def __init__(
@@ -76,6 +78,8 @@ class Client:
         self.imports = Imports(self._transport, session)
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
+        self.users = Users(self._transport, session)
+        self.access = Access(self._transport, session)
         self.cluster = Cluster(self._transport)
 
     def close(self) -> None:

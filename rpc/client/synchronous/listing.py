@@ -34,7 +34,7 @@ class PagedCall(Generic[_Answer, _Row]):
     method: str
     request: Callable[[], Any]  # called for the first page: a listing raises only when it is read
     rows: Callable[[_Answer], Iterable[_Row]]
-    consistency: Consistency | None
+    consistency: Consistency | None = None
 
     def pages(self, token: str, later_size: int = 0) -> Generator[Page[_Row], None, None]:
         """`later_size` holds after the first page, unless the request names a size."""
@@ -57,11 +57,10 @@ class PagedCall(Generic[_Answer, _Row]):
 
     def _page(self, request: Any) -> Page[_Row]:
         repository = getattr(request, "repository", None)
-        request.consistency.CopyFrom(
-            self.session.wanted_of_all(self.consistency)
-            if repository is None
-            else self.session.wanted(repository, self.consistency)
-        )
+        if repository is not None:
+            request.consistency.CopyFrom(self.session.wanted(repository, self.consistency))
+        elif hasattr(request, "consistency"):
+            request.consistency.CopyFrom(self.session.wanted_of_all(self.consistency))
         answer: Any = self.transport.unary(self.kind, self.method, request)
         if repository is not None:
             self.session.saw(repository, answer.revision)

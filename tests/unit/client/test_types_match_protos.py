@@ -11,7 +11,7 @@ from google.protobuf import descriptor_pool
 from google.protobuf.message_factory import GetMessageClass
 
 from quorepo import errors, types
-from quorepo.rpc.client import cluster_types, codecs
+from quorepo.rpc.client import access_types, cluster_types, codecs
 from quorepo.rpc.client.by_name import taken
 from quorepo.v1 import cluster_pb2
 
@@ -23,6 +23,8 @@ CLASSES = {
 }
 # Where a class has another name than its messages.
 MESSAGES = {
+    "AccessCheck": "CheckAccessResponse",
+    "AddedIssuer": "AddIssuerResponse",
     "BatchBlob": "BatchGetBlobsResponse.Blob",
     "BlameHunk": "BlameResponse.Hunk",
     "Blob": "GetBlobResponse",
@@ -59,6 +61,7 @@ MESSAGES = {
     "SearchResult": "SearchContentResponse",
     "SignedBytes": "GetSignedBytesResponse",
     "TagResult": "CreateTagResponse",
+    "UserGroup": "ListGroupsResponse.Group",
     "Verification": "VerifyResponse",
 }
 # Fields of the message, and the field of the class that tells the same.
@@ -71,6 +74,7 @@ TOLD_AS = {
     "FileAction": {"has_content": "content"},
     "FileChange": {"patch_left_out": "left_out", "patch": None},  # in FilePatch
     "FilePatch": {field.name: "change" for field in dataclasses.fields(types.FileChange)},
+    "ForkedRepository": {"minted": None},  # the second result of `fork_with_token`
     "MergeCheck": {"conflicts": "conflict_paths"},
     "RefTransactionOutcome": {"response": "results"},
     "RefUpdate": {"expected_old_oid": "expected_oid", "any_old": "expected_oid"},
@@ -140,7 +144,7 @@ CODECS = {
 }
 
 
-@pytest.mark.parametrize("name", [*CODECS, *cluster_types.__all__])
+@pytest.mark.parametrize("name", [*CODECS, *access_types.__all__, *cluster_types.__all__])
 def test_every_field_is_taken_from_the_message(name: str) -> None:
     message = filled(messages(name)[0])
     made = CODECS[name](message) if name in CODECS else taken(CLASSES[name], message)

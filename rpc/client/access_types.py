@@ -1,0 +1,124 @@
+"""What `client.users` and `client.access` return. No `repr` shows a token.
+
+The fields are those of protos/quorepo/v1/user.proto and access.proto, which say more of each.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import datetime
+from typing import Literal
+
+from quorepo.rpc.client.literals import Role, TokenOperation
+
+__all__ = [
+    "AccessChange",
+    "AccessCheck",
+    "AddedIssuer",
+    "Credential",
+    "Grant",
+    "Issuer",
+    "MintedToken",
+    "NewCredential",
+    "User",
+    "UserGroup",
+]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AccessChange:
+    """A change is committed, and all nodes have it except `nodes_behind`."""
+
+    nodes_behind: tuple[str, ...]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Credential:
+    """What the cluster knows of a token or an SSH key."""
+
+    id: str
+    label: str
+    create_time: datetime
+    expire_time: datetime | None  # None: never
+    last_use_day: str  # 2030-01-31, in UTC; empty: never used
+    fingerprint: str  # of a key
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class NewCredential:
+    """A token or SSH key that was added. The cluster cannot show the token again."""
+
+    user: str
+    id: str
+    token: str = dataclasses.field(repr=False)  # empty for a key
+    expire_time: datetime | None  # None: never
+    change: AccessChange
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class User:
+    """A user. `role` is the role on `/`. A listing leaves `tokens` and `keys` empty."""
+
+    name: str
+    disabled: bool
+    create_time: datetime
+    role: Role
+    groups: tuple[str, ...]
+    tokens: tuple[Credential, ...]
+    keys: tuple[Credential, ...]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class UserGroup:
+    """A group of users. Its name begins with `@`."""
+
+    name: str
+    member_count: int
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Grant:
+    """The role of a user, `@group` or `@anyone` on `team/app`, `team/` or `/`."""
+
+    subject: str
+    role: Role
+    path: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AccessCheck:
+    """The role of a user on a path, and what decides it."""
+
+    role: Role
+    grants: tuple[Grant, ...]  # for each of the user's names, the grant with the longest path
+    disabled: bool  # the grants do not count
+    file_role: Role | Literal[""]  # from auth.tokens_file of the node that answered
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class MintedToken:
+    """A token that the cluster signed."""
+
+    token: str = dataclasses.field(repr=False)
+    expire_time: datetime
+    url: str  # of the repository, without the token; empty for `team/` and `/`
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Issuer:
+    """A platform that signs tokens itself, and the limits of those tokens."""
+
+    name: str
+    public_keys: tuple[str, ...]
+    below: tuple[str, ...]
+    operations: tuple[TokenOperation, ...]
+    audience: str
+    life_max_s: float
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AddedIssuer:
+    """An issuer as it was stored, with its defaults filled in."""
+
+    issuer: Issuer
+    change: AccessChange

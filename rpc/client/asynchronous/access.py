@@ -1,0 +1,184 @@
+"""`client.access`: grants, tokens that the cluster signs, and issuers."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from google.protobuf.message import Message
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.access_arguments import (
+    lifetime_s,
+    mint_options,
+    pem_public_keys,
+    role_value,
+)
+from quorepo.rpc.client.access_types import (
+    AccessChange,
+    AccessCheck,
+    AddedIssuer,
+    Grant,
+    Issuer,
+    MintedToken,
+)
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
+from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.errors import InvalidArgument
+from quorepo.rpc.client.literals import Role, TokenOperation
+from quorepo.rpc.client.session import Session
+from quorepo.v1 import access_pb2 as pb
+
+__all__ = ["Access"]
+
+
+class Access:
+    """Calls of AccessService. All raise `quorepo.errors.ApiError`.
+
+    A path is one repository (`team/app`), all below a path (`team/`), or all (`/`). A subject is a
+    user, `@group` or `@anyone`.
+    """
+
+    def __init__(self, transport: Transport, session: Session) -> None:
+        self._transport = transport
+        self._session = session
+
+    async def grant(
+        self, subject: str, role: Role, path: str, *, request_id: str | None = None
+    ) -> AccessChange:
+        """Sets the role of a subject on a path.
+
+        Raises:
+            NotFound: the user or the repository does not exist.
+        """
+        request = pb.SetGrantRequest(
+            request_id=codecs.request_uuid(request_id),
+            subject=subject,
+            role=role_value(role),
+            path=path,
+        )
+        return await self._change("AccessService/SetGrant", request)
+
+    async def revoke(
+        self, subject: str, path: str, *, request_id: str | None = None
+    ) -> AccessChange:
+        """Removes the grant of a subject on exactly this path.
+
+        Raises:
+            NotFound: there is no such grant.
+        """
+        request = pb.RevokeGrantRequest(
+            request_id=codecs.request_uuid(request_id), subject=subject, path=path
+        )
+        return await self._change("AccessService/RevokeGrant", request)
+
+    def list(self, path: str = "/", *, subject: str = "", page_size: int = 1000) -> Listing[Grant]:
+        """The grants on a path and below it, in the order of their subjects."""
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListGrantsResponse,
+            "AccessService/ListGrants",
+            lambda: pb.ListGrantsRequest(path=path, subject=subject, page_size=page_size),
+            lambda answer: (taken(Grant, grant) for grant in answer.grants),
+        )
+        return Listing(call)
+
+    async def check(self, subject: str, path: str) -> AccessCheck:
+        """The role of a subject on a path, and the grants that decide it."""
+        request = pb.CheckAccessRequest(user=subject, path=path)
+        answer = await self._transport.unary(
+            pb.CheckAccessResponse, "AccessService/CheckAccess", request
+        )
+        return taken(AccessCheck, answer)
+
+    async def mint_token(
+        self, path: str, *, write: bool = False, as_name: str = "", ttl_s: float | None = None
+    ) -> MintedToken:
+        """A token for one path. It opens no more than the caller may at the moment of its use.
+
+        Args:
+            write: False: the token only reads.
+            as_name: changes are recorded as `CALLER:as_name`. It gives no rights.
+            ttl_s: None: an hour. The token ends with the caller's own token at the latest.
+        """
+        request = pb.MintTokenRequest(path=path, options=mint_options(write, as_name, ttl_s))
+        answer = await self._transport.unary(pb.MintedToken, "AccessService/MintToken", request)
+        return taken(MintedToken, answer)
+
+    async def rotate_signing_key(self, *, request_id: str | None = None) -> AccessChange:
+        """Replaces the cluster's key, which ends all tokens and bundle URLs that it signed."""
+        request = pb.RotateSigningKeyRequest(request_id=codecs.request_uuid(request_id))
+        return await self._change("AccessService/RotateSigningKey", request)
+
+    async def add_issuer(
+        self,
+        name: str,
+        public_keys: str | bytes | Sequence[str | bytes],
+        *,
+        below: str | Sequence[str],
+        operations: Sequence[TokenOperation] | None = None,
+        audience: str = "",
+        life_max_s: float | None = None,
+        replace: bool = False,
+        request_id: str | None = None,
+    ) -> AddedIssuer:
+        """Registers a platform that signs tokens itself.
+
+        Args:
+            public_keys: the content of one or several PEM files.
+            below: its tokens open only repositories below these paths.
+            operations: the most that its tokens may do; None: all four.
+            audience: the claim `aud`; empty: `quorepo:` and the cluster's id.
+            life_max_s: the longest life of a token; None: a day.
+            replace: replaces all keys and settings of the issuer of this name.
+
+        Raises:
+            AlreadyExists
+        """
+        if operations is not None and not operations:  # a node would allow all
+            raise InvalidArgument.unsent("an issuer needs at least one operation")
+        files = [public_keys] if isinstance(public_keys, str | bytes) else public_keys
+        issuer = pb.Issuer(
+            name=name,
+            public_keys=[key for content in files for key in pem_public_keys(content)],
+            below=[below] if isinstance(below, str) else below,
+            operations=operations,
+            audience=audience,
+            life_max_s=lifetime_s(life_max_s),
+        )
+        request = pb.AddIssuerRequest(
+            request_id=codecs.request_uuid(request_id), issuer=issuer, replace=replace
+        )
+        answer = await self._transport.unary(
+            pb.AddIssuerResponse, "AccessService/AddIssuer", request
+        )
+        return taken(AddedIssuer, answer)
+
+    async def issuers(self) -> tuple[Issuer, ...]:
+        """All issuers, in the order of their names."""
+        answer = await self._transport.unary(
+            pb.ListIssuersResponse, "AccessService/ListIssuers", pb.ListIssuersRequest()
+        )
+        return tuple(taken(Issuer, issuer) for issuer in answer.issuers)
+
+    async def revoke_issued(
+        self, name: str, *, sub: str | None = None, request_id: str | None = None
+    ) -> AccessChange:
+        """Ends the tokens that an issuer has signed until now: all, or those of one `sub`."""
+        if sub == "":  # a node would end them all
+            raise InvalidArgument.unsent("sub is empty: leave it out to end all tokens")
+        request = pb.RevokeIssuedRequest(
+            request_id=codecs.request_uuid(request_id), issuer_name=name, sub=sub or ""
+        )
+        return await self._change("AccessService/RevokeIssued", request)
+
+    async def remove_issuer(self, name: str, *, request_id: str | None = None) -> AccessChange:
+        """Removes an issuer, which ends all of its tokens."""
+        request = pb.RemoveIssuerRequest(
+            request_id=codecs.request_uuid(request_id), issuer_name=name
+        )
+        return await self._change("AccessService/RemoveIssuer", request)
+
+    async def _change(self, method: str, request: Message) -> AccessChange:
+        return taken(AccessChange, await self._transport.unary(pb.AccessChange, method, request))

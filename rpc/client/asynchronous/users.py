@@ -1,0 +1,212 @@
+"""`client.users`: users, their tokens and SSH keys, and groups."""
+
+from __future__ import annotations
+
+import dataclasses
+
+from google.protobuf.message import Message
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.access_arguments import lifetime_s, role_value, ssh_public_key
+from quorepo.rpc.client.access_types import AccessChange, NewCredential, User, UserGroup
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
+from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.errors import OutcomeUnknown
+from quorepo.rpc.client.literals import Role
+from quorepo.rpc.client.session import Session
+from quorepo.rpc.tokens import new_token, token_digest
+from quorepo.v1 import access_pb2
+from quorepo.v1 import user_pb2 as pb
+
+__all__ = ["Users"]
+
+
+class Users:
+    """Calls of UserService. All raise `quorepo.errors.ApiError`.
+
+    They need an admin of `/`, but users may `get` themselves and manage their own tokens and keys.
+    """
+
+    def __init__(self, transport: Transport, session: Session) -> None:
+        self._transport = transport
+        self._session = session
+        self._tokens_in_doubt: dict[tuple[str, str], str] = {}  # by request id and user
+
+    async def add(
+        self,
+        user: str,
+        *,
+        role: Role | None = None,
+        label: str = "",
+        ttl_s: float | None = None,
+        never_expires: bool = False,
+        request_id: str | None = None,
+    ) -> NewCredential:
+        """Adds a user with a first token (see `create_token`). `role` is a grant on `/`.
+
+        Raises:
+            AlreadyExists
+        """
+        request = pb.AddUserRequest(
+            request_id=codecs.request_uuid(request_id),
+            user=user,
+            role=access_pb2.ROLE_UNSPECIFIED if role is None else role_value(role),
+            token=_token_options(label, ttl_s, never_expires),
+        )
+        return await self._with_new_token("UserService/AddUser", request)
+
+    async def get(self, user: str) -> User:
+        """One user, with groups, tokens and keys.
+
+        Raises:
+            NotFound
+        """
+        request = pb.GetUserRequest(user=user)
+        return taken(User, await self._transport.unary(pb.User, "UserService/GetUser", request))
+
+    def list(self, *, group: str = "", page_size: int = 1000) -> Listing[User]:
+        """All users, or the members of a group, by name and without their tokens and keys."""
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListUsersResponse,
+            "UserService/ListUsers",
+            lambda: pb.ListUsersRequest(group=group, page_size=page_size),
+            lambda answer: (taken(User, user) for user in answer.users),
+        )
+        return Listing(call)
+
+    async def disable(self, user: str, *, request_id: str | None = None) -> AccessChange:
+        """Shuts a user out. Tokens, keys and grants stay."""
+        request = pb.DisableUserRequest(request_id=codecs.request_uuid(request_id), user=user)
+        return await self._change("UserService/DisableUser", request)
+
+    async def enable(self, user: str, *, request_id: str | None = None) -> AccessChange:
+        """Lets a disabled user in again."""
+        request = pb.DisableUserRequest(
+            request_id=codecs.request_uuid(request_id), user=user, enable=True
+        )
+        return await self._change("UserService/DisableUser", request)
+
+    async def remove(self, user: str, *, request_id: str | None = None) -> AccessChange:
+        """Removes a user with all tokens, keys, grants and places in groups."""
+        request = pb.RemoveUserRequest(request_id=codecs.request_uuid(request_id), user=user)
+        return await self._change("UserService/RemoveUser", request)
+
+    async def create_token(
+        self,
+        user: str,
+        *,
+        label: str = "",
+        ttl_s: float | None = None,
+        never_expires: bool = False,
+        request_id: str | None = None,
+    ) -> NewCredential:
+        """Gives a user another token. This client makes it and sends only its digest.
+
+        Args:
+            ttl_s: None: a year.
+
+        Raises:
+            OutcomeUnknown: repeat the call on this client, which keeps the token until then.
+            AppliedBefore: the request was done before, and this client does not have its token.
+        """
+        request = pb.CreateTokenRequest(
+            request_id=codecs.request_uuid(request_id),
+            user=user,
+            token=_token_options(label, ttl_s, never_expires),
+        )
+        return await self._with_new_token("UserService/CreateToken", request)
+
+    async def revoke_token(
+        self, user: str, token_id: str, *, request_id: str | None = None
+    ) -> AccessChange:
+        """Ends a token, the tokens that were minted with it, and their connections."""
+        request = pb.RevokeTokenRequest(
+            request_id=codecs.request_uuid(request_id), user=user, id=token_id
+        )
+        return await self._change("UserService/RevokeToken", request)
+
+    async def add_key(
+        self, user: str, public_key: str | bytes, *, label: str = "", request_id: str | None = None
+    ) -> NewCredential:
+        """Gives a user an SSH key.
+
+        Args:
+            public_key: the content of a file such as ~/.ssh/id_ed25519.pub.
+            label: empty: the key's comment.
+
+        Raises:
+            AlreadyExists: a user has this key.
+        """
+        request = pb.AddKeyRequest(
+            request_id=codecs.request_uuid(request_id),
+            user=user,
+            public_key=ssh_public_key(public_key),
+            label=label,
+        )
+        answer = await self._transport.unary(pb.NewCredential, "UserService/AddKey", request)
+        return taken(NewCredential, answer)
+
+    async def remove_key(
+        self, user: str, key_id: str, *, request_id: str | None = None
+    ) -> AccessChange:
+        """Ends an SSH key and its connections. `key_id` may also be its fingerprint."""
+        request = pb.RemoveKeyRequest(
+            request_id=codecs.request_uuid(request_id), user=user, id=key_id
+        )
+        return await self._change("UserService/RemoveKey", request)
+
+    async def add_to_group(
+        self, group: str, user: str, *, request_id: str | None = None
+    ) -> AccessChange:
+        """A group exists while it has members. Its `@` is optional here."""
+        request = pb.SetGroupMemberRequest(
+            request_id=codecs.request_uuid(request_id), group=group, user=user
+        )
+        return await self._change("UserService/SetGroupMember", request)
+
+    async def remove_from_group(
+        self, group: str, user: str, *, request_id: str | None = None
+    ) -> AccessChange:
+        """The group's grants stay, even when its last member leaves."""
+        request = pb.SetGroupMemberRequest(
+            request_id=codecs.request_uuid(request_id), group=group, user=user, remove=True
+        )
+        return await self._change("UserService/SetGroupMember", request)
+
+    def groups(self, *, page_size: int = 1000) -> Listing[UserGroup]:
+        """Groups in the order of their names."""
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListGroupsResponse,
+            "UserService/ListGroups",
+            lambda: pb.ListGroupsRequest(page_size=page_size),
+            lambda answer: (taken(UserGroup, group) for group in answer.groups),
+        )
+        return Listing(call)
+
+    async def _with_new_token(
+        self, method: str, request: pb.AddUserRequest | pb.CreateTokenRequest
+    ) -> NewCredential:
+        """A token that a node made would be lost with the answer to the first attempt."""
+        key = (request.request_id, request.user)
+        token = self._tokens_in_doubt.get(key) or new_token()
+        request.token.sha256 = token_digest(token)
+        try:
+            answer = await self._transport.unary(pb.NewCredential, method, request)
+        except OutcomeUnknown:
+            self._tokens_in_doubt[key] = token
+            raise
+        self._tokens_in_doubt.pop(key, None)
+        return dataclasses.replace(taken(NewCredential, answer), token=token)
+
+    async def _change(self, method: str, request: Message) -> AccessChange:
+        answer = await self._transport.unary(access_pb2.AccessChange, method, request)
+        return taken(AccessChange, answer)
+
+
+def _token_options(label: str, ttl_s: float | None, never_expires: bool) -> pb.TokenOptions:
+    return pb.TokenOptions(label=label, ttl_s=lifetime_s(ttl_s), never_expires=never_expires)
