@@ -53,7 +53,9 @@ def outcome(function, *arguments, **named) -> str:
     return "OK"
 
 
-def reading(api: Api, path: str, token: str) -> str:
+def reading(api: Api, path: str, token: str, *, local: bool = False) -> str:
     """The outcome of a small read."""
     request = repository_pb2.GetRepositoryRequest(path=path)
+    if local:
+        request.consistency.local.SetInParent()
     return outcome(api.call, api.repositories.GetRepository, request, token)

@@ -11,7 +11,7 @@ from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import initialize
 from quorepo.cluster.state.export import export_lines
 from quorepo.cluster.state.machine import Applied, apply_entry
-from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.objectformat import ObjectFormat
 
 START_MS = 1_700_000_000_000
@@ -135,6 +135,7 @@ Body = (
     | log_pb2.ForkRepository
     | log_pb2.BuryRepository
     | log_pb2.RenamePath
+    | access_pb2.ChangeAccess
 )
 
 
@@ -182,6 +183,8 @@ def command(body: Body, request: int, *, first_seen_ms: int, version: int = 1) -
             result.bury_repository.CopyFrom(body)
         case log_pb2.RenamePath():
             result.rename_path.CopyFrom(body)
+        case access_pb2.ChangeAccess():
+            result.change_access.CopyFrom(body)
     return result
 
 

@@ -1,0 +1,227 @@
+"""Tokens that an issuer or the cluster signed open what they name, and no more than their maker."""
+
+import hmac
+import json
+import time
+
+import jwt
+import pytest
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from jwt.utils import base64url_encode
+from support.access import add_user, create, grant, mint, outcome, reading, revoke, unique
+from support.git import refs_of
+from support.grpc_api import serving_api
+
+from quorepo.v1 import access_pb2, repository_pb2, user_pb2
+
+KEYS = {
+    "EdDSA": ed25519.Ed25519PrivateKey.generate,
+    "ES256": lambda: ec.generate_private_key(ec.SECP256R1()),
+    "RS256": lambda: rsa.generate_private_key(65537, 2048),
+}
+
+
+def pem(key):
+    form = serialization.PublicFormat.SubjectPublicKeyInfo
+    return key.public_key().public_bytes(serialization.Encoding.PEM, form).decode()
+
+
+class Platform:
+    """An issuer whose tokens stay below `team/`."""
+
+    def __init__(self, api, team, algorithm="EdDSA", name="", **settings):
+        self.name, self.team = name or unique("forge"), team
+        self.key, self.algorithm = KEYS[algorithm](), algorithm
+        issuer = {"name": self.name, "public_keys": [pem(self.key)], "below": [team], **settings}
+        request = access_pb2.AddIssuerRequest(issuer=issuer, replace=bool(name))
+        self.audience = api.call(api.access.AddIssuer, request).issuer.audience
+
+    def claims(self, **given):
+        """Times count from now; None leaves a claim out."""
+        claims = {"iss": self.name, "sub": "admin", "aud": self.audience, "iat": 0, "exp": 600}
+        claims |= {"repositories": [f"{self.team}/app"], **given}
+        return {
+            key: int(time.time()) + value if key in ("iat", "exp", "nbf") else value
+            for key, value in claims.items()
+            if value is not None
+        }
+
+    def token(self, **given):
+        payload = json.dumps(self.claims(**given)).encode()
+        return jwt.api_jws.encode(payload, self.key, self.algorithm)
+
+
+@pytest.fixture
+def app(api, team):
+    create(api, f"{team}/app")
+    return f"{team}/app"
+
+
+def last_actor(api):
+    return [c.actor for c in api.under_test.core.commands if c.HasField("transaction")][-1]
+
+
+@pytest.mark.parametrize("algorithm", KEYS)
+def test_git_pushes_with_a_token_of_an_issuer(api, team, app, work, algorithm):
+    platform, url = Platform(api, team, algorithm), api.under_test.url
+    first = work.commit("first")
+    assert "403" in work.git("push", url(app, platform.token()), "main", check=False).stderr
+    work.git("push", url(app, platform.token(operations=["write"])), "main")
+    assert refs_of(url(app, platform.token()))["refs/heads/main"] == first
+    assert last_actor(api) == f"{platform.name}:admin"
+
+
+@pytest.mark.parametrize(
+    ("claims", "words"),
+    [
+        ({"aud": "quorepo:another-cluster"}, "'aud' must be"),
+        ({"aud": None}, "'aud'"),
+        ({"exp": None}, "'exp'"),
+        ({"exp": float("inf")}, "'exp'"),
+        ({"iat": -600, "exp": -61}, "expired"),
+        ({"nbf": 500}, "not good yet"),
+        ({"iat": 500}, "not good yet"),
+        ({"exp": 100_000}, "86400 s at most"),
+        ({"exp": 100_000, "iat": None}, "ends later than"),
+        ({"sub": None}, "'sub'"),
+        ({"sub": "a\nb"}, "'sub'"),
+        ({"iss": None}, "'iss'"),
+        ({"iss": "unknown"}, "no registered key"),
+        ({"iss": "quorepo"}, "another cluster"),
+        ({"repositories": None}, "no claim 'repositories'"),
+        ({"repositories": "team/"}, "'repositories'"),
+        ({"repositories": ["team/../"]}, "'..'"),
+        ({"operations": ["admin"]}, "'operations.0'"),
+        ({"refs": [{"pattern": "*", "noforce": True}]}, "noforce"),
+    ],
+)
+def test_a_wrong_claim_is_refused_by_its_name(api, team, app, claims, words):
+    token = Platform(api, team).token(**claims)
+    request = repository_pb2.GetRepositoryRequest(path=app)
+    refused = api.refused(api.repositories.GetRepository, request, token)
+    assert (refused.code, words in refused.text) == ("UNAUTHENTICATED", True), refused.text
+
+
+def test_the_clock_of_an_issuer_may_be_a_minute_off(api, team, app):
+    platform = Platform(api, team)
+    for claims in ({"iat": -600, "exp": -2}, {"iat": 55, "nbf": 55}):
+        assert reading(api, app, platform.token(**claims)) == "OK"
+
+
+def test_a_node_whose_clock_is_behind_goes_by_log_time(api, team, app, monkeypatch):
+    platform, edge = Platform(api, team), api.under_test.edge
+    monkeypatch.setattr(edge, "clock_ms", lambda: int(time.time() - 3600) * 1000)
+    api.under_test.do(edge.guard.directory.confirm())
+    assert reading(api, app, platform.token(iat=-3700, exp=-600)) == "UNAUTHENTICATED"
+    assert reading(api, app, platform.token()) == "OK"
+
+
+def test_only_the_registered_key_signs(api, team, app):
+    platform = Platform(api, team, "RS256")
+    claims = platform.claims()
+    start = jwt.encode(claims, b"x" * 32, "HS256").rpartition(".")[0]
+    by_public_key = hmac.digest(pem(platform.key).encode(), start.encode(), "sha256")
+    for token in (
+        f"{start}.{base64url_encode(by_public_key).decode()}",
+        jwt.encode(claims, None, "none"),
+        jwt.encode(claims, Platform(api, team).key, "EdDSA"),
+        "eyJ.x.y",
+    ):
+        assert reading(api, app, token) == "UNAUTHENTICATED"
+
+
+def test_a_token_exceeds_neither_its_claims_nor_its_issuer(api, team, app, work):
+    platform = Platform(api, team, operations=["read", "write"])
+    alike = [f"{app}2", f"{team}/App", f"{app}/sub", f"{team}2/app"]
+    ids = [create(api, path) for path in alike]
+    assert {reading(api, path, platform.token()) for path in alike} == {"NOT_FOUND"}
+    greedy = platform.token(repositories=["/"], repository_ids=ids, operations=["write", "create"])
+    assert [reading(api, path, greedy) for path in alike] == ["OK", "OK", "OK", "NOT_FOUND"]
+    assert outcome(create, api, f"{team}/new", greedy) == "PERMISSION_DENIED"
+    assert outcome(grant, api, "@devs", "read", app, greedy) == "PERMISSION_DENIED"
+    work.commit("first")
+    pushed = work.git("push", api.under_test.url(f"{team}/new", greedy), "main", check=False)
+    assert f"may not create '{team}/new'" in pushed.stderr
+
+
+def test_a_revocation_ends_what_was_minted_until_now(api, team, app):
+    platform = Platform(api, team)
+    ada, bob = platform.token(sub="ada"), platform.token(sub="bob", iat=None)
+    tokens = [ada, mint(api, app, ada), bob]
+    request = access_pb2.RevokeIssuedRequest(issuer_name=platform.name, sub="ada")
+    api.call(api.access.RevokeIssued, request)
+    assert [reading(api, app, token) == "OK" for token in tokens] == [False, False, True]
+    request.sub = ""
+    api.call(api.access.RevokeIssued, request)
+    assert {reading(api, app, token) for token in tokens} == {"UNAUTHENTICATED"}
+    assert reading(api, app, platform.token(sub="ada", iat=2)) == "OK"
+
+
+def test_replacing_a_key_ends_its_tokens_and_those_that_they_made(api, team, app):
+    old = Platform(api, team)
+    tokens = [old.token(), mint(api, app, old.token())]
+    assert {reading(api, app, token) for token in tokens} == {"OK"}
+    Platform(api, team, name=old.name)
+    assert {reading(api, app, token) for token in tokens} == {"UNAUTHENTICATED"}
+
+
+def test_an_issuer_needs_a_strong_public_key_and_a_name_of_its_own(api, team):
+    weak = pem(ec.generate_private_key(ec.SECP224R1()))
+    for key in (weak, "secret"):
+        assert outcome(Platform, api, team, public_keys=[key]) == "INVALID_ARGUMENT"
+    for name in ("admin", "quorepo", add_user(api).user):
+        assert outcome(Platform, api, team, name=name) == "ALREADY_EXISTS"
+
+
+def test_a_minted_token_opens_no_more_than_its_maker_may_at_that_moment(api, team, app):
+    maker = add_user(api, "read", f"{team}/")
+    assert outcome(mint, api, app, maker.token, write=True) == "PERMISSION_DENIED"
+    token = mint(api, app, maker.token, as_name="admin")
+    revoke(api, maker.user, f"{team}/")
+    assert reading(api, app, token) == "NOT_FOUND"
+    grant(api, maker.user, "admin", "/")
+    assert reading(api, app, token) == "OK"
+    another = user_pb2.CreateTokenRequest(user=maker.user)
+    assert api.refused(api.users.CreateToken, another, token).code == "PERMISSION_DENIED"
+    api.call(api.users.RevokeToken, user_pb2.RevokeTokenRequest(user=maker.user, id=maker.id))
+    assert reading(api, app, token) == "UNAUTHENTICATED"
+
+
+def test_a_minted_token_makes_none_that_exceeds_or_outlives_it(api, team, app, monkeypatch):
+    parent = mint(api, f"{team}/", ttl_s=600)
+    assert outcome(mint, api, "/", parent) == "PERMISSION_DENIED"
+    assert outcome(mint, api, app, parent, write=True) == "PERMISSION_DENIED"
+    child = mint(api, app, parent, ttl_s=6000)
+    assert reading(api, app, child) == "OK"
+    monkeypatch.setattr(api.under_test.edge, "clock_ms", lambda: int(time.time() + 602) * 1000)
+    assert reading(api, app, child) == "UNAUTHENTICATED"
+
+
+def test_a_minted_token_does_not_open_a_later_repository_at_its_path(api, app):
+    token = mint(api, app)
+    api.call(api.repositories.DeleteRepository, repository_pb2.DeleteRepositoryRequest(path=app))
+    create(api, app)
+    assert reading(api, app, token) == "NOT_FOUND"
+
+
+def test_a_token_of_another_cluster_or_of_a_former_key_opens_nothing(api, app, tmp_path):
+    own = mint(api, "/")
+    with serving_api(tmp_path / "data") as other:  # with the same file of users
+        foreign = mint(other, "/")
+    assert [reading(api, app, token) for token in (own, foreign)] == ["OK", "UNAUTHENTICATED"]
+    api.call(api.access.RotateSigningKey, access_pb2.RotateSigningKeyRequest())
+    assert reading(api, app, own) == "UNAUTHENTICATED"
+
+
+def test_one_call_forks_and_answers_with_url_and_token(api, team, app, work):
+    request = repository_pb2.ForkRepositoryRequest(
+        path=app, new_path=f"{team}/a fork", mint={"write": True, "as_name": "agent\n"}
+    )
+    assert api.refused(api.repositories.ForkRepository, request).code == "INVALID_ARGUMENT"
+    request.mint.as_name = "agent"  # the refusal has left no fork behind
+    minted = api.call(api.repositories.ForkRepository, request).minted
+    work.commit("first")
+    work.git("push", minted.url.replace("://", f"://x:{minted.token}@"), "main")
+    assert last_actor(api) == "admin:agent"
+    assert reading(api, app, minted.token) == "NOT_FOUND"

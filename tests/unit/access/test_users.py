@@ -1,0 +1,130 @@
+"""The directory's users: their tokens and keys begin and end without a restart."""
+
+import subprocess
+
+import pytest
+from support.access import add_user, create, outcome, reading, unique
+from support.edge import TOKEN
+from support.grpc_api import serving_api
+from support.ssh import make_key, needs_openssh, with_key
+from support.waiting import eventually
+
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.rpc.tokens import new_token, token_digest
+from quorepo.v1 import user_pb2
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("node")
+    (folder / "tokens.toml").touch(mode=0o600)
+    make_key(folder / "host")
+    auth = {"tokens_file": folder / "tokens.toml", "credentials_per_user_max": 3}
+    with serving_api(folder / "data", ssh={"host_key_file": folder / "host"}, auth=auth) as api:
+        create(api, "app")
+        yield api
+
+
+def call(api, method, by=TOKEN, **fields):
+    request = getattr(user_pb2, f"{method}Request")(**fields)
+    return api.call(getattr(api.users, method), request, by)
+
+
+def later(api, monkeypatch, seconds):
+    clock = api.under_test.edge.clock_ms
+    monkeypatch.setattr(api.under_test.edge, "clock_ms", lambda: clock() + seconds * 1000)
+
+
+def test_a_revoked_token_opens_nothing_and_the_others_stay(api):
+    first = add_user(api, "read")
+    second = call(api, "CreateToken", first.token, user=first.user)
+    assert reading(api, "app", first.token) == "OK"
+    call(api, "RevokeToken", first.token, user=first.user, id=first.id)
+    assert reading(api, "app", first.token) == "UNAUTHENTICATED"
+    assert [t.id for t in call(api, "GetUser", second.token, user=first.user).tokens] == [second.id]
+
+
+def test_a_disabled_user_comes_back_and_a_removed_user_leaves_nothing_to_the_name(api):
+    user = add_user(api, "read")
+    call(api, "SetGroupMember", group="devs", user=user.user)
+    call(api, "DisableUser", user=user.user)
+    assert reading(api, "app", user.token) == "UNAUTHENTICATED"
+    call(api, "DisableUser", user=user.user, enable=True)
+    assert reading(api, "app", user.token) == "OK"
+    call(api, "RemoveUser", user=user.user)
+    stranger = call(api, "AddUser", user=user.user)
+    assert reading(api, "app", user.token) == "UNAUTHENTICATED"
+    assert reading(api, "app", stranger.token) == "NOT_FOUND"
+    assert not call(api, "GetUser", user=user.user).groups
+
+
+def test_no_token_reaches_the_log_or_the_state(api):
+    secret = add_user(api).token.encode()
+    assert not any(secret in sent.SerializeToString() for sent in api.under_test.core.commands)
+    # In another process: closing a state file here would drop SQLite's locks.
+    search = ["grep", "-rqFf", "-", api.under_test.edge.config.node.data_dir]
+    assert subprocess.run(search, input=secret, check=False).returncode == 1
+
+
+def test_a_repeat_never_answers_with_a_token_that_does_not_work(api):
+    same = {"user": unique("user"), "request_id": str(new_request_uuid())}
+    made = call(api, "AddUser", **same)
+    refused = api.refused(api.users.AddUser, user_pb2.AddUserRequest(**same))
+    assert (refused.info.reason, made.id in refused.text) == ("APPLIED_BEFORE", True)
+    own = new_token()
+    same |= {"request_id": str(new_request_uuid()), "token": {"sha256": token_digest(own)}}
+    assert call(api, "CreateToken", **same) == call(api, "CreateToken", **same)
+    assert len(call(api, "GetUser", own, user=made.user).tokens) == 2
+
+
+def test_a_token_ends_and_cannot_make_a_token_that_outlives_it(api, monkeypatch):
+    first = call(api, "AddUser", user=unique("user"), role="ROLE_READ", token={"ttl_s": 600})
+    endless = {"user": first.user, "token": {"never_expires": True}}
+    own, given = (call(api, "CreateToken", by, **endless) for by in (first.token, TOKEN))
+    later(api, monkeypatch, 601)
+    outcomes = [reading(api, "app", each.token) for each in (first, own, given)]
+    assert outcomes == ["UNAUTHENTICATED", "UNAUTHENTICATED", "OK"]
+
+
+def test_users_manage_only_their_own_credentials_up_to_the_limit(api):
+    user, other = add_user(api, "write"), add_user(api)
+    assert outcome(call, api, "CreateToken", user.token, user=other.user) == "PERMISSION_DENIED"
+    assert outcome(call, api, "RevokeToken", user.token, user=user.user, id=other.id) == "NOT_FOUND"
+    for _ in range(2):
+        call(api, "CreateToken", user.token, user=user.user)
+    refused = api.refused(api.users.CreateToken, user_pb2.CreateTokenRequest(user=user.user))
+    assert "auth.credentials_per_user_max is 3" in refused.text
+
+
+@needs_openssh
+def test_a_key_pushes_until_it_is_removed(api, team, work, tmp_path):
+    user, key = add_user(api, "write", f"{team}/").user, tmp_path / "key"
+    line = make_key(key)
+    call(api, "AddKey", user=user, public_key=f"\ufeff{line}\r\n")
+    other = add_user(api).user
+    assert outcome(call, api, "AddKey", user=other, public_key=line) == "ALREADY_EXISTS"
+    url = f"ssh://git@{api.under_test.edge.config.listen.ssh}/{team}/app"
+    work.commit("first")
+    work.git("push", url, "main", environment=with_key(key))
+    shown = subprocess.check_output(["ssh-keygen", "-lf", f"{key}.pub"], text=True).split()[1]
+    [listed] = call(api, "GetUser", user=user).keys
+    assert (listed.fingerprint, listed.label) == (shown, "someone@laptop")
+    call(api, "RemoveKey", user=user, id=shown)
+    refused = work.git("ls-remote", url, environment=with_key(key), check=False)
+    assert "Permission denied" in refused.stderr
+
+
+def test_without_a_majority_a_node_goes_by_what_it_knew_for_a_while(api, monkeypatch):
+    user, directory = add_user(api, "read"), api.under_test.edge.guard.directory
+
+    def outcomes():
+        return [reading(api, "app", t, local=True) for t in (TOKEN, user.token, new_token())]
+
+    assert outcomes() == ["OK", "OK", "UNAUTHENTICATED"]
+    monkeypatch.setattr(api.under_test.core, "has_leader", False)
+    api.under_test.do(directory.confirm())
+    assert outcomes() == ["OK", "OK", "UNAVAILABLE"]
+    later(api, monkeypatch, 901)
+    assert outcomes() == ["OK", "UNAVAILABLE", "UNAVAILABLE"]
+    monkeypatch.undo()
+    eventually(lambda: outcomes() == ["OK", "OK", "UNAUTHENTICATED"], what="the majority is heard")
