@@ -63,6 +63,8 @@ def _failure(error: Exception) -> Failure:
             next_step=f"repeat the same command with --request-id {error.request_id} (harmless)",
             exit_code=EXIT_UNKNOWN,
         )
+    if error.conclusion == "applied":
+        return Failure(message, next_step=next_step)
     if not error.was_sent:
         return CallFailure(message, next_step=next_step, exit_code=EXIT_USAGE)
     if isinstance(error, errors.Unavailable):

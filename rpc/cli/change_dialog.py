@@ -14,7 +14,13 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.confirm import confirm, confirm_by_name
-from quorepo.rpc.cli.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.failures import (
+    EXIT_REFUSED,
+    EXIT_UNAVAILABLE,
+    EXIT_UNKNOWN,
+    CallFailure,
+    Failure,
+)
 from quorepo.rpc.cli.shared_options import Settings
 from quorepo.rpc.request_ids import new_request_uuid
 
@@ -224,9 +230,9 @@ def _ask(settings: Settings, client: Any, change: Any) -> Any:
     request = cluster_pb2.GetMembershipChangeRequest(change_id=change.change_id)
     try:
         return client.call(client.cluster.GetMembershipChange, request)
-    except Failure as failure:
-        if failure.exit_code != EXIT_UNAVAILABLE:
-            raise
+    except CallFailure as failure:
+        if failure.exit_code != EXIT_UNAVAILABLE:  # the caller's token has ended, for example
+            raise _goes_on(change, failure.cause) from failure
     # Another endpoint perhaps, or the same once it is back; it may not have heard of the change.
     with contextlib.suppress(Failure), connected(settings) as other:
         return other.call(other.cluster.GetMembershipChange, request)

@@ -45,7 +45,7 @@ class Duration(click.ParamType):
         if length_s := _seconds(text):
             return length_s
         examples = "90s, 15m, 1h30m, 7d or 1y" + (", or never" if self._or_never else "")
-        self.fail(f"{text!r} is no time above 0; write it as in {examples}", param, ctx)
+        raise click.BadParameter(f"{text!r} is no time above 0; write it as in {examples}")
 
 
 def _seconds(text: str) -> float | None:

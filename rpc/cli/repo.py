@@ -10,6 +10,7 @@ import click
 from quorepo.rpc.cli.completers import complete_repository
 from quorepo.rpc.cli.groups import CommandGroup
 from quorepo.rpc.cli.repo_branch import default_branch
+from quorepo.rpc.cli.repo_mint import Mint, emit_new_repository, mint_option
 from quorepo.rpc.cli.repo_moves import deleted, fork, rename, undelete
 from quorepo.rpc.cli.repo_transfer import (
     archive,
@@ -60,31 +61,37 @@ for _part in (*_MOVES, archive, bundle, unbundle, import_, imports, cancel_impor
     show_default=True,
     help="Hash of the object ids; never changed afterwards.",
 )
+@mint_option
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def create(
     path: str,
     default_branch: str,
     object_format: ObjectFormat,
+    mint: Mint | None,
     request_id: uuid.UUID | None,
     settings: Settings,
 ) -> None:
     """Creates an empty repository.
 
     \b
-    Example:
+    Examples:
       quorepo repo create team/app --default-branch main
+      quorepo repo create agents/task-7 --mint write --ttl 2h -o json
     """
     from quorepo.rpc.cli.api import api_client
 
+    options: dict[str, Any] = {
+        "default_branch": default_branch,
+        "object_format": object_format,
+        "request_id": str(request_id) if request_id else None,
+    }
     with api_client(settings) as client:
-        repository = client.repositories.create(
-            path,
-            default_branch=default_branch,
-            object_format=object_format,
-            request_id=str(request_id) if request_id else None,
-        )
-    _print_one(repository, settings, f"created {repository.path}")
+        if mint is None:
+            made, minted = client.repositories.create(path, **options), None
+        else:
+            made, minted = client.repositories.create_with_token(path, **mint, **options)
+    emit_new_repository(_document(made), minted, settings.output, f"created {made.path}")
 
 
 @command.command("list")
@@ -139,10 +146,11 @@ def info(path: str, settings: Settings) -> None:
       quorepo repo info team/app
     """
     from quorepo.rpc.cli.api import api_client
+    from quorepo.rpc.cli.output import emit_one
 
     with api_client(settings) as client:
         repository = client.repositories.get(path)
-    _print_one(repository, settings, "")
+    emit_one(_document(repository), settings.output)
 
 
 @command.command("delete")
@@ -198,13 +206,3 @@ def _document(repository: Repository) -> dict[str, Any]:
         "pack_count": repository.pack_count,
         "checksum": repository.checksum,
     }
-
-
-def _print_one(repository: Repository, settings: Settings, headline: str) -> None:
-    from quorepo.rpc.cli.output import emit_done, emit_one
-
-    document = _document(repository)
-    if headline:
-        emit_done(document, settings.output, headline)
-    else:
-        emit_one(document, settings.output)

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.completers import complete_repository
+from quorepo.rpc.cli.repo_mint import Mint, emit_new_repository, mint_option
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
@@ -49,29 +50,36 @@ def rename(path: str, new_path: str, request_id: uuid.UUID | None, settings: Set
 @click.command("fork")
 @click.argument("path", shell_complete=complete_repository)
 @click.argument("new_path")
+@mint_option
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
-def fork(path: str, new_path: str, request_id: uuid.UUID | None, settings: Settings) -> None:
+def fork(
+    path: str, new_path: str, mint: Mint | None, request_id: uuid.UUID | None, settings: Settings
+) -> None:
     """Copies a repository; the copy shares the pack files until either side consolidates.
 
     \b
-    Example:
+    Examples:
       quorepo repo fork team/app alice/app
+      quorepo repo fork team/app agents/task-7 --mint write --as agent-7 -o json
     """
     from quorepo.rpc.cli.api import api_client
-    from quorepo.rpc.cli.output import emit_done
 
+    repeated = str(request_id) if request_id else None
     with api_client(settings) as client:
-        forked = client.repositories.fork(
-            path, new_path, request_id=str(request_id) if request_id else None
-        )
+        if mint is None:
+            forked, minted = client.repositories.fork(path, new_path, request_id=repeated), None
+        else:
+            forked, minted = client.repositories.fork_with_token(
+                path, new_path, request_id=repeated, **mint
+            )
     document = {
         "repository_id": forked.repository_id,
         "path": forked.path,
         "forked_from": path,
         "source_revision": str(forked.source_revision),
     }
-    emit_done(document, settings.output, f"forked {path} to {forked.path}")
+    emit_new_repository(document, minted, settings.output, f"forked {path} to {forked.path}")
 
 
 @click.command("deleted")

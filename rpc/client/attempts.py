@@ -3,7 +3,8 @@
 A write carries one request id in all its attempts, so a repeat is harmless. After an attempt with
 an unknown outcome, only two answers are certain: success, and a refusal found after the request id
 was looked up. "Busy" and "no leader" say nothing about the earlier attempt. Neither does "no such
-repository", because the repository may have been deleted since.
+repository", because the repository may have been deleted since, nor a refusal of the caller, whose
+token or grant may have ended since.
 """
 
 from __future__ import annotations
@@ -67,6 +68,7 @@ class Attempts:
         self.request_id = request_id
         self._failures = 0
         self._bad_disks = 0
+        self._old_nodes = 0
         self._certainty: Certainty[ApiError] = Certainty()
 
     def time_left_s(self) -> float:
@@ -84,18 +86,23 @@ class Attempts:
             ApiError: there is no next one.
         """
         self._bad_disks += error.reason in _OF_ONE_DISK
+        self._old_nodes += error.reason == "NODE_TOO_OLD"
         uncertain = error.conclusion == "unknown" and bool(self.request_id)
         if uncertain:
             self._certainty.note_unknown(error)
         elif not self._may_be_repeated(error):
-            if self._leaves_a_doubt(error):
-                raise self._unknown(error) from error
+            self.check_settled(error)
             raise error
         self._failures += 1
         delay_s = self._delay_s(error)
         if delay_s >= self.time_left_s():
             raise self.gave_up(error) from error
         return delay_s
+
+    def check_settled(self, last: ApiError) -> None:
+        """Raises OutcomeUnknown if the call's last error says nothing of an attempt in doubt."""
+        if self._leaves_a_doubt(last):
+            raise self._unknown(last) from last
 
     def gave_up(self, last: ApiError) -> ApiError:
         """The error of a call whose time is over."""
@@ -148,6 +155,8 @@ class Attempts:
         """Whether an attempt that certainly changed nothing is worth repeating."""
         if error.reason in _OF_ONE_DISK:
             return self._bad_disks < self._nodes
+        if error.reason == "NODE_TOO_OLD":  # another node may be upgraded
+            return self._old_nodes < self._nodes
         if isinstance(error, Unavailable):
             return True
         return error.reason == "TRANSPORT" and error.code in _TRANSPORT_CODES

@@ -51,7 +51,8 @@ class ApiError(Exception):
     """A call failed.
 
     Attributes:
-        reason: stable, see docs/api-errors.md; "TRANSPORT" when no answer of a node was got.
+        reason: stable, see docs/api-errors.md; "TRANSPORT" when no answer of a node was got,
+            "NODE_TOO_OLD" when the node does not know the call.
         code: name of the gRPC status code.
         conclusion: "rejected" (nothing was changed), "applied" (see AppliedBefore) or "unknown".
         next_step: what to try; may be empty.
@@ -112,7 +113,7 @@ class NotFound(ApiError):
 
 
 class AppliedBefore(ApiError):
-    """The request was done when it was first sent; its repository was renamed or deleted since."""
+    """The request was done when it was first sent; its first answer cannot be given again."""
 
 
 class AlreadyExists(ApiError):
@@ -286,6 +287,8 @@ def from_rpc_error(error: grpc.RpcError, endpoint: str, request_id: str = "") ->
     code, text = call.code().name, call.details() or ""
     status = _status(call)
     info = None if status is None else _detail(status, error_details_pb2.ErrorInfo)
+    if info is None and code == "UNIMPLEMENTED":
+        return node_too_old(f"{endpoint} does not know this call", "rejected", request_id)
     if status is None or info is None:
         return ApiError(
             f"{endpoint} gave no answer ({code}: {text})",
@@ -295,6 +298,18 @@ def from_rpc_error(error: grpc.RpcError, endpoint: str, request_id: str = "") ->
             request_id=request_id,
         )
     return from_status(status, request_id)
+
+
+def node_too_old(what: str, conclusion: str, request_id: str = "") -> ApiError:
+    """The error of a call that is newer than the node."""
+    return ApiError(
+        f"{what}: the cluster needs an upgrade",
+        reason="NODE_TOO_OLD",
+        code="UNIMPLEMENTED",
+        conclusion=conclusion,
+        metadata={"next_step": "upgrade all nodes; see docs/operations.md"},
+        request_id=request_id,
+    )
 
 
 def from_status(status: status_pb2.Status, request_id: str = "") -> ApiError:

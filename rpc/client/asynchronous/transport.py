@@ -63,8 +63,9 @@ class _Endpoint:
         self.known_until = time.monotonic() + (_HEALTH_INTERVAL_S if serves else _DOWN_S)
 
 
+_Metadata = tuple[tuple[str, str], ...]
 # Begins one attempt, which may take so many seconds.
-_Start = Callable[[_Endpoint, float], Any]
+_Start = Callable[[_Endpoint, float, _Metadata], Any]
 
 
 class Transport:
@@ -143,7 +144,7 @@ class Transport:
         """
         attempts = self.attempts(getattr(header, "request_id", ""), timeout_s)
 
-        async def start(endpoint: _Endpoint, attempt_timeout_s: float) -> Any:
+        async def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
             sent = SentMessages(messages())
             call: Any = endpoint.channel.stream_unary(
                 f"/quorepo.v1.{method}",
@@ -151,9 +152,7 @@ class Transport:
                 response_deserializer=kind.FromString,
             )
             try:
-                return await call(
-                    iter(sent), timeout=attempt_timeout_s, metadata=self._options.metadata()
-                )
+                return await call(iter(sent), timeout=attempt_timeout_s, metadata=metadata)
             except grpc.RpcError:
                 if sent.failure is None:
                     raise
@@ -204,7 +203,7 @@ class Transport:
             )(
                 request if messages is None else messages(),
                 timeout=length_s,
-                metadata=self._options.metadata(),
+                metadata=self._metadata(attempts),
             )
             answers = aiter(call)
             patience_s = attempts.attempt_timeout_s if messages is None and not endless else None
@@ -221,6 +220,7 @@ class Transport:
                 error = from_rpc_error(raised, endpoint.address, request_id)
                 self._suspect(endpoint, error)
                 if begun or not may_repeat(error):
+                    attempts.check_settled(error)
                     raise error from raised
                 if isinstance(error, RevisionNotReached) and self._was_replaced(request):
                     continue
@@ -232,14 +232,14 @@ class Transport:
     def _one_message(self, kind: type[_Answer], method: str, request: Message) -> _Start:
         """A request of one message; on the wire that is a stream too, sent in one write."""
 
-        def start(endpoint: _Endpoint, attempt_timeout_s: float) -> Any:
+        def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
             is_quick = method in QUICK_CALLS
             channel = endpoint.channel if is_quick else endpoint.work_channel
             return channel.unary_unary(
                 f"/quorepo.v1.{method}",
                 request_serializer=type(request).SerializeToString,
                 response_deserializer=kind.FromString,
-            )(request, timeout=attempt_timeout_s, metadata=self._options.metadata())
+            )(request, timeout=attempt_timeout_s, metadata=metadata)
 
         return start
 
@@ -259,7 +259,7 @@ class Transport:
             endpoint = await self._pick(attempts, unready_will_do or _is_local(request))
             limit_s = attempts.time_left_s() if patient else attempts.attempt_timeout_s()
             try:
-                return await forms[0](endpoint, limit_s)
+                return await forms[0](endpoint, limit_s, self._metadata(attempts))
             except grpc.RpcError as raised:
                 error = from_rpc_error(raised, endpoint.address, attempts.request_id)
                 self._suspect(endpoint, error)
@@ -280,6 +280,14 @@ class Transport:
             len(options.endpoints),
             request_id,
         )
+
+    def _metadata(self, attempts: Attempts) -> _Metadata:
+        """A token file may vanish between two attempts."""
+        try:
+            return self._options.metadata()
+        except InvalidArgument as error:
+            failure = attempts.without_data(error)
+        raise failure
 
     def _was_replaced(self, request: Any) -> bool:
         """What this client has seen at a path is gone: another repository is there now.

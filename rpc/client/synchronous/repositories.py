@@ -9,8 +9,11 @@ from datetime import UTC
 from typing import Literal
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.access_arguments import mint_options
+from quorepo.rpc.client.access_types import MintedToken
+from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.choices import choice
-from quorepo.rpc.client.errors import CutStream
+from quorepo.rpc.client.errors import CutStream, node_too_old
 from quorepo.rpc.client.literals import ArchiveKind, Consistency, ObjectFormat
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
@@ -27,7 +30,7 @@ from quorepo.rpc.client.types import (
     RepositorySize,
     Revision,
 )
-from quorepo.v1 import common_pb2
+from quorepo.v1 import access_pb2, common_pb2
 from quorepo.v1 import repository_pb2 as pb
 
 __all__ = ["Repositories"]
@@ -66,17 +69,45 @@ class Repositories:
         Raises:
             AlreadyExists
         """
+        answer = self._create(path, default_branch, object_format, request_id)
+        return codecs.repository(answer.repository)
+
+    def create_with_token(
+        self,
+        path: str,
+        *,
+        write: bool = False,
+        as_name: str = "",
+        ttl_s: float | None = None,
+        default_branch: str | bytes = "",
+        object_format: ObjectFormat = "sha1",
+        request_id: str | None = None,
+    ) -> tuple[Repository, MintedToken]:
+        """`create` and `access.mint_token` in one call."""
+        mint = mint_options(write, as_name, ttl_s)
+        answer = self._create(path, default_branch, object_format, request_id, mint)
+        return codecs.repository(answer.repository), _minted(answer, path)
+
+    def _create(
+        self,
+        path: str,
+        default_branch: str | bytes,
+        object_format: ObjectFormat,
+        request_id: str | None,
+        mint: access_pb2.MintOptions | None = None,
+    ) -> pb.CreateRepositoryResponse:
         request = pb.CreateRepositoryRequest(
             request_id=codecs.request_uuid(request_id),
             path=path,
             default_branch=codecs.to_bytes(default_branch),
             object_format=choice("object_format", _FORMATS, object_format),
+            mint=mint,
         )
         answer = self._transport.unary(
             pb.CreateRepositoryResponse, "RepositoryService/CreateRepository", request
         )
         self._session.moved(path, answer.repository.path)
-        return codecs.repository(answer.repository)
+        return answer
 
     def get(self, path: str, *, consistency: Consistency | None = None) -> Repository:
         """One repository.
@@ -179,19 +210,37 @@ class Repositories:
 
     def fork(self, path: str, new_path: str, *, request_id: str | None = None) -> ForkedRepository:
         """Copies a repository without copying its packs."""
+        return _forked(self._fork(path, new_path, request_id))
+
+    def fork_with_token(
+        self,
+        path: str,
+        new_path: str,
+        *,
+        write: bool = False,
+        as_name: str = "",
+        ttl_s: float | None = None,
+        request_id: str | None = None,
+    ) -> tuple[ForkedRepository, MintedToken]:
+        """`fork`, and `access.mint_token` for the fork, in one call."""
+        answer = self._fork(path, new_path, request_id, mint_options(write, as_name, ttl_s))
+        return _forked(answer), _minted(answer, new_path)
+
+    def _fork(
+        self,
+        path: str,
+        new_path: str,
+        request_id: str | None,
+        mint: access_pb2.MintOptions | None = None,
+    ) -> pb.ForkRepositoryResponse:
         request = pb.ForkRepositoryRequest(
-            request_id=codecs.request_uuid(request_id), path=path, new_path=new_path
+            request_id=codecs.request_uuid(request_id), path=path, new_path=new_path, mint=mint
         )
         answer = self._transport.unary(
             pb.ForkRepositoryResponse, "RepositoryService/ForkRepository", request
         )
         self._session.moved(new_path)
-        return ForkedRepository(
-            repository_id=answer.repository_id,
-            path=answer.path,
-            revision=codecs.revision(answer.revision),
-            source_revision=codecs.revision(answer.source_revision),
-        )
+        return answer
 
     def delete(self, path: str, *, request_id: str | None = None) -> Deletion:
         """Takes a repository from its path; for a while `undelete` brings it back.
@@ -423,3 +472,20 @@ class Repositories:
                 told = message.trailer.sha256
         if told != digest.digest():
             raise CutStream("the bundle came damaged or in part", reason="CUT_STREAM")
+
+
+def _forked(answer: pb.ForkRepositoryResponse) -> ForkedRepository:
+    return ForkedRepository(
+        repository_id=answer.repository_id,
+        path=answer.path,
+        revision=codecs.revision(answer.revision),
+        source_revision=codecs.revision(answer.source_revision),
+    )
+
+
+def _minted(
+    answer: pb.CreateRepositoryResponse | pb.ForkRepositoryResponse, path: str
+) -> MintedToken:
+    if not answer.HasField("minted"):  # an older node skips the field that asks for it
+        raise node_too_old(f"{path!r} was created, but the node gave no token for it", "applied")
+    return taken(MintedToken, answer.minted)

@@ -34,9 +34,11 @@ from quorepo.storage.errors import (
     LimitExceeded,
     NotFound,
     OutcomeUnknown,
+    PermissionDenied,
     QuorepoError,
     StaleReference,
     StorageFull,
+    Unauthenticated,
     Unavailable,
 )
 from quorepo.types import FileAction, RefTransaction, RefUpdate, Signature
@@ -52,6 +54,8 @@ from quorepo.v1 import (
     ref_pb2_grpc,
     repository_pb2,
     repository_pb2_grpc,
+    transfer_pb2,
+    transfer_pb2_grpc,
 )
 
 Answer = QuorepoError | grpc.StatusCode | None
@@ -75,6 +79,7 @@ class Node(
     commit_pb2_grpc.CommitServiceServicer,
     blob_pb2_grpc.BlobServiceServicer,
     operation_pb2_grpc.OperationServiceServicer,
+    transfer_pb2_grpc.TransferServiceServicer,
 ):
     """Answers each call as `answers` says, one after the other; then well."""
 
@@ -166,6 +171,15 @@ class Node(
         trailer = commit_pb2.BlameResponse.Trailer(sha256=hashlib.sha256().digest())
         yield commit_pb2.BlameResponse(trailer=trailer)
 
+    def ReceivePack(
+        self, request_iterator: Iterator[Any], context: grpc.ServicerContext
+    ) -> Iterator[Any]:
+        """Takes one answer before its first chunk, and one after it."""
+        header, *_body = request_iterator
+        self._answer(header, context)
+        yield transfer_pb2.ReceivePackResponse(chunk=b"0005\1")
+        self._answer(header, context)
+
     def ReadBlob(
         self, request: blob_pb2.ReadBlobRequest, context: grpc.ServicerContext
     ) -> Iterator[blob_pb2.ReadBlobResponse]:
@@ -190,6 +204,7 @@ def running(count: int, credentials: grpc.ServerCredentials | None = None) -> It
             commit_pb2_grpc.add_CommitServiceServicer_to_server(node, server)
             blob_pb2_grpc.add_BlobServiceServicer_to_server(node, server)
             operation_pb2_grpc.add_OperationServiceServicer_to_server(node, server)
+            transfer_pb2_grpc.add_TransferServiceServicer_to_server(node, server)
             health_pb2_grpc.add_HealthServicer_to_server(node.health, server)
             if credentials is None:
                 port = server.add_insecure_port("127.0.0.1:0")
@@ -288,6 +303,44 @@ def test_a_doubt_is_not_settled_by_a_node_that_looks_at_nothing() -> None:
         nodes[0].answers = [grpc.StatusCode.INTERNAL, StaleReference("moved")]
         with pytest.raises(errors.ReferenceMismatch):
             client.repositories.update("a", description="b")
+
+
+@pytest.mark.parametrize("refusal", [Unauthenticated("unknown token"), PermissionDenied("no")])
+def test_a_doubt_is_not_settled_by_a_refusal_of_the_caller(refusal: QuorepoError) -> None:
+    with running(1) as (node,), connected([node]) as client:
+        for call, chunk in (
+            (lambda: client.repositories.update("a", description="b"), []),
+            (lambda: list(client.transfers.receive_pack("a", b"0000")), []),
+            (lambda: list(client.transfers.receive_pack("a", b"0000")), [None]),
+        ):
+            node.answers = [grpc.StatusCode.INTERNAL, *chunk, refusal]
+            with pytest.raises(errors.OutcomeUnknown):
+                call()
+            node.answers = [*chunk, refusal]
+            with pytest.raises(errors.ApiError) as caught:
+                call()
+            assert (caught.value.reason, caught.value.conclusion) == (refusal.reason, "rejected")
+
+
+def test_a_doubt_is_not_settled_by_a_token_file_that_is_gone(tmp_path: Path) -> None:
+    file = tmp_path / "token"
+    file.write_text("t")
+    with running(1) as (node,), quorepo.Client(node.address, token_file=file) as client:
+        node.answers = [grpc.StatusCode.INTERNAL]
+        node.health.asked = lambda: file.unlink(missing_ok=True) if node.requests else None
+        with pytest.raises(errors.OutcomeUnknown):
+            client.repositories.update("a", description="b")
+        with pytest.raises(errors.InvalidArgument, match="nothing was tried"):
+            client.repositories.update("a", description="b")
+
+
+def test_a_call_that_a_node_does_not_know_goes_to_the_other_nodes() -> None:
+    with running(2) as nodes, connected(nodes) as client:
+        nodes[0].answers = [grpc.StatusCode.UNIMPLEMENTED] * 50
+        client.repositories.update("a", description="b")
+        with pytest.raises(errors.ApiError, match="needs an upgrade") as caught:
+            client.users.add("alice")
+        assert (caught.value.reason, caught.value.conclusion) == ("NODE_TOO_OLD", "rejected")
 
 
 TRANSACTIONS = [
