@@ -25,6 +25,7 @@ __all__ = [
     "paths_of",
     "policies_on",
     "revocations",
+    "rules_around",
     "signing_key",
     "usable_credentials",
     "user",
@@ -169,6 +170,21 @@ def issuer(connection: Connection, name: str) -> list[bytes]:
 def issuers(connection: Connection) -> list[bytes]:
     """The records of all issuers, by name."""
     return [record for (record,) in connection.execute("SELECT record FROM issuers ORDER BY name")]
+
+
+def rules_around(
+    connection: Connection, path: str, scopes: tuple[str, ...], after: tuple[str, str], limit: int
+) -> list[tuple[str, str, bytes]]:
+    """A page of the rules on `scopes` and below `path`, as (path, pattern, record)."""
+    start = path.removeprefix("/") if path.endswith("/") else None
+    return connection.execute(
+        "SELECT coalesce(path, scope) AS shown, name, record"
+        " FROM policies LEFT JOIN paths ON repository_id = scope"
+        " WHERE kind = 'rule' AND (path IS NOT NULL OR scope LIKE '%/') AND (shown, name) > (?, ?)"
+        " AND (scope IN (SELECT value FROM json_each(?)) OR substr(shown, 1, length(?)) = ?)"
+        " ORDER BY shown, name LIMIT ?",
+        (*after, json.dumps(scopes), start, start, limit),
+    ).fetchall()
 
 
 def revocations(connection: Connection, name: str, sub: str) -> list[int]:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.access_issuer import issuer
+from quorepo.rpc.cli.access_rule import rule
 from quorepo.rpc.cli.access_shared import (
     ROLE,
     emit_change,
@@ -43,6 +44,7 @@ def command() -> None:
 
 
 command.add_command(issuer)
+command.add_command(rule)
 
 
 @command.command("grant")

@@ -1,4 +1,4 @@
-"""What `client.users` and `client.access` return. No `repr` shows a token.
+"""What `client.users`, `client.access` and `client.rules` return. No `repr` shows a token.
 
 The fields are those of protos/quorepo/v1/user.proto and access.proto, which say more of each.
 """
@@ -20,6 +20,7 @@ __all__ = [
     "Issuer",
     "MintedToken",
     "NewCredential",
+    "Rule",
     "User",
     "UserGroup",
 ]
@@ -53,6 +54,20 @@ class NewCredential:
     token: str = dataclasses.field(repr=False)  # empty for a key
     expire_time: datetime | None  # None: never
     change: AccessChange
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Rule:
+    """A rule for refs; see docs/rules.md. A size of 0 is no limit."""
+
+    path: str
+    ref_pattern: str
+    no_force: bool
+    no_delete: bool
+    pushers: tuple[str, ...]  # empty: all writers
+    max_file_bytes: int
+    max_push_bytes: int
+    max_repository_bytes: int
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -161,6 +161,7 @@ def ref_update_result(message: ref_pb2.RefUpdateResult) -> types.RefUpdateResult
         status=_word(ref_pb2.RefUpdateStatus, message.status, "REF_UPDATE_STATUS_"),
         actual_oid=message.actual_old_oid,
         conflicting_name=message.conflicting_name,
+        refusal=message.refusal,
     )
 
 

@@ -264,14 +264,16 @@ class RefUpdate:
     expected_oid: str | None
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class RefUpdateResult:
-    """`status` is "ok", "stale" (see `actual_oid`) or "name_conflict"."""
+    """`status` is "ok", "stale" (see `actual_oid`), "name_conflict" or "refused"."""
 
     name: bytes
     status: RefUpdateStatus
     actual_oid: str
     conflicting_name: bytes
+    refusal: str = added("")  # with "refused": the reason
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -20,6 +20,7 @@ from quorepo.v1 import (
     operation_pb2,
     ref_pb2,
     repository_pb2,
+    rule_pb2,
     user_pb2,
 )
 
@@ -59,7 +60,7 @@ CHANGES: Mapping[str, str] = {
     "/quorepo.v1.AccessService/MintToken": "MintToken",
     **{
         f"/{service.full_name}/{method.name}": method.name
-        for file in (access_pb2, user_pb2)
+        for file in (access_pb2, rule_pb2, user_pb2)
         for service in file.DESCRIPTOR.services_by_name.values()
         for method in service.methods
         if "request_id" in method.input_type.fields_by_name
@@ -78,7 +79,7 @@ CHANGES: Mapping[str, str] = {
 # `node` is the one that writes the line.
 _TOLD = {
     **{name: name for name in ("new_path", "repository_id", "group", "change_id", "read_only")},
-    **dict.fromkeys(("user", "subject", "issuer_name"), "subject"),
+    **dict.fromkeys(("user", "subject", "issuer_name", "ref_pattern"), "subject"),
     "node": "member",
     "to_node": "to_member",
 }
@@ -89,6 +90,8 @@ TOKEN_ID_CHARACTERS = 16  # as the lines of a node that joins have it
 
 def describe(change: Change, message: Any) -> None:
     """Adds what a request, or the header of a stream, says of itself."""
+    if isinstance(message, rule_pb2.SetRuleRequest):
+        describe(change, message.rule)
     has = message.DESCRIPTOR.fields_by_name
     if not change.path:
         change.path = message.repository if "repository" in has else getattr(message, "path", "")

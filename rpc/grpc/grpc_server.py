@@ -29,6 +29,7 @@ from quorepo.rpc.grpc.interceptor import Methods
 from quorepo.rpc.grpc.operation_service import OperationService
 from quorepo.rpc.grpc.ref_service import RefService
 from quorepo.rpc.grpc.repository_service import RepositoryService
+from quorepo.rpc.grpc.rule_service import RuleService
 from quorepo.rpc.grpc.transfer_service import TransferService
 from quorepo.rpc.grpc.user_service import UserService
 from quorepo.rpc.reads.history import HistoryReads
@@ -55,6 +56,8 @@ from quorepo.v1 import (
     ref_pb2_grpc,
     repository_pb2,
     repository_pb2_grpc,
+    rule_pb2,
+    rule_pb2_grpc,
     transfer_pb2,
     transfer_pb2_grpc,
     user_pb2,
@@ -198,6 +201,7 @@ class GrpcServer:
         import_pb2_grpc.add_ImportServiceServicer_to_server(self._imports, server)
         transfer_pb2_grpc.add_TransferServiceServicer_to_server(self._transfers, server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self._cluster, server)
+        rule_pb2_grpc.add_RuleServiceServicer_to_server(RuleService(edge), server)
         user_pb2_grpc.add_UserServiceServicer_to_server(UserService(edge), server)
         access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(edge), server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
@@ -214,6 +218,7 @@ class GrpcServer:
                 (transfer_pb2, "TransferService"),
                 (import_pb2, "ImportService"),
                 (cluster_pb2, "ClusterService"),
+                (rule_pb2, "RuleService"),
                 (user_pb2, "UserService"),
                 (access_pb2, "AccessService"),
                 (health_pb2, "Health"),

@@ -46,6 +46,8 @@ from quorepo.rpc.reads.objects import parse_oid
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.ref_parts import Room
+from quorepo.rpc.writes.repository_rules import check_head
+from quorepo.rpc.writes.rule_checks import RefsRefused
 from quorepo.rpc.writes.transactions import Target, Transactions, Verified
 from quorepo.storage.errors import (
     InvalidArgument,
@@ -321,8 +323,18 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
                 view = await open_view(
                     self._edge, context, request.repository, common_pb2.Consistency()
                 )
+                head = await self._head(view, request)
+                try:
+                    check_head(self._edge, view, head)
+                except RefsRefused:
+                    reads = self._edge.reads
+                    kept = await reads.kept(view.group, origin.request_id, view.repository_id)
+                    if kept is None:
+                        raise
+                    first = check_result(kept).repository
+                    return ref_pb2.SetHeadResponse(revision=revision_of(first.revision))
                 command = origin.command()
-                command.set_head.CopyFrom(await self._head(view, request))
+                command.set_head.CopyFrom(head)
                 timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
                 try:
                     result = check_result(

@@ -45,6 +45,7 @@ from quorepo.rpc.reads.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.upkeep.consolidation import Upkeep
 from quorepo.rpc.upkeep.pack_switch import Outcome
+from quorepo.rpc.writes import repository_rules
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.reservations import Reservation
 from quorepo.storage.errors import (
@@ -196,6 +197,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 view = await self._edge.reads.find(new_path, consistency="local")
             if view is None:
                 raise RepositoryNotFound(path)
+            await repository_rules.check_rename(self._edge, view, new_path)
             try:
                 result = await self._edge.repositories.reservations.rename(
                     Reservation(path, view.repository_id, view.group),
@@ -233,8 +235,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             new_path = normalize_path(request.new_path)
             view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
             minting = await self._minting(request, new_path)
+            check_id = await repository_rules.check_fork(self._edge, view, new_path)
 
             def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
+                check_id(repository_id)
                 command = (origin.step(f"fork {attempt}") if attempt else origin).command()
                 command.fork_repository.repository_id = repository_id
                 command.fork_repository.source_id = view.repository_id
@@ -268,6 +272,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             if done is None:
                 path = normalize_path(request.path)
                 view = await self._edge.reads.open(path, consistency="local")
+                repository_rules.check_deletion(self._edge, view)
                 await self._edge.repositories.delete(
                     path, origin=origin, timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S)
                 )
@@ -299,6 +304,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 raise NotDeleted(f"repository {wanted!r} is not deleted")
             path = normalize_path(request.path or row.deleted_path or "")
             place = Reservation(path, wanted, GROUP_STORAGE)
+            repository_rules.check_undeletion(self._edge, row.deleted_path or path, path)
             result = await self._edge.repositories.reservations.take_back(
                 place, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
             )

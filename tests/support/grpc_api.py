@@ -25,6 +25,7 @@ from quorepo.v1 import (
     operation_pb2_grpc,
     ref_pb2_grpc,
     repository_pb2_grpc,
+    rule_pb2_grpc,
     user_pb2_grpc,
 )
 from support.edge import TOKEN, EdgeUnderTest, edge_config, running_edge
@@ -84,6 +85,7 @@ class Api:
         self.commits = commit_pb2_grpc.CommitServiceStub(self.channel)
         self.diffs = diff_pb2_grpc.DiffServiceStub(self.channel)
         self.blobs = blob_pb2_grpc.BlobServiceStub(self.channel)
+        self.rules = rule_pb2_grpc.RuleServiceStub(self.channel)
         self.users = user_pb2_grpc.UserServiceStub(self.channel)
         self.access = access_pb2_grpc.AccessServiceStub(self.channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(self.channel)

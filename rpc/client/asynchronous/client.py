@@ -16,6 +16,7 @@ from quorepo.rpc.client.asynchronous.imports import Imports
 from quorepo.rpc.client.asynchronous.operations import Operations
 from quorepo.rpc.client.asynchronous.refs import Refs
 from quorepo.rpc.client.asynchronous.repositories import Repositories
+from quorepo.rpc.client.asynchronous.rules import Rules
 from quorepo.rpc.client.asynchronous.tags import Tags
 from quorepo.rpc.client.asynchronous.transfers import Transfers
 from quorepo.rpc.client.asynchronous.transport import Transport
@@ -32,7 +33,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, cluster: the calls.
+        users, access, rules, cluster: the calls.
     """
 
     def __init__(
@@ -77,6 +78,7 @@ class Client:
         self.imports = Imports(self._transport, session)
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
+        self.rules = Rules(self._transport, session)
         self.users = Users(self._transport, session)
         self.access = Access(self._transport, session)
         self.cluster = Cluster(self._transport)

@@ -20,6 +20,7 @@ from quorepo.rpc.client.synchronous.imports import Imports
 from quorepo.rpc.client.synchronous.operations import Operations
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
+from quorepo.rpc.client.synchronous.rules import Rules
 from quorepo.rpc.client.synchronous.tags import Tags
 from quorepo.rpc.client.synchronous.transfers import Transfers
 from quorepo.rpc.client.synchronous.transport import Transport
@@ -33,7 +34,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, cluster: the calls.
+        users, access, rules, cluster: the calls.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class Client:
         self.imports = Imports(self._transport, session)
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
+        self.rules = Rules(self._transport, session)
         self.users = Users(self._transport, session)
         self.access = Access(self._transport, session)
         self.cluster = Cluster(self._transport)

@@ -1,0 +1,91 @@
+"""`client.rules`: rules for refs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.access_types import AccessChange, Rule
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
+from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.errors import InvalidArgument
+from quorepo.rpc.client.session import Session
+from quorepo.v1 import access_pb2
+from quorepo.v1 import rule_pb2 as pb
+
+__all__ = ["Rules"]
+
+
+class Rules:
+    """Calls of RuleService; see docs/rules.md. All raise `quorepo.errors.ApiError`.
+
+    A path is one repository (`team/app`), all below a path (`team/`), or all (`/`).
+    """
+
+    def __init__(self, transport: Transport, session: Session) -> None:
+        self._transport = transport
+        self._session = session
+
+    async def set(
+        self,
+        path: str,
+        ref_pattern: str,
+        *,
+        no_force: bool = False,
+        no_delete: bool = False,
+        pushers: str | Sequence[str] = (),
+        max_file_bytes: int = 0,
+        max_push_bytes: int = 0,
+        max_repository_bytes: int = 0,
+        request_id: str | None = None,
+    ) -> AccessChange:
+        """Sets a rule; it replaces the rule with the same path and pattern.
+
+        Without `pushers` all writers may push. A size of 0 is no limit.
+        """
+        if not all(0 <= n < 2**64 for n in (max_file_bytes, max_push_bytes, max_repository_bytes)):
+            raise InvalidArgument("a size must be 0 or more, and below 2**64")
+        rule = pb.Rule(
+            path=path,
+            ref_pattern=ref_pattern,
+            no_force=no_force,
+            no_delete=no_delete,
+            pushers=[pushers] if isinstance(pushers, str) else pushers,
+            max_file_bytes=max_file_bytes,
+            max_push_bytes=max_push_bytes,
+            max_repository_bytes=max_repository_bytes,
+        )
+        request = pb.SetRuleRequest(request_id=codecs.request_uuid(request_id), rule=rule)
+        answer = await self._transport.unary(
+            access_pb2.AccessChange, "RuleService/SetRule", request
+        )
+        return taken(AccessChange, answer)
+
+    async def remove(
+        self, path: str, ref_pattern: str, *, request_id: str | None = None
+    ) -> AccessChange:
+        """Removes the rule with exactly this path and pattern.
+
+        Raises:
+            NotFound: there is no such rule.
+        """
+        request = pb.RemoveRuleRequest(
+            request_id=codecs.request_uuid(request_id), path=path, ref_pattern=ref_pattern
+        )
+        answer = await self._transport.unary(
+            access_pb2.AccessChange, "RuleService/RemoveRule", request
+        )
+        return taken(AccessChange, answer)
+
+    def list(self, path: str = "/", *, page_size: int = 1000) -> Listing[Rule]:
+        """The rules on a path, above it and below it, in the order of their paths."""
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListRulesResponse,
+            "RuleService/ListRules",
+            lambda: pb.ListRulesRequest(path=path, page_size=page_size),
+            lambda answer: (taken(Rule, rule) for rule in answer.rules),
+        )
+        return Listing(call)

@@ -1,0 +1,162 @@
+"""What rules say about the changes that are no transactions: HEAD, forks, renames and deletions.
+
+A creator is the admin of the new repository, so being its admin must not be enough to shed the
+rules or the callback of a path above it. All functions judge the current visit.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+
+from quorepo.cluster.state import access_lookups
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.access.ref_rules import RULE, RefRule, rules_for
+from quorepo.rpc.access.rights import Place
+from quorepo.rpc.access.visible_refs import shown_to
+from quorepo.rpc.access.visits import Visit, current_visit
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.writes.push_checks import Change
+from quorepo.rpc.writes.rule_checks import RefsRefused, RuleChecks, own_bytes
+from quorepo.storage.errors import PermissionDenied, Unavailable
+
+__all__ = ["check_deletion", "check_fork", "check_head", "check_rename", "check_undeletion"]
+
+_HEAD = b"HEAD"
+_ROUNDS_MAX = 5
+
+
+def check_head(edge: EdgeContext, view: RepositoryView, command: log_pb2.SetHead) -> None:
+    """HEAD is under its own rules, and under those of the branch that it leaves. Pins the old
+    value in `command` where the verdict depends on it.
+
+    Raises: RefsRefused, and what `Visit.require` raises.
+    """
+    visit, place = _visit(), Place(view.path, view.repository_id)
+    visit.require("write", place)
+    for rule in rules_for(edge.guard, visit.identity, place):
+        # A detached HEAD is what clones check out, and no transaction has judged its commit.
+        may_point = not (command.detached_oid and (rule.no_force or rule.max_file_bytes))
+        if rule.may_push and may_point:
+            continue
+        if command.any_old:
+            command.any_old = False
+            command.expected_detached_oid = view.row.detached_head or b""
+            command.expected_branch = b"" if view.row.detached_head else view.row.head
+        if rule.matches(_HEAD) or (rule.scope and rule.matches(command.expected_branch)):
+            edge.metrics.rule_refusals.labels("head").inc()
+            what = "detaching" if rule.may_push else "update by this user"
+            raise RefsRefused({_HEAD: f"{what} prohibited by {rule.name}"})
+
+
+def check_deletion(edge: EdgeContext, view: RepositoryView) -> None:
+    """Raises PermissionDenied if the deletion would take refs that a rule from above protects."""
+    for rule in rules_for(edge.guard, _visit().identity, Place(view.path)):
+        if rule.scope and (rule.no_force or rule.no_delete or rule.has_pushers):
+            _require_admin(edge, rule.scope, rule.name, f"delete {view.path!r}")
+
+
+def check_undeletion(edge: EdgeContext, path: str, new_path: str) -> None:
+    """A deleted repository cannot be examined, so it enters rules only as it leaves them.
+
+    Raises: PermissionDenied.
+    """
+    crossed = set(Place(path).scopes) ^ set(Place(new_path).scopes)
+    _check_crossing(edge, crossed, f"restore {path!r} as {new_path!r}")
+
+
+async def check_rename(edge: EdgeContext, view: RepositoryView, new_path: str) -> None:
+    """Raises PermissionDenied, and what `Visit.require` and workers raise."""
+    await _check_arrival(edge, view, new_path, is_fork=False)
+    left = set(Place(view.path).scopes) - set(Place(new_path).scopes)
+    _check_crossing(edge, left, f"move {view.path!r} out of it")
+
+
+async def check_fork(
+    edge: EdgeContext, view: RepositoryView, new_path: str
+) -> Callable[[str], None]:
+    """Raises as `check_rename`. Returns a last check, for the id that the fork's command names.
+
+    If the path is taken, the request may be a repeat, which apply must answer. So the refusal
+    waits, and spares that one id: apply makes no fork with an id that exists.
+    """
+    try:
+        await _check_arrival(edge, view, new_path, is_fork=True)
+        return lambda _repository_id: None
+    except RefsRefused as error:
+        refusal = error
+    taken = await edge.reads.find(new_path, consistency="local")
+    if taken is None:
+        raise refusal
+
+    def check(repository_id: str) -> None:
+        if repository_id != taken.repository_id:
+            raise refusal
+
+    return check
+
+
+async def _check_arrival(
+    edge: EdgeContext, view: RepositoryView, new_path: str, *, is_fork: bool
+) -> None:
+    """Judges all refs as if they were pushed, by the rules that are new to them."""
+    visit, source = _visit(), Place(view.path, view.repository_id)
+
+    def new_rules() -> list[RefRule]:
+        rules = rules_for(edge.guard, visit.identity, Place(new_path))
+        return [rule for rule in rules if rule.scope and rule.scope not in source.scopes]
+
+    rules = new_rules()
+    for _round in range(_ROUNDS_MAX):
+        if not rules:
+            return
+        await _examine(edge, rules, shown_to(edge, visit.identity, view), is_fork)
+        examined = rules, view.row.counter
+        view = await edge.reads.open(source.path)
+        if view.repository_id != source.repository_id:
+            break
+        visit.require("read" if is_fork else "admin", source)
+        visit.require("create", Place(new_path))
+        rules = new_rules()
+        if (rules, view.row.counter) == examined:
+            return
+    raise Unavailable(
+        f"{source.path!r} changes faster than the rules of {new_path!r} are checked",
+        next_step="try again when it is quieter, or make it read-only first",
+    )
+
+
+async def _examine(
+    edge: EdgeContext, rules: list[RefRule], view: RepositoryView, is_fork: bool
+) -> None:
+    def begin() -> RuleChecks:
+        checks = RuleChecks(edge, rules, [Change(*ref, None) for ref in view.refs.items()])
+        checks.without_objects(repository_bytes=0 if is_fork else own_bytes(view))
+        return checks
+
+    checks = await edge.reads.in_thread(begin)
+    if checks.refused or await checks.with_objects(view, view.object_format, is_new=True):
+        raise RefsRefused(checks.refused)
+
+
+def _check_crossing(edge: EdgeContext, scopes: Iterable[str], what: str) -> None:
+    ordered = tuple(sorted(scopes))
+    for kind in (RULE, "callback"):
+        for row in edge.guard.directory.rows(access_lookups.policies_on, kind, ordered):
+            name = f"rule {row.name!r}" if kind == RULE else "the callback"
+            _require_admin(edge, row.scope, f"{name} on {row.scope!r}", what)
+
+
+def _require_admin(edge: EdgeContext, scope: str, name: str, what: str) -> None:
+    if not edge.guard.administers(_visit().identity, Place(scope)):
+        edge.metrics.rule_refusals.labels("repository").inc()
+        raise PermissionDenied(
+            f"because of {name}, only an admin of {scope!r} may {what}; nothing was changed",
+            next_step=f"ask an admin of {scope!r}",
+        )
+
+
+def _visit() -> Visit:
+    visit = current_visit()
+    assert visit is not None, "every protocol serves its requests inside a visit"
+    return visit
