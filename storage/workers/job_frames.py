@@ -19,7 +19,7 @@ __all__ = [
     "read_frame",
 ]
 
-FRAME_BYTES_MAX: Final = 256 * 1024 * 1024  # a request with a million ids of tips has 50 MB
+FRAME_BYTES_MAX: Final = 256 * 1024 * 1024  # a request with a million ids of tips has up to 50 MB
 FRAME_HEADER: Final = struct.Struct(">L")
 
 
@@ -28,11 +28,12 @@ def encode_frame(value: dict[str, Any]) -> bytes:
     return b"".join(framed(json.dumps(value, separators=(",", ":")).encode()))
 
 
-def framed(body: bytes) -> list[bytes]:
-    """The header and the body. Raises ValueError when the body is too long."""
-    if len(body) > FRAME_BYTES_MAX:
-        raise ValueError(f"a frame of {len(body)} bytes exceeds {FRAME_BYTES_MAX}")
-    return [FRAME_HEADER.pack(len(body)), body]
+def framed(*body: bytes) -> list[bytes]:
+    """The header, then the pieces of the body. Raises ValueError when the body is too long."""
+    size = sum(map(len, body))
+    if size > FRAME_BYTES_MAX:
+        raise ValueError(f"a frame of {size} bytes exceeds {FRAME_BYTES_MAX}")
+    return [FRAME_HEADER.pack(size), *body]
 
 
 def decode_frame(body: bytes) -> dict[str, Any]:

@@ -13,8 +13,8 @@ from __future__ import annotations
 import functools
 import os
 import pkgutil
-from collections.abc import Callable
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field, fields, is_dataclass
 from pathlib import Path
 from typing import Any, ClassVar, Generic, TypeVar, get_args
 
@@ -36,7 +36,10 @@ __all__ = [
     "Report",
     "decode",
     "encode",
+    "encode_in_pieces",
 ]
+
+_PIECE_ITEMS = 1000  # of a list; a tenth of a millisecond if they are ids
 
 _T = TypeVar("_T")
 
@@ -129,6 +132,38 @@ Report = Ready | Progressed | Finished | Failed
 def encode(message: object) -> bytes:
     """JSON, because numbers in filters and commits can exceed the 64 bits of MessagePack."""
     return msgspec.json.encode(message, enc_hook=os.fsencode)
+
+
+def encode_in_pieces(value: Any) -> Iterator[bytes]:
+    """The bytes of `encode`, with long lists cut up so that an event loop can run in between.
+
+    A thread would not help: the encoder holds the interpreter lock until it is done.
+    """
+    if not _is_long(value):
+        yield encode(value)
+    elif isinstance(value, list | tuple):
+        for start in range(0, len(value), _PIECE_ITEMS):
+            yield (b"," if start else b"[") + encode(value[start : start + _PIECE_ITEMS])[1:-1]
+        yield b"]"
+    else:
+        for place, (name, item) in enumerate(_members(value).items()):
+            yield (b"," if place else b"{") + encode(name) + b":"
+            yield from encode_in_pieces(item)
+        yield b"}"
+
+
+def _is_long(value: object) -> bool:
+    if isinstance(value, list | tuple):
+        return len(value) > _PIECE_ITEMS
+    return any(map(_is_long, _members(value).values()))
+
+
+def _members(value: Any) -> dict[str, Any]:
+    if isinstance(value, Struct):
+        config = value.__struct_config__
+        tag = {config.tag_field: config.tag} if config.tag_field else {}
+        return tag | msgspec.structs.asdict(value)
+    return {f.name: getattr(value, f.name) for f in fields(value)} if is_dataclass(value) else {}
 
 
 def decode(body: bytes | Raw, kind: Any) -> Any:

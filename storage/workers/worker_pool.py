@@ -46,7 +46,7 @@ from quorepo.storage.workers.jobs import (
     Progressed,
     Report,
     decode,
-    encode,
+    encode_in_pieces,
 )
 from quorepo.storage.workers.shares import Line
 
@@ -126,7 +126,14 @@ class _Worker:
         return worker
 
     async def send(self, *messages: object) -> None:
-        pieces = [piece for message in messages for piece in framed(encode(message))]
+        pieces: list[bytes] = []
+        for message in messages:
+            body: list[bytes] = []
+            for piece in encode_in_pieces(message):
+                if body:
+                    await asyncio.sleep(0)
+                body.append(piece)
+            pieces += framed(*body)
         try:
             self._stdin.writelines(pieces)  # at once: the caller may be cancelled
             await self._stdin.drain()

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
-import cProfile
 import hashlib
 import io
 import os
@@ -28,9 +27,10 @@ from quorepo.storage.errors import (
     LimitExceeded,
     Unavailable,
 )
-from quorepo.storage.git.fetch_jobs import BuildPack, ObjectSizes
+from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.filters import parse_filter
+from quorepo.storage.history.streams import Bundle, WriteStream
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.verify.ingest_job import Ingest
@@ -325,12 +325,46 @@ def test_any_path_and_any_number_reach_a_worker() -> None:
     assert sent(job) == job
 
 
-def test_a_long_request_takes_no_python_call_per_id() -> None:
-    """The event loop encodes jobs, so only native code may touch every id."""
-    job = ObjectSizes((), [number.to_bytes(20) for number in range(50_000)])
-    with cProfile.Profile() as profile:
-        jobs.encode(job)
-    assert sum(entry.callcount for entry in profile.getstats()) < 5000
+async def test_others_have_their_turns_while_a_long_request_is_encoded(
+    store: PackStore,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A fetch from a repository with 100,000 refs held up the event loop for 85 ms."""
+    ids = [number.to_bytes(20) for number in range(50_000)]
+    job = Negotiate(FetchRequest(2, (), haves=tuple(ids[:1001])), ids, [])
+    turns = 0
+    written: list[bytes] = []
+    turns_before: list[int] = []
+
+    async def count_turns() -> None:
+        nonlocal turns
+        while True:
+            turns += 1
+            await asyncio.sleep(0)
+
+    async with running() as pool:
+        (only,) = pool._idle
+        write = only._stdin.writelines
+
+        def told(pieces: list[bytes]) -> None:
+            written.extend(pieces)
+            turns_before.append(turns)
+            write(pieces)
+
+        monkeypatch.setattr(only._stdin, "writelines", told)
+        counting = asyncio.create_task(count_turns())
+        assert (await pool.run(job, store.description(), 60)).common == ()
+        counting.cancel()
+    frames = io.BytesIO(b"".join(written))
+    assert jobs.decode(read_body(frames), jobs.Order).decode_job(read_body(frames)) == job
+    assert turns_before[0] >= 50
+
+
+def test_a_long_request_keeps_the_tag_of_its_kind() -> None:
+    job = WriteStream(Bundle([(b"refs/tags/a", bytes(20))] * 2500, [], 1), Path("out"))
+    pieces = list(jobs.encode_in_pieces(job))
+    assert len(pieces) > 3
+    assert jobs.decode(b"".join(pieces), WriteStream) == job
 
 
 def answer_to_ingest(store: PackStore, answers: io.BytesIO) -> jobs.Report:
