@@ -168,7 +168,7 @@ def exceeded_by_name(name: bytes, limits: StorageLimits, *, is_new: bool) -> Lim
     """The limit that a ref name is above. Of names that exist already (`is_new` False) only the
     length counts: those of many levels can still be deleted.
 
-    For the edge, not for apply, which must judge the same on all nodes. There,
+    For the edge, not for apply, which must judge the same on all nodes. In apply,
     each level of a created ref costs a look whether the ref above it exists.
     """
     if len(name) > limits.ref_name_bytes_max:

@@ -20,6 +20,7 @@ from support.git import ENVIRONMENT, WorkTree
 from support.grpc_api import Api, Refused, serving_api
 from support.waiting import eventually
 
+from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.workers.jobs import Job
 from quorepo.v1 import (
     blob_pb2,
@@ -495,6 +496,8 @@ def test_a_worker_answers_what_is_too_much_for_the_edge(
     api: Api, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorepo.rpc.reads.history._BUDGET", 0)
+    for question in Question.__subclasses__():
+        monkeypatch.setattr(question, "starts_in", "worker")
     monkeypatch.setattr("quorepo.rpc.reads.history._STREAMED_HERE_BYTES_MAX", 0)
     asked: list[str] = []
     run = api.under_test.edge.workers.run
