@@ -1,17 +1,15 @@
-"""The calls of an edge that its clients wait for: a few methods of the Core service by a shorter
-way than gRPC.
+"""A faster transport than gRPC for the calls from edge to core that clients wait for.
 
-A read index or a proposal crosses the private socket once or twice in every request. By gRPC that
-takes 0.7 to 1.0 ms and 0.9 ms of CPU, by this 0.1 and 0.2 (`bench.core_calls`). Owns the frames and
-both ends of the socket. Requests, answers, servicer and errors are those of the gRPC service:
-neither end's user sees which way a call took. Must not know what is asked.
+Every request needs a read index or a proposal, and gRPC costs several times as much time and CPU
+for each (`bench.core_calls`). Owns the frames and both ends of the socket. It uses the requests,
+answers, servicer and errors of the gRPC service, and must not know what they mean.
 
     frame    bytes that follow u32, number of the call u32, kind u8, body
     kind     of a question: which of METHODS; of an answer: 0, or the gRPC status code of an error,
              whose text is the body
 
-A caller that gives up says nothing: every question carries its own deadline. A connection that
-breaks ends all calls on it with UNAVAILABLE, which says nothing of what became of them.
+Calls are never cancelled on the wire, because every request carries its own deadline. A broken
+connection ends its calls with UNAVAILABLE, and their outcome is unknown.
 """
 
 from __future__ import annotations
@@ -27,7 +25,7 @@ from typing import Any, Final, NoReturn, cast
 
 import grpc
 import grpc.aio
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from quorepo.internal.v1 import core_pb2
 
@@ -43,13 +41,13 @@ _LENGTH_BYTES: Final = 4
 _RECONNECT_S: Final = 0.05
 _FLUSH_S: Final = 1.0
 _CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
-# The order is the wire's: only add.
+# A method's position is its number on the wire, so only append.
 METHODS: Final = (
     ("ReadIndex", core_pb2.CoreReadIndexRequest, core_pb2.CoreReadIndexResponse),
     ("Propose", core_pb2.ProposeRequest, core_pb2.ProposeResponse),
     ("ProposeMany", core_pb2.ProposeManyRequest, core_pb2.ProposeManyResponse),
 )
-_NUMBERS: Final = {name: number for number, (name, _, _) in enumerate(METHODS)}
+_NUMBERS: Final[dict[type, int]] = {asked: number for number, (_, asked, _) in enumerate(METHODS)}
 
 
 def _path(socket_path: Path | str) -> str:
@@ -68,18 +66,18 @@ class _Frames(asyncio.Protocol):
         self.transport: asyncio.Transport | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self.transport = cast(asyncio.Transport, transport)  # uvloop's own is no subclass
+        self.transport = cast(asyncio.Transport, transport)  # uvloop's is not a subclass
 
     def connection_lost(self, error: Exception | None) -> None:
         self._lost.set()
 
     @property
     def is_lost(self) -> bool:
-        """Nothing comes or goes any more."""
+        """Whether the connection has ended."""
         return self._lost.is_set()
 
     async def close(self) -> None:
-        """Ends the connection; what was sent before still arrives at who reads it."""
+        """Flushes the frames already sent, and closes the connection."""
         if self.transport is None:
             return
         self.transport.close()
@@ -90,12 +88,9 @@ class _Frames(asyncio.Protocol):
             self.transport.abort()
             await self._lost.wait()
 
-    def data_received(self, data: bytes) -> None:
+    def frames(self, data: bytes) -> Iterator[tuple[int, int, bytes]]:
+        """Yields call, kind and body of each frame that `data` completes. Read it to its end."""
         self._received += data
-        for call, kind, body in self._whole():
-            self.take(call, kind, body)
-
-    def _whole(self) -> Iterator[tuple[int, int, bytes]]:
         received, start = self._received, 0
         while len(received) - start >= _HEADER.size:
             size, call, kind = _HEADER.unpack_from(received, start)
@@ -110,9 +105,6 @@ class _Frames(asyncio.Protocol):
             yield call, kind, bytes(received[start + _HEADER.size : end])
             start = end
         del received[:start]
-
-    def take(self, call: int, kind: int, body: bytes) -> None:
-        raise NotImplementedError
 
     def send(self, call: int, kind: int, body: bytes) -> None:
         """Sends a frame; it is lost when the connection is."""
@@ -132,24 +124,25 @@ class _AbortedError(Exception):
 
 
 class _Context:
-    """What the methods of a servicer need of gRPC's context."""
+    """The part of gRPC's context that the servicer uses."""
 
     async def abort(self, code: grpc.StatusCode, details: str = "") -> NoReturn:
         raise _AbortedError(code, details)
 
 
 class _Session(_Frames):
-    """The questions of one edge."""
+    """Answers the calls of one edge."""
 
     def __init__(self, servicer: Any, tasks: set[asyncio.Task[None]]) -> None:
         super().__init__()
         self._servicer = servicer
         self._tasks = tasks
 
-    def take(self, call: int, kind: int, body: bytes) -> None:
-        task = asyncio.get_running_loop().create_task(self._answer(call, kind, body))
-        self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+    def data_received(self, data: bytes) -> None:
+        for call, kind, body in self.frames(data):
+            task = asyncio.get_running_loop().create_task(self._answer(call, kind, body))
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
 
     async def _answer(self, call: int, kind: int, body: bytes) -> None:
         code, answer = 0, b""
@@ -170,8 +163,8 @@ class _Session(_Frames):
 async def serve_calls(
     servicer: Any, socket_path: Path, stack: contextlib.AsyncExitStack, grace_s: float
 ) -> None:
-    """Answers METHODS by `servicer` beside the gRPC service at `socket_path`, until `stack` ends;
-    calls under way get `grace_s` then."""
+    """Serves METHODS on a socket next to `socket_path` until `stack` ends. Running calls then get
+    `grace_s` to finish."""
     tasks: set[asyncio.Task[None]] = set()
     loop = asyncio.get_running_loop()
     sessions: list[_Session] = []
@@ -199,17 +192,18 @@ async def serve_calls(
 
 
 class _Connection(_Frames):
-    # An answer may repeat each name of all the refused commands that were asked about together.
+    # An answer may repeat every ref name of every refused command in the call.
     body_bytes_max = 16 * MESSAGE_BYTES_MAX
 
     def __init__(self) -> None:
         super().__init__()
         self.waiting: dict[int, asyncio.Future[tuple[int, bytes]]] = {}
 
-    def take(self, call: int, kind: int, body: bytes) -> None:
-        answer = self.waiting.pop(call, None)
-        if answer is not None and not answer.done():
-            answer.set_result((kind, body))
+    def data_received(self, data: bytes) -> None:
+        for call, kind, body in self.frames(data):
+            answer = self.waiting.pop(call, None)
+            if answer is not None and not answer.done():
+                answer.set_result((kind, body))
 
     def connection_lost(self, error: Exception | None) -> None:
         super().connection_lost(error)
@@ -221,7 +215,7 @@ class _Connection(_Frames):
 
 
 class CoreCalls:
-    """Stands for the Core service's stub where METHODS are called; lives in one event loop."""
+    """The edge's client for METHODS; lives in one event loop."""
 
     def __init__(self, socket_path: Path | str) -> None:
         """`socket_path` is that of the gRPC service. Connects in `connected`."""
@@ -251,32 +245,12 @@ class CoreCalls:
                 except OSError:
                     await asyncio.sleep(_RECONNECT_S)
 
-    async def ReadIndex(
-        self, request: core_pb2.CoreReadIndexRequest, timeout: float
-    ) -> core_pb2.CoreReadIndexResponse:
-        """See core.proto. Raises AioRpcError, as the stub does."""
-        answer: core_pb2.CoreReadIndexResponse = await self._call("ReadIndex", request, timeout)
-        return answer
-
-    async def Propose(
-        self, request: core_pb2.ProposeRequest, timeout: float
-    ) -> core_pb2.ProposeResponse:
-        """See core.proto. Raises AioRpcError, as the stub does."""
-        answer: core_pb2.ProposeResponse = await self._call("Propose", request, timeout)
-        return answer
-
-    async def ProposeMany(
-        self, request: core_pb2.ProposeManyRequest, timeout: float
-    ) -> core_pb2.ProposeManyResponse:
-        """See core.proto. Raises AioRpcError, as the stub does."""
-        answer: core_pb2.ProposeManyResponse = await self._call("ProposeMany", request, timeout)
-        return answer
-
-    async def _call(self, method: str, request: Any, timeout_s: float) -> Any:
+    async def call(self, request: Message, timeout_s: float) -> Any:
+        """Calls the method that takes `request`. Raises AioRpcError, as gRPC's stub does."""
         connection = self._connection
         if connection is None or connection.is_lost:
             raise _error(grpc.StatusCode.UNAVAILABLE, "no connection to the core")
-        kind = _NUMBERS[method]
+        kind = _NUMBERS[type(request)]
         body = request.SerializeToString()
         if len(body) > MESSAGE_BYTES_MAX:
             raise _error(grpc.StatusCode.RESOURCE_EXHAUSTED, f"a request of {len(body)} bytes")

@@ -30,7 +30,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome, PackNeed
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.store import StateStore
-from quorepo.internal.v1 import core_pb2, core_pb2_grpc
+from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.errors import (
     CorruptPack,
     InvalidArgument,
@@ -155,22 +155,20 @@ class CoreService(core_pb2_grpc.CoreServicer):
         if self._driver is None or request.group not in self._stores:
             # Nothing was proposed: the edge may tell its client "certainly not applied".
             return _not_applied(self._not_serving(request.group), _TRY_AGAIN)
-        # What is wrong in any state must never get into a log: every replica would end on it.
-        check_command(request.command.SerializeToString(deterministic=True), request.group)
-        if request.command.WhichOneof("kind") == "prune" and (
-            why := await self._why_wrong(request)
-        ):
+        # A malformed command must never get into a log: every replica would exit on it.
+        payload = request.encoded_command
+        command = check_command(payload, request.group)
+        if command.HasField("prune") and (why := await self._why_wrong(request.group, command)):
             return _not_applied(why, "", core_pb2.OBSTACLE_NEEDED_AGAIN)
         timeout_s = min(request.timeout_ms / 1000, self._deadline_s_max)
-        return _response(await self._driver.propose(request.group, request.command, timeout_s))
+        return _response(await self._driver.propose(request.group, command, timeout_s, payload))
 
-    async def _why_wrong(self, request: core_pb2.ProposeRequest) -> str:
-        """This node's verdict on a prune before it is proposed: the less time there is between
-        its revision and its place in the log, the fewer pushes overtake it.
-        """
+    async def _why_wrong(self, group: int, command: log_pb2.Command) -> str:
+        """Checks a prune on this node; returns why it is wrong, or "". The check runs right before
+        the proposal, so that few pushes can overtake the prune."""
         assert self._checks is not None
         try:
-            await self._checks.check(request.group, request.command.prune)
+            await self._checks.check(group, command.prune)
         except CorruptPack as error:
             return f"{error}; nothing was changed"
         except QuorepoError as error:  # no verdict: the gate of each replica waits for one
@@ -192,7 +190,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         return core_pb2.CoreReadIndexResponse(positions=positions)
 
     def _ask_together(self, groups: Sequence[int], timeout_s: float) -> dict[int, Future[int]]:
-        """The first attempt of all groups, in one step of the Raft thread."""
+        """Starts the first attempt for all groups in one step of the Raft thread."""
         wanted = [group for group in dict.fromkeys(groups) if group in self._stores]
         if self._host is None or not wanted:
             return {}
@@ -248,7 +246,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
     async def _replicate_replacement(
         self, request: core_pb2.ReplicatePackRequest, need: PackNeed
     ) -> Sequence[str]:
-        """This node's own verdict first, then the others'. Raises Rejected, Unavailable."""
+        """Checks the replacement here, then on the other replicas. Raises Rejected, Unavailable."""
         assert self._driver is not None
         assert self._checks is not None
         command = request.replacement
@@ -291,7 +289,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
             await _refuse(context, grpc.StatusCode[error.grpc_code], error)
 
     def own_status(self) -> core_pb2.CoreStatus:
-        """This node's own view, without asking anybody."""
+        """This node's own status; it asks no peer."""
         status = self._describe()
         if self._host is not None:
             groups = [self._host.status(group) for group in sorted(self._stores)]

@@ -1,9 +1,8 @@
-"""From one request to one answer: replicate its packs, propose it, ask again until certain.
+"""Turns one request into one answer: copies its packs, proposes it, and retries.
 
-An attempt ends as applied, certainly not applied, or unknown. A request was not applied only if
-every attempt was not; after one unknown attempt only "applied" can still be certain. All attempts
-carry the same request id, so however many of them reach the log, one is applied and the others are
-given its result.
+An attempt ends as applied, certainly not applied, or unknown; `Certainty` says what that means for
+the request. All attempts carry the same request id. If several reach the log, the first is applied
+and the others get its result.
 """
 
 from __future__ import annotations
@@ -16,7 +15,6 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from quorepo.cluster.apply import result_or_none
 from quorepo.cluster.asked import asked_as
 from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.packs.gate import pack_header, pack_needs, packs_inside
@@ -24,8 +22,8 @@ from quorepo.cluster.packs.inline_packs import without_bytes
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed
-from quorepo.cluster.state.levels import level_of
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import Work, fields, forget_work, work_for
 
@@ -36,12 +34,12 @@ log = logging.getLogger(__name__)
 _RETRY_INTERVAL_S = 0.02
 _REPLACEMENT_ATTEMPTS = 4
 _REPLACEMENT_RETRY_S = 0.5
-# One attempt never waits longer than this for a verdict: a lost leader shows much earlier.
+# The longest wait for one attempt. A lost leader is noticed much earlier.
 _ATTEMPT_TIMEOUT_S = 5.0
 # A leader whose disk is full hands over to another, if there is one with room.
 _DISK_FULL_RETRIED_S = 2.0
-# Copies to one replica that go on when nobody waits for them any more: each holds 1 to 2 MiB and
-# two files, for half a minute and longer where the replica stands still.
+# The most copies to one replica that continue after their request has ended. Each holds 1 to 2 MiB
+# and two files, for half a minute or more if the replica hangs.
 _LEFT_COPIES_MAX = 8
 _NOT_RETRIED = frozenset({"too-large", "denied", "stopped"})
 
@@ -84,10 +82,10 @@ class ProposalDriver:
         command_bytes_max: int = sys.maxsize,
         log_time_ms: Callable[[int], int] = lambda group: 0,
     ) -> None:
-        """Without `levels` every command may be proposed at once. `log_time_ms(group)` is that of
+        """Without `levels`, no command is held back. `log_time_ms(group)` gives the log time of
         this node's state.
 
-        Packs leave a command that would be larger than `command_bytes_max` with them.
+        The driver takes the packs out of a command that is larger than `command_bytes_max`.
         """
         self._host = host
         self._stager = stager
@@ -99,11 +97,22 @@ class ProposalDriver:
         self._background: set[asyncio.Task[object]] = set()
         self._left: dict[str, set[asyncio.Task[object]]] = {}  # by replica
 
-    async def propose(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
-        """Orders `command`; retries until it is applied, refused for good, or the time is over."""
+    async def propose(
+        self, group: int, command: log_pb2.Command, timeout_s: float, payload: bytes = b""
+    ) -> Answer:
+        """Orders `command`; retries until it is applied, refused for good, or the time is over.
+
+        `payload` is the serialized command, if the caller has it already.
+        """
+        started = time.monotonic()
+        payload = payload or command.SerializeToString(deterministic=True)
         token = work_for(Work(asked_as(command)))
         try:
-            answer = await self._order(group, command, timeout_s)
+            if len(payload) > self._command_bytes_max and packs_inside(command):
+                answer = await self._propose_without_packs(group, command, started + timeout_s)
+            else:
+                answer = await self._propose(group, command, payload, started + timeout_s)
+            self._observer.proposed(group, answer.outcome.value, time.monotonic() - started)
             if log.isEnabledFor(logging.DEBUG):
                 kind, outcome = command.WhichOneof("kind"), answer.outcome.value
                 extra = fields(
@@ -114,22 +123,9 @@ class ProposalDriver:
         finally:
             forget_work(token)
 
-    async def _order(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
-        started = time.monotonic()
-        if packs_inside(command) and not self._may_be_inside(command):
-            try:
-                command = await self._take_packs_out(group, command, started + timeout_s)
-            except QuorepoError as error:
-                answer = Answer(Outcome.NOT_APPLIED, reason=str(error))
-                self._observer.proposed(group, answer.outcome.value, time.monotonic() - started)
-                return answer
-        answer = await self._propose(group, command, started + timeout_s)
-        self._observer.proposed(group, answer.outcome.value, time.monotonic() - started)
-        return answer
-
     async def propose_own(self, group: int, command: log_pb2.Command, timeout_s: float) -> Answer:
-        """The same for a command that no client asked for. It is dated by this node's clock; where
-        that is off by hours, by the log's own time, which the refused attempt has brought here."""
+        """Proposes a command of the node itself. If apply refuses it because this node's clock is
+        off by hours, retries with the log time, which the refused entry has updated."""
         answer = await self.propose(group, command, timeout_s)
         rejection = log_pb2.Rejection() if answer.result is None else answer.result.rejection
         if rejection.reason != log_pb2.REJECTION_REASON_REQUEST_EXPIRED:
@@ -138,25 +134,25 @@ class ProposalDriver:
         command.first_seen_ms = self._log_time_ms(group)
         return await self.propose(group, command, timeout_s)
 
-    def _may_be_inside(self, command: log_pb2.Command) -> bool:
-        """Whether every member knows that a pack's bytes may be in its entry."""
-        known = self._levels is None or self._levels.cluster >= level_of(command)
-        return known and command.ByteSize() <= self._command_bytes_max
-
-    async def _take_packs_out(
+    async def _propose_without_packs(
         self, group: int, command: log_pb2.Command, deadline: float
-    ) -> log_pb2.Command:
-        """The same command with its packs beside it, on a majority. Raises QuorepoError."""
+    ) -> Answer:
+        """Takes the packs out of the command, and copies them to a majority first."""
         plain, taken = without_bytes(command)
-        for need in pack_needs(plain):
-            if need.digest in taken:
-                await self._stager.keep(pack_header(group, need), taken[need.digest])
-                await self.replicate_pack(group, need, deadline - time.monotonic())
-        return plain
+        try:
+            for need in pack_needs(plain):
+                if need.digest in taken:
+                    await self._stager.keep(pack_header(group, need), taken[need.digest])
+                    await self.replicate_pack(group, need, deadline - time.monotonic())
+        except QuorepoError as error:
+            return Answer(Outcome.NOT_APPLIED, reason=str(error))
+        payload = plain.SerializeToString(deterministic=True)
+        return await self._propose(group, plain, payload, deadline)
 
-    async def _propose(self, group: int, command: log_pb2.Command, deadline: float) -> Answer:
-        payload = command.SerializeToString(deterministic=True)
-        certain = True
+    async def _propose(
+        self, group: int, command: log_pb2.Command, payload: bytes, deadline: float
+    ) -> Answer:
+        certainty: Certainty[str] = Certainty()
         held = None
         reason = "no leader"
         started = time.monotonic()
@@ -171,10 +167,10 @@ class ProposalDriver:
                 self._host.propose(group, payload, min(left, _ATTEMPT_TIMEOUT_S))
             )
             if attempt.outcome is Outcome.APPLIED:
-                return Answer(Outcome.APPLIED, result_or_none(attempt.result), attempt.index)
+                return Answer(Outcome.APPLIED, attempt.result, attempt.index)
             reason = attempt.reason
             if attempt.outcome is Outcome.UNKNOWN:
-                certain = False
+                certainty.note_unknown(reason)
             elif reason in _NOT_RETRIED or (
                 reason == "disk-full" and time.monotonic() > started + _DISK_FULL_RETRIED_S
             ):
@@ -182,7 +178,7 @@ class ProposalDriver:
             elif reason == "packs-missing":
                 await self._replicate_again(group, command, deadline)
             await asyncio.sleep(_RETRY_INTERVAL_S)
-        outcome = Outcome.NOT_APPLIED if certain else Outcome.UNKNOWN
+        outcome = Outcome.NOT_APPLIED if certainty.is_certain() else Outcome.UNKNOWN
         return Answer(outcome, reason=reason, needs_level=held is not None)
 
     async def _replicate_again(self, group: int, command: log_pb2.Command, deadline: float) -> None:
@@ -208,8 +204,8 @@ class ProposalDriver:
                 self._leave(replica, task)
 
     def _leave(self, replica: str, copy: asyncio.Task[object]) -> None:
-        """Nobody waits for this copy any more. What ends here, the replica fetches by itself when
-        the entry comes (`gate.py`)."""
+        """Lets a copy continue in the background, or cancels it if too many do. The replica then
+        fetches the pack when the entry arrives (cluster/packs/gate.py)."""
         left = self._left.setdefault(replica, set())
         if len(left) >= _LEFT_COPIES_MAX:
             copy.cancel()
@@ -250,8 +246,8 @@ class ProposalDriver:
     async def replicate_replacement(
         self, group: int, need: PackNeed, command: log_pb2.Command, timeout_s: float
     ) -> Sequence[str]:
-        """Copies a pack that is to replace others to every replica that can be reached; each
-        answers once it has checked it, so that `command` holds up nobody's log afterwards.
+        """Copies a replacement pack to every reachable replica. Each replica checks the pack before
+        it answers, so that `command` does not hold up its log later.
 
         Returns the names of the nodes that hold it. Raises Rejected when a replica finds it wrong,
         Unavailable when no majority with the leader has it in `timeout_s` seconds. Either way
@@ -308,7 +304,7 @@ class ProposalDriver:
                 task.add_done_callback(self._finished)
 
     async def _stage_patiently(self, peer: PeerAddress, header: peer_pb2.PackHeader) -> None:
-        """A replica that is a little behind can't judge a replacement yet."""
+        """Retries, because a replica that lags cannot check a replacement yet."""
         for _ in range(_REPLACEMENT_ATTEMPTS - 1):
             try:
                 await self._stager.stage(peer, header)

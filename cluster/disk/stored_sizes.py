@@ -1,7 +1,7 @@
 """How much this node stores: repositories, packs, and the files of its states.
 
-Read from the states, not from the folders, which may have a million files; and every now and then
-on a thread, so that a scrape of the metrics costs nothing. Must not know who looks at them.
+The sizes come from the states, because the folders may have a million files. A thread reads them
+periodically, so that a scrape of the metrics costs nothing. Must not know how they are used.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ def _sizes(connection: sqlite3.Connection) -> tuple[int, int]:
 
 
 def _state_bytes(layout: GroupLayout) -> int:
-    """Of SQLite's files: the state, and what was not written back into it yet."""
+    """The size of SQLite's files: the state, and what was not written back into it yet."""
     total = 0
     for path in layout.state_dir.glob("state.*"):
         with contextlib.suppress(FileNotFoundError):

@@ -1,9 +1,10 @@
 """A disk that must not take part any more: the file `wrong-disk` in the data directory.
 
-Written once a peer has recognised that this disk is not the one that the cluster counts on: an old
-copy, a second copy, one that lost what it had acknowledged. From then on the node starts without
-its groups: it votes, acknowledges and serves nothing, and says so. The file stays until the data
-directory is emptied. Owns the file and its words; must not know how a disk is recognised.
+The file is written once a peer has recognised that this disk is not the disk that the cluster
+counts on: an old copy, a second copy, or a disk that lost what it had acknowledged. From then on
+the node starts without its groups: it votes, acknowledges and serves nothing, and says so. The file
+stays until the data directory is emptied. Owns the file and its words; must not know how a disk is
+recognised.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def record_wrong_disk(data_dir: Path, reason: str, detail: str, told_by: str) ->
 
 
 def read_wrong_disk(data_dir: Path) -> WrongDisk | None:
-    """None when nothing was found. Whatever the file holds, that it is there counts."""
+    """None when nothing was found. The file's existence counts, whatever it holds."""
     try:
         raw = (data_dir / FILE_NAME).read_bytes()
     except FileNotFoundError:

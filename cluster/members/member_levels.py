@@ -1,7 +1,7 @@
 """Two versions in one cluster: what may be proposed while some members run the older program.
 
-Owns the comparison of what a command needs with what the members told, and when the cluster's level
-may rise (cluster/state/levels.py has the levels). Must not know how a command is proposed.
+Compares a command's level with the levels that the members registered, and decides when the
+cluster's level may rise (cluster/state/levels.py). Must not know how a command is proposed.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ class Held:
     """Why a command must not be proposed now."""
 
     reason: str
-    passes: bool  # the members are only about to tell what they know
+    passes: bool  # waiting may help: no member is known to be too old
 
 
 class Levels:
@@ -35,10 +35,10 @@ class Levels:
         self._told: dict[str, int] = {}  # of the members that registered
         self._versions: dict[str, str] = {}
         self._silent: list[str] = []  # members that did not
-        self._busy = True  # nothing was read yet, or somebody comes
+        self._busy = True  # nothing was read yet, or a node is joining
 
     def update(self, wanted: Intentions, configurations: Iterable[log_pb2.Configuration]) -> None:
-        """Takes in what this node's directory says, and who the members are."""
+        """Reads the members' levels from the directory's state and the configurations."""
         self.cluster = max(self.cluster, wanted.level)
         members = {r.replica_id: r.node for c in configurations for r in c.replicas}
         rows = {name: version for name, replica, version in wanted.registered if replica in members}
@@ -48,7 +48,7 @@ class Levels:
         self._busy = wanted.running is not None and wanted.running.comes
 
     def may_rise_to(self) -> int:
-        """The level that all members have by now; 0 while it is the cluster's already."""
+        """The level that all members know; 0 if the cluster cannot rise now."""
         if self._silent or self._busy or not self._told:
             return 0
         common = min(self.own, *self._told.values())
@@ -57,38 +57,23 @@ class Levels:
     def held_back(self, command: log_pb2.Command) -> Held | None:
         """Why the members' levels hold a command back; None when it may be proposed now."""
         needed = level_of(command)
-        if needed <= self.cluster or command.WhichOneof("kind") in _ALWAYS:
+        if needed <= self.cluster:
             return None
-        leaving = _who_leaves(command)
-        older = sorted(n for n, level in self._told.items() if level < needed and n != leaving)
+        older = sorted(n for n, level in self._told.items() if level < needed)
         if older:
             names = ", ".join(f"{name} ({told(self._versions[name])[0]})" for name in older)
             return Held(
                 f"this needs level {needed} of every member, and {names} run an older quorepo",
                 passes=False,
             )
-        silent = [name for name in self._silent if name != leaving]
-        if not self._told or silent:
-            who = ", ".join(silent) or "the members"
+        if not self._told or self._silent:
+            who = ", ".join(self._silent) or "the members"
             return Held(
                 f"this needs level {needed} of every member, and {who} did not tell yet "
                 "which quorepo they run",
                 passes=True,
             )
-        # Everybody else knows it; the one that holds the level down is what this gets rid of.
-        return None if leaving else Held("the cluster's level is about to rise", passes=True)
-
-
-# Proposed because of what the members told, or after what needed the same.
-_ALWAYS = ("raise_level", "end_membership_change")
-
-_LEAVE = (log_pb2.MEMBERSHIP_KIND_REMOVE, log_pb2.MEMBERSHIP_KIND_REPLACE)
-
-
-def _who_leaves(command: log_pb2.Command) -> str:
-    """The node whose old replica goes with this command."""
-    begin = command.begin_membership_change
-    return begin.node if begin.kind in _LEAVE else ""
+        return Held("the cluster's level is about to rise", passes=True)
 
 
 def refuse_older_program(stores: Mapping[int, StateStore], own: int) -> None:

@@ -1,7 +1,7 @@
 """Derived files travel behind their pack, so that no other node has to derive them again.
 
-Owns which files are sent and how their chunks are collected. A transfer never fails for their
-sake: a node derives what it lacks. Must not know what the files hold.
+Owns which files are sent and how their chunks are collected. A transfer never fails because of
+them: a node derives what it lacks. Must not know what the files hold.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from quorepo.storage.git.derived import stage_derived
 
 __all__ = ["IncomingDerived", "derived_chunks"]
 
-# Of all files of one pack, which both sides hold in memory. 80,000 commits take 14 MiB.
+# The limit for all files of one pack, which both sides hold in memory. 80,000 commits take 14 MiB.
 _BYTES_MAX = 64 * 1024 * 1024
 
 

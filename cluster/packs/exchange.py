@@ -98,7 +98,7 @@ class PackExchange:
         `check_replacement(header)` returns once a staged pack that is to replace others was found
         right, and raises a QuorepoError otherwise; without it such packs are refused.
 
-        `on_fatal` is told of disk errors after which this process must not go on.
+        `on_fatal` is called for disk errors after which this process must not go on.
         """
         self._clients = clients
         self._layouts = dict(layouts)
@@ -316,7 +316,7 @@ class PackExchange:
             await self._files.write(derived.stage, self._layout(header.group), header.digest)
 
     async def _has(self, layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
-        """Whether bytes that are offered may be thrown away: somebody will count on this copy."""
+        """Whether offered bytes may be discarded. The sender will rely on the copy that is here."""
         held = self._held.has(header.group, header.digest)
         return held and await self._files.read(is_on_disk, layout, header)
 

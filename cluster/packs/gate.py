@@ -107,7 +107,8 @@ class StagedPackGate:
 
         Without `checks`, no entry that replaces packs passes.
 
-        `packs_arrived` is set by whoever makes the engine, which needs the gate to be made.
+        The code that creates the engine sets `packs_arrived` later, because the engine needs the
+        gate first.
         """
         self._held = held
         self._fetcher = fetcher
@@ -201,7 +202,7 @@ class StagedPackGate:
             return
         except QuorepoError as error:
             log.error(
-                "a replacement does not pass, and the log of this replica waits behind it",
+                "a replacement pack failed its check and blocks the log of this replica",
                 extra=fields(group=group, repository=replacement.repository_id, error=str(error)),
             )
             await asyncio.sleep(_REFUSED_INTERVAL_S)

@@ -219,7 +219,8 @@ class PackReader:
 
 def is_on_disk(layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
     """Whether both files of a pack that this node holds are where they should be: `HeldPacks` does
-    not see what a disk loses. False also for one that apply is moving: it is taken once more then.
+    not see what a disk loses. False also for a pack that apply is moving, which is then received
+    again.
     """
     digest = header.digest
     places = [layout.quarantine_paths(digest), layout.retired_pack_paths(digest)]
@@ -244,7 +245,7 @@ def _open_part(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> i
     candidates = [layout.quarantine_paths(header.digest)[part]]
     if header.repository_id:
         candidates.append(layout.pack_paths(header.repository_id, header.digest)[part])
-    # Removed since, but whoever catches up by the log needs it first.
+    # Removed since, but a replica that catches up by the log needs it first.
     candidates.append(layout.retired_pack_paths(header.digest)[part])
     copy = None
     for path in candidates:

@@ -1,11 +1,11 @@
 """Re-reads every pack that the state names against its SHA-256 digests, slowly and for ever, and
-puts a good copy of another node in the place of a damaged one. What somebody could not read has its
-turn within seconds.
+replaces a damaged pack by another node's good copy. A pack that a reader failed on is checked
+within seconds.
 
-Owns the record of the running and of the last pass. A damaged file ends in groups/<group>/damaged/
-for whoever wants to know what the disk did; it stays in its place until a good copy is here, since
-most of it may be readable. Files that are gone are the matter of pack_repair.py, which is asked to
-look at the end of a pass. Reads and hashes on threads; must not hold up the event loop.
+Owns the record of the running and of the last pass. A damaged file is moved to
+groups/<group>/damaged/ for diagnosis; it stays in its place until a good copy is here, since most
+of it may be readable. pack_repair.py handles missing files, and is triggered at the end of a pass.
+Reads and hashes on threads; must not hold up the event loop.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ log = logging.getLogger(__name__)
 _READ_BYTES = 4 * 1024 * 1024
 _FAULTS_MAX = 1000  # in a report
 _SUSPECTS_INTERVAL_S = 5.0  # between two looks for packs that could not be read
-_SUSPECT_AGAIN_S = 600.0  # before one that was checked is checked again
+_SUSPECT_AGAIN_S = 600.0  # before a pack is checked again
 _HEALED = ".healed.tmp"
 _HEALING = "healing"  # in damaged/: a pack is known to be damaged and was not healed yet
 
@@ -88,8 +88,8 @@ class Scrubber:
         self._report = core_pb2.CoreNodeVerification(node=node)
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
-        """How far the pass is; with `start` one begins unless one is running. The caller's own
-        copy: what it adds must not come back with the next question."""
+        """The progress of the pass; `start` begins a pass unless one is running. Returns a copy, so
+        that the caller's additions do not appear in the next answer."""
         if request.start and not self._report.running:
             self._begin()
             self._asked.set()
@@ -161,7 +161,7 @@ class Scrubber:
         )
 
     async def _check_suspects(self) -> None:
-        """Their faults stand in the report of the running pass, or of the last one."""
+        """Checks suspect packs. Their faults go into the report of the running or the last pass."""
         now_s = time.monotonic()
         if now_s < self._suspects_looked_s + _SUSPECTS_INTERVAL_S:
             return
@@ -176,7 +176,7 @@ class Scrubber:
             try:
                 places = await self._in_thread(self._places, group)
             except QuorepoError as error:
-                log.info("suspects not checked", extra=fields(group=group, error=str(error)))
+                log.info("suspect packs not checked", extra=fields(group=group, error=str(error)))
                 continue
             for place in places:
                 if place.digest in due:
@@ -285,7 +285,7 @@ class Scrubber:
 
 
 def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> tuple[Path, Path]:
-    """The .pack and .idx; one that is deleted and can be undeleted has them in retired/."""
+    """The .pack and .idx; a deleted repository that can be undeleted has them in retired/."""
     if layout.repository(repository_id).is_dir():
         return layout.pack_paths(repository_id, digest)
     return layout.deleted_pack_paths(repository_id, digest)
@@ -321,7 +321,7 @@ def _replace(layout: GroupLayout, place: PackPlace) -> None:
             os.link(source, healed)
             failpoint("scrub.heal.before_rename")
             os.rename(healed, target)
-    # Whoever has the damaged files open looks at this time (storage/packs/pack_set.py).
+    # A process that has the damaged files open checks this timestamp (storage/packs/pack_set.py).
     os.utime(layout.damaged)
     fsync_dir(layout.damaged)
     failpoint("scrub.heal.before_dir_fsync")

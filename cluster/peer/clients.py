@@ -44,7 +44,7 @@ Options = list[Option]
 
 class PeerAddress(NamedTuple):
     """Where a node is reached, and which node has to be there: its certificate is checked. Without
-    a name any member of the cluster will do: who it is, its answer tells."""
+    a name any member of the cluster will do, and its answer names it."""
 
     node: str
     address: str  # "host:port"
@@ -65,8 +65,9 @@ class Keepalive:
             ("grpc.keepalive_time_ms", int(self.interval_s * 1000)),
             ("grpc.keepalive_timeout_ms", int(self.timeout_s * 1000)),
             ("grpc.keepalive_permit_without_calls", 1),
-            # The one that works: up to core 1.85 the keepalive timeout's own timer is never armed
-            # (chttp2 writing.cc starts it only where it already runs), and a ping waits 60 s.
+            # This is the option that works: up to core 1.85 the keepalive timeout's own timer is
+            # never armed (chttp2 writing.cc starts it only where it already runs), and a ping waits
+            # 60 s.
             ("grpc.http2.ping_timeout_ms", int(self.timeout_s * 1000)),
             ("grpc.http2.max_pings_without_data", 0),
         ]
@@ -143,17 +144,17 @@ _HANDSHAKE = re.compile(r"(?:Tls|Ssl) handshake failed.*?(\w+)(?::\s*([^:]+))?(?
 def tls_problem(peer: PeerAddress, details: str) -> str:
     """What is wrong between two certificates, in words; empty when gRPC's `details` tell no such.
 
-    Only this side's verdict is told by gRPC. A peer that does not accept our certificate closes
-    the connection without a word and writes why into its own log.
+    gRPC reports only this side's verdict. A peer that does not accept our certificate closes the
+    connection without a word and writes why into its own log.
     """
     if "Hostname Verification Check failed" in details:
         if not peer.node:
             return (
-                f"whoever listens at {peer.address} has a certificate of no member, or of an old "
+                f"the listener at {peer.address} has a certificate of no member, or of an old "
                 "one; renew it there with `quorepo certificate renew`"
             )
         return (
-            f"whoever listens at {peer.address} has no certificate of node {peer.node!r}; "
+            f"the listener at {peer.address} has no certificate of node {peer.node!r}; "
             "correct cluster.peers or the certificate there"
         )
     if (found := _HANDSHAKE.search(details)) is not None:
@@ -190,7 +191,8 @@ class PeerClients:
             given_up = channel.get_state() is grpc.ChannelConnectivity.TRANSIENT_FAILURE
             if peer.node == node and given_up:
                 del self._channels[peer]
-                # Without the grace, whoever waits for a call is cancelled: his work ends unseen.
+                # Without the grace, a task that waits for a call is cancelled, and its work ends
+                # unnoticed.
                 closing = asyncio.get_running_loop().create_task(channel.close(_LAST_CALLS_S))
                 self._closing.add(closing)
                 closing.add_done_callback(self._closing.discard)
@@ -240,7 +242,8 @@ class PeerClients:
         return response
 
     def _note(self, peer: PeerAddress, error: aio.AioRpcError) -> None:
-        """A node that forms a cluster asks again for ever: it says once why nobody answers."""
+        """A node that forms a cluster retries for ever, so it logs only once why no peer
+        answers."""
         problem = tls_problem(peer, error.details() or "")
         if problem and self._told.get(peer) != problem:
             self._told[peer] = problem

@@ -1,10 +1,9 @@
-"""When a call is tried again, and what it means when it is not: no network in here.
+"""Decides when a call is retried, and which error it ends with. Uses no network.
 
-A call that changes something carries one request id in all its attempts, so a repeat is harmless.
-Once an attempt may have happened, only an answer to a repeat that knows of the first can settle it:
-success, or a refusal that is found after the request id was looked up. A node that is too busy or
-has no leader says nothing of the first, nor does "no such repository": it may have been deleted
-since.
+A write carries one request id in all its attempts, so a repeat is harmless. After an attempt with
+an unknown outcome, only two answers are certain: success, and a refusal found after the request id
+was looked up. "Busy" and "no leader" say nothing about the earlier attempt. Neither does "no such
+repository", because the repository may have been deleted since.
 """
 
 from __future__ import annotations
@@ -27,6 +26,7 @@ from quorepo.rpc.client.errors import (
     ReferenceMismatch,
     Unavailable,
 )
+from quorepo.storage.certainty import Certainty
 
 __all__ = ["OF_ONE_NODE", "Attempts", "check_size"]
 
@@ -47,7 +47,7 @@ _SETTLES_A_DOUBT = (
 _TRANSPORT_CODES = frozenset(
     {"UNAVAILABLE", "DEADLINE_EXCEEDED", "UNKNOWN", "INTERNAL", "CANCELLED", "RESOURCE_EXHAUSTED"}
 )
-# What is wrong with one node's disk is no matter of the others.
+# These reasons concern one node's disk, so another node may succeed.
 _OF_ONE_DISK = frozenset({"DAMAGED_PACK", "STORAGE_FULL"})
 # Reasons that may lie in the node that was asked.
 OF_ONE_NODE = _OF_ONE_DISK | {"TRANSPORT", "UNAVAILABLE"}
@@ -59,15 +59,15 @@ class Attempts:
     def __init__(
         self, timeout_s: float, attempt_timeout_s: float, nodes: int, request_id: str = ""
     ) -> None:
-        """`nodes`: how many endpoints there are; the first round over them is quick.
-        `request_id`: of a call that changes something."""
+        """`nodes` is the number of endpoints; the first round over them is quick. Only a write has
+        a `request_id`."""
         self._deadline = time.monotonic() + timeout_s
         self._attempt_timeout_s = attempt_timeout_s
         self._nodes = nodes
         self.request_id = request_id
         self._failures = 0
         self._bad_disks = 0
-        self._doubt: ApiError | None = None  # an attempt that may have happened
+        self._certainty: Certainty[ApiError] = Certainty()
 
     def time_left_s(self) -> float:
         """Seconds until the call's deadline; at least 0."""
@@ -78,7 +78,7 @@ class Attempts:
         return max(0.001, min(self.time_left_s(), self._attempt_timeout_s))
 
     def failed(self, error: ApiError) -> float:
-        """An attempt failed: the seconds to wait before the next one.
+        """Records a failed attempt; returns the seconds to wait before the next attempt.
 
         Raises:
             ApiError: there is no next one.
@@ -86,7 +86,7 @@ class Attempts:
         self._bad_disks += error.reason in _OF_ONE_DISK
         uncertain = error.conclusion == "unknown" and bool(self.request_id)
         if uncertain:
-            self._doubt = error
+            self._certainty.note_unknown(error)
         elif not self._may_be_repeated(error):
             if self._leaves_a_doubt(error):
                 raise self._unknown(error) from error
@@ -99,8 +99,8 @@ class Attempts:
 
     def gave_up(self, last: ApiError) -> ApiError:
         """The error of a call whose time is over."""
-        if self._doubt is not None:
-            return self._unknown(self._doubt)
+        if not self._certainty.is_certain():
+            return self._unknown(self._certainty.doubt)
         if isinstance(last, Unavailable) or last.reason != "TRANSPORT":
             return last
         return Unavailable(
@@ -113,26 +113,24 @@ class Attempts:
     def without_data(self, failure: Exception) -> Exception:
         """The error of a call whose next attempt can't read the caller's own data: `failure`,
         unless an attempt before it may have happened."""
-        if self._doubt is None:
+        if self._certainty.is_certain():
             return failure
-        unknown = self._unknown(self._doubt)
+        unknown = self._unknown(self._certainty.doubt)
         unknown.__cause__ = failure
         return unknown
 
     def of_one(self, request_id: str, refusal: ApiError | None = None) -> ApiError:
-        """What became of one of several requests that the call carried.
+        """The error for one of several requests that the call carried.
 
         Args:
-            refusal: the last answer's, of this request; None: the call ended as OutcomeUnknown.
+            refusal: this request's last refusal; None if the call ended as OutcomeUnknown.
         """
         if refusal is not None and not self._leaves_a_doubt(refusal):
             return refusal
-        cause = refusal or self._doubt
-        assert cause is not None, "a call without a doubt does not end as OutcomeUnknown"
-        return self._unknown(cause, request_id)
+        return self._unknown(refusal or self._certainty.doubt, request_id)
 
     def _leaves_a_doubt(self, refusal: ApiError) -> bool:
-        return self._doubt is not None and not isinstance(refusal, _SETTLES_A_DOUBT)
+        return not self._certainty.is_certain(knows_request=isinstance(refusal, _SETTLES_A_DOUBT))
 
     def _unknown(self, cause: ApiError, request_id: str = "") -> OutcomeUnknown:
         request_id = request_id or self.request_id
@@ -147,7 +145,7 @@ class Attempts:
         )
 
     def _may_be_repeated(self, error: ApiError) -> bool:
-        """Of an error after which nothing is in doubt."""
+        """Whether an attempt that certainly changed nothing is worth repeating."""
         if error.reason in _OF_ONE_DISK:
             return self._bad_disks < self._nodes
         if isinstance(error, Unavailable):

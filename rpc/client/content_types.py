@@ -1,4 +1,4 @@
-"""What calls of the client return of commits, trees, blobs and diffs; see `types.py`."""
+"""The client's types for commits, trees, blobs and diffs; see `types.py`."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ __all__ = [
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Signature:
-    """Who and when; without a time: now, by the clock of the node."""
+    """A person and a time. Without a time, the node uses its own clock."""
 
     name: str | bytes
     email: str | bytes
@@ -42,9 +42,9 @@ class Signature:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Commit:
-    """A commit; times have the offset that was recorded. `message_size` is that of the whole
-    message when `message` is only its beginning, else 0. `is_cut`: something else is absurdly long
-    and ends early, a name, an email, the encoding, the signature or the list of parents."""
+    """A commit; times have the offset that was recorded. `message_size` is the size of the whole
+    message when `message` is only its beginning, else 0. `is_cut`: a name, an email, the encoding,
+    the signature or the list of parents was too long and was cut."""
 
     oid: str
     tree_oid: str

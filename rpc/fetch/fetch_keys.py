@@ -27,8 +27,8 @@ _UNREAD_BY_WORKERS = ("session_id", "sideband_all", "want_refs", "wanted_refs")
 
 
 def view_digest(view: RepositoryView) -> bytes:
-    """Of all that a client may see, and of the packs it lies in. Reads packs: call it off the event
-    loop.
+    """The digest of all that a client may see, and of the packs it lies in. Reads packs: call it
+    off the event loop.
     """
 
     def digest() -> bytes:
@@ -62,7 +62,7 @@ def negotiation_key(view: bytes, request: FetchRequest) -> bytes:
 
 
 def answer_key(view: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
-    """Of the pack. The haves count only as far as they are common."""
+    """The pack's cache key. The haves count only as far as they are common."""
     form = [request.ofs_delta, request.thin_pack, request.include_tag, request.filter]
     return _digest(
         [

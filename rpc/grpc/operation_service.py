@@ -466,7 +466,9 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
 def _tip(view: RepositoryView, branch: bytes) -> bytes:
     tip = view.refs.get(branch)
     if tip is None:
-        raise NotFound(f"branch {branch.decode(errors='backslashreplace')!r} does not exist")
+        raise NotFound(
+            f"branch {branch.decode(errors='backslashreplace')!r} does not exist", missing="ref"
+        )
     return tip
 
 
@@ -479,7 +481,7 @@ def _message(message: bytes) -> bytes:
 def _deletion(view: RepositoryView, ref: bytes, expected: PB.BranchExpectation) -> Built:
     actual = view.refs.get(ref)
     if actual is None:
-        raise NotFound(f"ref {_text(ref)!r} of {view.path!r} does not exist")
+        raise NotFound(f"ref {_text(ref)!r} of {view.path!r} does not exist", missing="ref")
     return Built(None, _expected_value(view, ref, actual, expected), {"oid": actual.hex()})
 
 

@@ -202,7 +202,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             renamed = result.path.repository_id  # on a repeat, `path` may hold another by now
             row = await self._edge.reads.in_thread(lambda: self._storage.repository(renamed))
             if row is None:
-                raise NotFound(f"repository {renamed!r} does not exist any more")
+                raise NotFound(
+                    f"repository {renamed!r} does not exist any more", missing="repository"
+                )
         return repository_pb2.RenameRepositoryResponse(
             repository_id=renamed,
             path=new_path,
@@ -495,7 +497,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             names = list(dict.fromkeys(request.refs)) or list(refs)
             for name in names:
                 if name not in refs:
-                    raise NotFound(f"ref {shown(name)} of {view.path!r} does not exist")
+                    raise NotFound(
+                        f"ref {shown(name)} of {view.path!r} does not exist", missing="ref"
+                    )
             exclusions = [commit_named(history, view, name) for name in request.exclusions]
             return streams.Bundle(
                 refs=[(name, refs[name]) for name in names],

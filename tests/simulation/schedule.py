@@ -31,6 +31,7 @@ class Story:
 
     seed: int
     violation: str = ""
+    broke_rule: bool = False  # a rule found the violation; otherwise it is some other exception
     virtual_s: float = 0.0
     proposals: int = 0
     faults: int = 0
@@ -56,7 +57,8 @@ def run_schedule(seed: int, *, keep_trace: bool = False) -> Story:
     except Exception as error:  # whatever it is, the seed shows it
         story.violation = f"{type(error).__name__}: {error}"
         events.note(story.violation)
-        if not isinstance(error, Violation):
+        story.broke_rule = isinstance(error, Violation)
+        if not story.broke_rule:
             story.trace.append(traceback.format_exc())
     finally:
         if cluster is not None:
@@ -108,7 +110,7 @@ def _plan(cluster: Cluster, faults: Faults, operator: Operator) -> None:
 def _burst(cluster: Cluster, size: int = 20) -> None:
     """Requests that arrive together, on one node or on all."""
     if cluster.healed:
-        return  # whoever waited for a node to run has given up
+        return  # the client gave up waiting for a running node
     one = cluster.some_node() if cluster.rng.random() < 0.5 else None
     for _ in range(size):
         node = one or cluster.some_node()

@@ -1,4 +1,4 @@
-"""Calls over several endpoints: which one is asked, and what happens when it does not answer.
+"""Calls over several endpoints: which endpoint is asked, and what happens when it does not answer.
 
 Owns channels, health and the loop of attempts. Must not know any method of the API.
 """
@@ -177,7 +177,7 @@ class Transport:
         endless: bool = False,
         request_id: str = "",
     ) -> AsyncGenerator[_Answer, None]:
-        """A call that is answered by a stream; repeated only until its first message is there.
+        """A call that is answered by a stream; repeated only until its first message arrives.
 
         Args:
             request: the only message, or the first one of `messages`.

@@ -1,8 +1,8 @@
-"""One connection of the CLI to one node, and what each way it fails means.
+"""One connection of the CLI to one node, and what its failures mean.
 
 Owns the choice among several endpoints and the mapping of gRPC statuses to failures. A call that
-changes something is only made once the connection stands, so "cannot reach" is certain; one that
-breaks afterwards is unknown.
+changes something is only made once the connection is established, so "cannot reach" is certain; a
+call that breaks afterwards has an unknown outcome.
 """
 
 from __future__ import annotations
@@ -23,10 +23,11 @@ from quorepo.rpc.cli.failures import (
     EXIT_UNAVAILABLE,
     EXIT_UNKNOWN,
     EXIT_USAGE,
+    CallFailure,
     Failure,
-    where_to_look,
+    listing_command,
 )
-from quorepo.rpc.cli.options import Settings
+from quorepo.rpc.cli.shared_options import Settings
 from quorepo.rpc.endpoints import wrong_port
 from quorepo.v1 import cluster_pb2_grpc, repository_pb2_grpc
 
@@ -41,7 +42,7 @@ _OPTIONS = [
     # A proxy of the environment must not get to see the token, nor keep a node out of reach.
     ("grpc.enable_http_proxy", 0),
     ("grpc.max_receive_message_length", 16 * 1024 * 1024),
-    # A node that is gone without a word is noticed; the last is the one that works
+    # Keepalives detect a node that vanished; the last option is the one that works
     # (cluster/peer/clients.py).
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 10_000),
@@ -54,7 +55,7 @@ class Client:
 
     def __init__(self, channel: grpc.Channel, settings: Settings, endpoint: str) -> None:
         self.channel = channel
-        self.endpoint = endpoint  # the one that answered
+        self.endpoint = endpoint  # the endpoint that answered
         self.repositories = repository_pb2_grpc.RepositoryServiceStub(channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(channel)
         self._settings = settings
@@ -92,9 +93,9 @@ def connected(settings: Settings) -> Iterator[Client]:
     Of several endpoints, the first that answers and serves; else the first that answers.
 
     Raises:
-        Failure: nobody answers there; nothing was changed.
+        Failure: no node answers there; nothing was changed.
     """
-    settings.token()  # what is missing is told before anything is tried
+    settings.token()  # reports a missing token before anything is tried
     credentials = _credentials(settings)
     alone = len(settings.endpoints) == 1
     timeout_s = min(
@@ -183,13 +184,13 @@ def _nobody(settings: Settings, wrong: tuple[str, str] | None) -> Failure:
     """`wrong`: what `wrong_port` said of an endpoint."""
     if wrong is not None:
         message, next_step = wrong
-        return Failure(message, next_step=next_step, exit_code=EXIT_UNAVAILABLE)
+        return CallFailure(message, next_step=next_step, exit_code=EXIT_UNAVAILABLE)
     tls = " (over TLS)" if settings.ca_file else ""
     steps = "try another node with --endpoint HOST:PORT, or look at the node's log"
     if settings.ca_file:
         steps += "; if it runs, is the CA file that of its certificate?"
-    return Failure(
-        f"no node answers at {settings.endpoint}{tls}; nothing was changed",
+    return CallFailure(
+        f"no node answers at {settings.endpoint}{tls}",
         next_step=steps,
         exit_code=EXIT_UNAVAILABLE,
     )
@@ -205,20 +206,17 @@ def _failure(error: grpc.RpcError, endpoint: str, request_id: str) -> Failure:
         if info.metadata.get("conclusion") == "unknown" and request_id:
             return _unknown(message, request_id)
         if code == grpc.StatusCode.UNAVAILABLE:
-            return Failure(
-                f"{message}; nothing was changed", next_step=next_step, exit_code=EXIT_UNAVAILABLE
-            )
+            return CallFailure(message, next_step=next_step, exit_code=EXIT_UNAVAILABLE)
         if code == grpc.StatusCode.UNAUTHENTICATED:
             next_step = "export QUOREPO_TOKEN=… or pass --token-file FILE with a token of the node"
         if code == grpc.StatusCode.NOT_FOUND and not next_step:
-            next_step = where_to_look(message)
-        changed = "" if "nothing was changed" in message else "; nothing was changed"
-        return Failure(f"{message}{changed}", next_step=next_step, exit_code=EXIT_FAILED)
+            next_step = listing_command(info.metadata, message)
+        return CallFailure(message, next_step=next_step, exit_code=EXIT_FAILED)
     message = f"{endpoint} broke off ({code.name}: {text})"
     if request_id:
         return _unknown(message, request_id)
-    return Failure(
-        f"{message}; nothing was changed",
+    return CallFailure(
+        message,
         next_step="try again, or another node with --endpoint HOST:PORT",
         exit_code=EXIT_UNAVAILABLE,
     )
