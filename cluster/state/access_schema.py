@@ -45,6 +45,13 @@ _STATEMENTS = (
         PRIMARY KEY (subject, scope)
     ) STRICT, WITHOUT ROWID""",
     "CREATE INDEX grants_by_scope ON grants (scope, subject)",
+    """CREATE TABLE ended_grants (      -- of deleted repositories; they only filter events
+        subject  TEXT NOT NULL,
+        scope    TEXT NOT NULL,
+        role     TEXT NOT NULL,
+        PRIMARY KEY (subject, scope)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX ended_grants_by_scope ON ended_grants (scope, subject)",
     """CREATE TABLE policies (
         kind    TEXT NOT NULL,          -- rule, callback
         scope   TEXT NOT NULL,

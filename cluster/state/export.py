@@ -95,6 +95,7 @@ _ACCESS_QUERIES = (
     ("credentials", "SELECT * FROM credentials ORDER BY digest"),
     ("group_members", "SELECT * FROM group_members ORDER BY user, group_name"),
     ("grants", "SELECT * FROM grants ORDER BY subject, scope"),
+    ("ended_grants", "SELECT * FROM ended_grants ORDER BY subject, scope"),
     ("policies", "SELECT * FROM policies ORDER BY kind, scope, name"),
     ("issuers", "SELECT * FROM issuers ORDER BY name"),
     ("revocations", "SELECT * FROM revocations ORDER BY issuer, sub"),

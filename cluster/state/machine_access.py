@@ -30,7 +30,13 @@ def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied
 def end_grants(context: Context, repository_id: str) -> None:
     """Removes the grants on a deleted repository. Its rules stay, in case it is undeleted."""
     if has_access_tables(context.connection):
-        _write(context, "DELETE FROM grants WHERE scope = ?", repository_id)
+        for statement in (
+            # An undeletion that fails comes here too, and must not uncover the events.
+            "DELETE FROM ended_grants WHERE scope = ? AND role != 'none'",
+            "INSERT OR REPLACE INTO ended_grants SELECT * FROM grants WHERE scope = ?",
+            "DELETE FROM grants WHERE scope = ?",
+        ):
+            _write(context, statement, repository_id)
 
 
 def note_rename(context: Context, command: log_pb2.RenamePath) -> None:
@@ -67,6 +73,7 @@ def _remove_user(context: Context, command: access_pb2.RemoveUser) -> Applied:
     _write(context, "DELETE FROM credentials WHERE user = ?", command.user)
     _write(context, "DELETE FROM group_members WHERE user = ?", command.user)
     _write(context, "DELETE FROM grants WHERE subject = ?", command.user)
+    _write(context, "DELETE FROM ended_grants WHERE subject = ?", command.user)
     return _done(context, "user remove", command.user)
 
 

@@ -102,7 +102,9 @@ class ImportServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListOperations(self, request, context):
-        """Lists the operations that this node knows, oldest first.
+        """Lists the operations that this node knows, oldest first. With grants or a signed token, a
+        caller sees its own, those at paths that it is an admin of, and those that made a repository
+        that it may read. The other calls on operations find the same ones.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -52,7 +52,10 @@ class ImportServiceStub:
     ImportRepository with the same request id, which is harmless.
     """
     ListOperations: _grpc.UnaryUnaryMultiCallable[_import_pb2.ListOperationsRequest, _import_pb2.ListOperationsResponse]
-    """Lists the operations that this node knows, oldest first."""
+    """Lists the operations that this node knows, oldest first. With grants or a signed token, a
+    caller sees its own, those at paths that it is an admin of, and those that made a repository
+    that it may read. The other calls on operations find the same ones.
+    """
     WaitOperation: _grpc.UnaryUnaryMultiCallable[_import_pb2.WaitOperationRequest, _import_pb2.WaitOperationResponse]
     """Answers when the operation is over, or after `timeout_s`, with its progress."""
     CancelOperation: _grpc.UnaryUnaryMultiCallable[_import_pb2.CancelOperationRequest, _import_pb2.CancelOperationResponse]
@@ -84,7 +87,10 @@ class ImportServiceAsyncStub(ImportServiceStub):
     ImportRepository with the same request id, which is harmless.
     """
     ListOperations: _aio.UnaryUnaryMultiCallable[_import_pb2.ListOperationsRequest, _import_pb2.ListOperationsResponse]  # type: ignore[assignment]
-    """Lists the operations that this node knows, oldest first."""
+    """Lists the operations that this node knows, oldest first. With grants or a signed token, a
+    caller sees its own, those at paths that it is an admin of, and those that made a repository
+    that it may read. The other calls on operations find the same ones.
+    """
     WaitOperation: _aio.UnaryUnaryMultiCallable[_import_pb2.WaitOperationRequest, _import_pb2.WaitOperationResponse]  # type: ignore[assignment]
     """Answers when the operation is over, or after `timeout_s`, with its progress."""
     CancelOperation: _aio.UnaryUnaryMultiCallable[_import_pb2.CancelOperationRequest, _import_pb2.CancelOperationResponse]  # type: ignore[assignment]
@@ -137,7 +143,10 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _import_pb2.ListOperationsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.ListOperationsResponse, _abc.Awaitable[_import_pb2.ListOperationsResponse]]:
-        """Lists the operations that this node knows, oldest first."""
+        """Lists the operations that this node knows, oldest first. With grants or a signed token, a
+        caller sees its own, those at paths that it is an admin of, and those that made a repository
+        that it may read. The other calls on operations find the same ones.
+        """
 
     @_abc_1.abstractmethod
     def WaitOperation(

@@ -139,7 +139,7 @@ class RepositoryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def ListRepositories(self, request, context):
-        """Lists repositories in order of their paths.
+        """Lists the repositories that the caller may read, in order of their paths.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -178,14 +178,15 @@ class RepositoryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def UndeleteRepository(self, request, context):
-        """Restores a deleted repository, at its old path or at another path.
+        """Restores a deleted repository, at its old path or at another path. The caller needs the
+        right to delete in the folder that it was deleted from, and to create where it goes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListDeletedRepositories(self, request, context):
-        """Lists deleted repositories that can still be restored, in order of their ids.
+        """Lists deleted repositories that the caller can still restore, in order of their ids.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -208,7 +209,7 @@ class RepositoryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def CheckRepositoryExists(self, request, context):
-        """Whether a path has a repository, without an error when it has none.
+        """Whether a path has a repository that the caller may read, without an error when it has none.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -37,7 +37,7 @@ class RepositoryServiceStub:
     """
     GetRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryRequest, _repository_pb2.GetRepositoryResponse]
     ListRepositories: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ListRepositoriesRequest, _repository_pb2.ListRepositoriesResponse]
-    """Lists repositories in order of their paths."""
+    """Lists the repositories that the caller may read, in order of their paths."""
     UpdateRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.UpdateRepositoryRequest, _repository_pb2.UpdateRepositoryResponse]
     """Changes the description, or whether refs can be changed at all. It changes only the fields that
     are set.
@@ -55,9 +55,11 @@ class RepositoryServiceStub:
     `purge_time`. Its id is never reused.
     """
     UndeleteRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.UndeleteRepositoryRequest, _repository_pb2.UndeleteRepositoryResponse]
-    """Restores a deleted repository, at its old path or at another path."""
+    """Restores a deleted repository, at its old path or at another path. The caller needs the
+    right to delete in the folder that it was deleted from, and to create where it goes.
+    """
     ListDeletedRepositories: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ListDeletedRepositoriesRequest, _repository_pb2.ListDeletedRepositoriesResponse]
-    """Lists deleted repositories that can still be restored, in order of their ids."""
+    """Lists deleted repositories that the caller can still restore, in order of their ids."""
     OptimizeRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.OptimizeRepositoryRequest, _repository_pb2.OptimizeRepositoryResponse]
     """Merges the packs of a repository, on the node that is asked; all replicas check the result and
     switch at the same revision. Answers when that is done, which takes minutes for large
@@ -66,7 +68,7 @@ class RepositoryServiceStub:
     PruneRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.PruneRepositoryRequest, _repository_pb2.PruneRepositoryResponse]
     """Removes objects that were unreachable throughout the grace time. Answers when that is done."""
     CheckRepositoryExists: _grpc.UnaryUnaryMultiCallable[_repository_pb2.CheckRepositoryExistsRequest, _repository_pb2.CheckRepositoryExistsResponse]
-    """Whether a path has a repository, without an error when it has none."""
+    """Whether a path has a repository that the caller may read, without an error when it has none."""
     GetRepositorySize: _grpc.UnaryUnaryMultiCallable[_repository_pb2.GetRepositorySizeRequest, _repository_pb2.GetRepositorySizeResponse]
     GetRepositoryChecksum: _grpc.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryChecksumRequest, _repository_pb2.GetRepositoryChecksumResponse]
     """A digest of all refs, kept by the replicated log: equal on all replicas at one revision."""
@@ -88,7 +90,7 @@ class RepositoryServiceAsyncStub(RepositoryServiceStub):
     """
     GetRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryRequest, _repository_pb2.GetRepositoryResponse]  # type: ignore[assignment]
     ListRepositories: _aio.UnaryUnaryMultiCallable[_repository_pb2.ListRepositoriesRequest, _repository_pb2.ListRepositoriesResponse]  # type: ignore[assignment]
-    """Lists repositories in order of their paths."""
+    """Lists the repositories that the caller may read, in order of their paths."""
     UpdateRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.UpdateRepositoryRequest, _repository_pb2.UpdateRepositoryResponse]  # type: ignore[assignment]
     """Changes the description, or whether refs can be changed at all. It changes only the fields that
     are set.
@@ -106,9 +108,11 @@ class RepositoryServiceAsyncStub(RepositoryServiceStub):
     `purge_time`. Its id is never reused.
     """
     UndeleteRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.UndeleteRepositoryRequest, _repository_pb2.UndeleteRepositoryResponse]  # type: ignore[assignment]
-    """Restores a deleted repository, at its old path or at another path."""
+    """Restores a deleted repository, at its old path or at another path. The caller needs the
+    right to delete in the folder that it was deleted from, and to create where it goes.
+    """
     ListDeletedRepositories: _aio.UnaryUnaryMultiCallable[_repository_pb2.ListDeletedRepositoriesRequest, _repository_pb2.ListDeletedRepositoriesResponse]  # type: ignore[assignment]
-    """Lists deleted repositories that can still be restored, in order of their ids."""
+    """Lists deleted repositories that the caller can still restore, in order of their ids."""
     OptimizeRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.OptimizeRepositoryRequest, _repository_pb2.OptimizeRepositoryResponse]  # type: ignore[assignment]
     """Merges the packs of a repository, on the node that is asked; all replicas check the result and
     switch at the same revision. Answers when that is done, which takes minutes for large
@@ -117,7 +121,7 @@ class RepositoryServiceAsyncStub(RepositoryServiceStub):
     PruneRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.PruneRepositoryRequest, _repository_pb2.PruneRepositoryResponse]  # type: ignore[assignment]
     """Removes objects that were unreachable throughout the grace time. Answers when that is done."""
     CheckRepositoryExists: _aio.UnaryUnaryMultiCallable[_repository_pb2.CheckRepositoryExistsRequest, _repository_pb2.CheckRepositoryExistsResponse]  # type: ignore[assignment]
-    """Whether a path has a repository, without an error when it has none."""
+    """Whether a path has a repository that the caller may read, without an error when it has none."""
     GetRepositorySize: _aio.UnaryUnaryMultiCallable[_repository_pb2.GetRepositorySizeRequest, _repository_pb2.GetRepositorySizeResponse]  # type: ignore[assignment]
     GetRepositoryChecksum: _aio.UnaryUnaryMultiCallable[_repository_pb2.GetRepositoryChecksumRequest, _repository_pb2.GetRepositoryChecksumResponse]  # type: ignore[assignment]
     """A digest of all refs, kept by the replicated log: equal on all replicas at one revision."""
@@ -154,7 +158,7 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.ListRepositoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.ListRepositoriesResponse, _abc.Awaitable[_repository_pb2.ListRepositoriesResponse]]:
-        """Lists repositories in order of their paths."""
+        """Lists the repositories that the caller may read, in order of their paths."""
 
     @_abc_1.abstractmethod
     def UpdateRepository(
@@ -202,7 +206,9 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.UndeleteRepositoryRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.UndeleteRepositoryResponse, _abc.Awaitable[_repository_pb2.UndeleteRepositoryResponse]]:
-        """Restores a deleted repository, at its old path or at another path."""
+        """Restores a deleted repository, at its old path or at another path. The caller needs the
+        right to delete in the folder that it was deleted from, and to create where it goes.
+        """
 
     @_abc_1.abstractmethod
     def ListDeletedRepositories(
@@ -210,7 +216,7 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.ListDeletedRepositoriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.ListDeletedRepositoriesResponse, _abc.Awaitable[_repository_pb2.ListDeletedRepositoriesResponse]]:
-        """Lists deleted repositories that can still be restored, in order of their ids."""
+        """Lists deleted repositories that the caller can still restore, in order of their ids."""
 
     @_abc_1.abstractmethod
     def OptimizeRepository(
@@ -237,7 +243,7 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _repository_pb2.CheckRepositoryExistsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.CheckRepositoryExistsResponse, _abc.Awaitable[_repository_pb2.CheckRepositoryExistsResponse]]:
-        """Whether a path has a repository, without an error when it has none."""
+        """Whether a path has a repository that the caller may read, without an error when it has none."""
 
     @_abc_1.abstractmethod
     def GetRepositorySize(

@@ -6,6 +6,7 @@ Must not know whether a caller may make a change.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 import hashlib
 import logging
@@ -13,7 +14,7 @@ import os
 import time
 from typing import TYPE_CHECKING
 
-from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.internal.v1.access_pb2 import (
     AccessResult,
     ChangeAccess,
@@ -21,6 +22,7 @@ from quorepo.internal.v1.access_pb2 import (
     SetGrant,
     SetSigningKey,
 )
+from quorepo.rpc.access.repeats import foreign_request
 from quorepo.rpc.access.rights import Place
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.core.rejections import check_result
@@ -57,6 +59,11 @@ async def propose(
     result = check_result(await edge.core.propose(GROUP_DIRECTORY, command, timeout_s))
     if not result.HasField("access"):
         raise Rejected("the request id is that of another request; nothing was changed")
+    if origin.visit is not None and origin.visit.identity.is_replicated:
+        with contextlib.suppress(Unavailable):  # it would say that nothing happened
+            kept = edge.guard.directory.rows(caller_lookups.kept, origin.request_id)
+            if any(each.actor not in ("", origin.actor) for each in kept):
+                raise foreign_request()
     return result.access
 
 
@@ -121,6 +128,10 @@ async def make_creator_admin(edge: EdgeContext, origin: Origin, place: Place) ->
     step = dataclasses.replace(origin.step("creator"), request_id=once)
     try:
         if edge.guard.may(identity, "admin", place):
+            return
+        # A repeat must not open a repository that was moved away, or closed to its creator, since.
+        is_there = edge.guard.directory.place(place.path) == place
+        if not (is_there and edge.guard.may(identity, "write", place)):
             return
         # Anybody can repeat a request id and get its kept answer.
         if await edge.reads.creator(place.repository_id) == identity.user:

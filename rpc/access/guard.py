@@ -74,11 +74,16 @@ class Guard:
         if directory.is_due:
             await directory.confirm()
         place = directory.place(path)
-        if not self.may(identity, action, place):
-            if identity.user:  # another node may have made the repository a moment ago
+        # A grant can hide one repository in a readable folder. An absent one must fail as early.
+        must_exist = action == "read" and identity.role == "none" and path != "/"
+        is_allowed = self.may(identity, action, place)
+        if not is_allowed or (must_exist and not place.repository_id):
+            if identity.user or is_allowed:  # another node may have made it a moment ago
                 await directory.confirm()
                 place = directory.place(path)
             self.require(identity, action, place)
+            if must_exist and not place.repository_id:
+                raise self._absent(path) if identity.user else no_credential()
         if action != "create":
             visit.allowed.setdefault(path, {})[action] = place.repository_id
 
@@ -102,6 +107,10 @@ class Guard:
             if not limit.allows(action, place):
                 return False
         return action in ALLOWED[identity.role] or action in ALLOWED[self._granted(identity, place)]
+
+    def as_seen(self, identity: Identity, place: Place) -> Place:
+        """The place without its repository, if the caller may not read that."""
+        return place if self.may(identity, "read", place) else Place(place.path)
 
     def administers(self, identity: Identity, place: Place) -> bool:
         """Whether the caller is an admin of the place or above it. A narrower grant does not take
@@ -178,6 +187,14 @@ class Guard:
                 if not self.may(visit.identity, "read", Place(now[0], repository_id)):
                     raise self._refusal(visit.identity, "read", Place(path))
 
+    def _absent(self, path: str) -> QuorepoError:
+        if not self.directory.is_cut_off:
+            return RepositoryNotFound(path)
+        return Unavailable(
+            f"this node knows no repository {path!r}, and it hears no majority",
+            next_step="use another node",
+        )
+
     def _granted(self, identity: Identity, place: Place) -> Role:
         directory = self.directory
         if not identity.is_replicated and (directory.is_stale or not directory.is_in_use):
@@ -190,15 +207,10 @@ class Guard:
         self._edge.metrics.access_refusals.labels(action).inc()
         if action == "create":
             place = Place(place.path)
-        elif not place.path.endswith("/") and (
-            action == "read" or not self.may(identity, "read", place)
-        ):
-            if not self.directory.is_cut_off:
-                return RepositoryNotFound(place.path)
-            return Unavailable(
-                f"this node knows no repository {place.path!r}, and it hears no majority",
-                next_step="use another node",
-            )
+        elif not place.path.endswith("/"):
+            place = self.as_seen(identity, place)
+            if self.may(identity, action, place) or not self.may(identity, "read", place):
+                return self._absent(place.path)
         what = f"do this ({action})" if place == EVERYTHING else f"{action} {place.path!r}"
         if not all(limit.allows(action, place) for limit in identity.limits):
             return PermissionDenied(

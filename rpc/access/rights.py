@@ -109,6 +109,11 @@ class Identity:
     is_replicated: bool = False  # the directory vouches for the caller, not this node's file
     proof: Proof | None = dataclasses.field(default=None, repr=False, compare=False)
 
+    @property
+    def reads_all(self) -> bool:
+        """Whether no grant can hide a repository from the caller: a user of the file."""
+        return not self.limits and self.role != "none"
+
 
 ANONYMOUS = Identity("", "none", limits=(Limit(frozenset({"read"}), frozenset({"/"})),))
 

@@ -12,6 +12,7 @@ import contextvars
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self
 
+from quorepo.cluster.state import access_lookups
 from quorepo.rpc.access.rights import Action, Identity, Place
 from quorepo.storage.errors import QuorepoError
 
@@ -86,6 +87,11 @@ class Visit:
         """Judges credential and right anew. Raises what `Guard.require` and `Logins` raise."""
         self.identity = self._guard.logins.again(self.identity)
         self._guard.require(self.identity, action, place)
+
+    def has_moved(self, path: str, repository_id: str) -> bool:
+        """Whether the repository has another path now, at which other grants or rules may hold."""
+        paths = self._guard.directory.rows(access_lookups.paths_of, repository_id)
+        return bool(paths) and path not in paths
 
     def about_to_propose(self) -> None:
         """From now on the visit is not interrupted: a refusal would claim that nothing happened.

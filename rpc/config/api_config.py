@@ -108,6 +108,5 @@ class ApiSection(Section):
     )
     channelz: bool = Field(
         False,
-        description="Whether authenticated callers may use grpc.channelz.v1, which describes "
-        "connections.",
+        description="Whether readers of `/` may use grpc.channelz.v1, which describes connections.",
     )

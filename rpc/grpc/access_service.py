@@ -102,6 +102,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         identity, name = caller(), checked_subject(request.user)
         place = await self._guard.named(request.path)
         if not self._guard.administers(identity, place):
+            place = self._guard.as_seen(identity, place)
             is_self = name == identity.account and not identity.limits
             self._guard.require(identity, "read" if is_self else "admin", place)
         users = self._guard.directory.rows(access_lookups.user, name)
@@ -122,7 +123,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         self, request: access_pb2.MintTokenRequest, context: Context
     ) -> access_pb2.MintedToken:
         """A token for one repository goes by its id, as a grant does."""
-        place = await self._guard.named(request.path)
+        place = self._guard.as_seen(caller(), await self._guard.named(request.path))
         minting = await Minting.prepare(self._edge, caller(), place, request.options)
         self._guard.require_existing(place)
         return minting.token(place)

@@ -60,7 +60,13 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, context: Context, *, this_node_only: bool
     ) -> cluster_pb2.GetStatusResponse:
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
-        return await self._edge.picture.take(timeout_s, this_node_only=this_node_only)
+        status = await self._edge.picture.take(timeout_s, this_node_only=this_node_only)
+        guard, identity = self._edge.guard, caller()
+        for node in () if identity.reads_all else status.nodes:
+            for run in list(node.serving.upkeep):  # "prune team/app"
+                if not guard.may(identity, "read", guard.directory.place(run.partition(" ")[2])):
+                    node.serving.upkeep.remove(run)
+        return status
 
     async def CreateJoinToken(
         self, request: cluster_pb2.CreateJoinTokenRequest, context: Context

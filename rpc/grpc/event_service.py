@@ -14,9 +14,11 @@ import struct
 import uuid
 from collections.abc import AsyncIterator
 
+from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.rpc.access.visible_refs import hidden_from
+from quorepo.rpc.access.visible_repositories import could_read, deleted_at, may_read
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import time_left_s, timestamp
@@ -24,7 +26,13 @@ from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.reads.applied_feed import AppliedFeed
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, READ_INDEX_TIMEOUT_S
-from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected, Unavailable
+from quorepo.storage.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    Rejected,
+    RepositoryNotFound,
+    Unavailable,
+)
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2, event_pb2, event_pb2_grpc
@@ -80,7 +88,8 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         self, request: event_pb2.WatchRequest, context: Context
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """Until the client leaves, or the node stops."""
-        await self._edge.guard.authorize("read", request.repository or None)
+        if request.repository:
+            await self._edge.guard.authorize("read", request.repository)
         at_most = self._edge.config.api.watchers_max
         if self._feed.watchers >= at_most:
             raise LimitExceeded(
@@ -105,7 +114,6 @@ class EventService(event_pb2_grpc.EventServiceServicer):
     async def _watch(
         self, request: event_pb2.WatchRequest, key: object
     ) -> AsyncIterator[event_pb2.WatchResponse]:
-        hidden = hidden_from(self._edge, caller())
         only = ""
         if request.repository:
             path = normalize_path(request.repository)
@@ -123,12 +131,18 @@ class EventService(event_pb2_grpc.EventServiceServicer):
             rows, reached, time_ms = await self._edge.reads.in_thread(
                 lambda after=after: self._storage.transactions(after, _PAGE)  # type: ignore[misc]
             )
-            for row in rows:
+            wanted = [row for row in rows if only in ("", row.repository_id)]
+            if wanted and not caller().reads_all:
+                await self._edge.reads.confirm()  # paths and grants must be as new as the events
+            for row in wanted:
                 begin = position if row.log_index == index and position != _WHOLE else 0
-                if only in ("", row.repository_id):
+                if await self._is_shown(row):
+                    hidden = hidden_from(self._edge, caller())
                     async for response in self._events(row, begin, request.ref_prefix, hidden):
                         yield response
                         said = loop.time()
+                elif only:
+                    raise RepositoryNotFound(path)
             index, position = max(index, reached), _WHOLE
             self._feed.told(key, index)
             if len(rows) == _PAGE:
@@ -138,6 +152,19 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                 said = loop.time()
             await self._feed.wait(index, max(0.0, said + heartbeat_s - loop.time()))
         raise Unavailable("this node is stopping", next_step="resume on another node")
+
+    async def _is_shown(self, row: TransactionRow) -> bool:
+        """Goes by the caller's rights now, not by those at the time of the event."""
+        edge, identity = self._edge, caller()
+        if may_read(edge, identity, row.repository_id):
+            return True
+        if edge.guard.directory.rows(access_lookups.paths_of, row.repository_id):
+            return False
+        gone = await edge.reads.in_thread(lambda: self._storage.repository(row.repository_id))
+        if gone is None or not gone.deleted or not could_read(edge, identity, gone):
+            return False
+        # Nobody can revoke a grant that has ended, so it shows no more than the deletion.
+        return row.kind == "delete" or edge.guard.may(identity, "read", deleted_at(gone))
 
     async def _start(self, request: event_pb2.WatchRequest) -> tuple[int, int]:
         applied = await self._edge.reads.in_thread(self._storage.applied_index)
@@ -163,7 +190,8 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         if row is None:
             return
         if event.kind == event_pb2.Event.KIND_REPOSITORY_FORKED:
-            event.source_repository_id = row.forked_from or ""
+            if row.forked_from and may_read(self._edge, caller(), row.forked_from):
+                event.source_repository_id = row.forked_from
         elif row.detached_head is None and not is_hidden(row.head, hidden):
             event.head = row.head
 

@@ -131,24 +131,22 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         self, request: PB.GetOperationRequest, context: Context
     ) -> PB.GetOperationResponse:
         """How far it is."""
-        await self._edge.guard.authorize("read")
         answer, why = await self._elsewhere(
             "GetOperation", request, PB.GetOperationResponse, context, _ASK_S
         )
         if answer is not None:
             return cast(PB.GetOperationResponse, answer)
-        operation = await self._imports.get(request.name, caller().user, why)
+        operation = await self._imports.get(request.name, caller(), why)
         return PB.GetOperationResponse(operation=_message(operation), revision=_revision(operation))
 
     async def ListOperations(
         self, request: PB.ListOperationsRequest, context: Context
     ) -> PB.ListOperationsResponse:
         """Those of this node."""
-        await self._edge.guard.authorize("read")
         key = PageKey("operations")
         after = key.key(request.page_token).decode("utf-8", "replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        known = sorted(self._imports.all(), key=_order)
+        known = sorted(self._imports.all(caller()), key=_order)
         rest = [operation for operation in known if _order(operation) > after]
         more = len(rest) > size
         return PB.ListOperationsResponse(
@@ -162,14 +160,13 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         """Waits for its end, within the deadline."""
         if not 0 <= request.timeout_s <= _WAIT_S_MAX:
             raise InvalidArgument(f"timeout_s must be 0 to {_WAIT_S_MAX:g}")
-        await self._edge.guard.authorize("read")
         wait_s = time_left_s(context, request.timeout_s or _WAIT_S_MAX)
         answer, why = await self._elsewhere(
             "WaitOperation", request, PB.WaitOperationResponse, context, wait_s + _ASK_S
         )
         if answer is not None:
             return cast(PB.WaitOperationResponse, answer)
-        operation = await self._imports.get(request.name, caller().user, why)
+        operation = await self._imports.get(request.name, caller(), why)
         await self._imports.wait(operation, wait_s)
         return PB.WaitOperationResponse(
             operation=_message(operation), revision=_revision(operation)
@@ -179,13 +176,14 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         self, request: PB.CancelOperationRequest, context: Context
     ) -> PB.CancelOperationResponse:
         """Stops it, unless it is over or proposed."""
-        await self._edge.guard.authorize("create")
+        if caller().reads_all:  # other callers find only the running imports that they may cancel
+            await self._edge.guard.authorize("create")
         answer, why = await self._elsewhere(
             "CancelOperation", request, PB.CancelOperationResponse, context, _WAIT_S_MAX
         )
         if answer is not None:
             return cast(PB.CancelOperationResponse, answer)
-        operation = await self._imports.cancel(request.name, caller().user, why)
+        operation = await self._imports.cancel(request.name, caller(), why)
         return PB.CancelOperationResponse(
             operation=_message(operation), revision=_revision(operation)
         )

@@ -93,6 +93,8 @@ class Methods(grpc.GenericRpcHandler):
         received = _all_decoded if handler.request_streaming else _decoded
         unary = handler.unary_unary or handler.stream_unary
         if unary is not None:
+            if not method.startswith("/quorepo."):
+                unary = self._for_readers_of_all(unary)
             make: Any = (
                 grpc.stream_unary_rpc_method_handler
                 if handler.request_streaming
@@ -106,6 +108,15 @@ class Methods(grpc.GenericRpcHandler):
         )
         stream = handler.unary_stream or handler.stream_stream
         return make(self._stream(stream, received, writes, method), *serializers)
+
+    def _for_readers_of_all(self, behaviour: Any) -> Any:
+        """For channelz, which is not our code and so checks no right."""
+
+        async def call(request: Any, context: Context) -> Any:
+            await self._edge.guard.authorize("read")
+            return await behaviour(request, context)
+
+        return call
 
     def _unary(self, behaviour: Any, received: Any, writes: bool, method: str) -> Any:
         name, action = method.rpartition("/")[2], CHANGES.get(method)
@@ -194,8 +205,8 @@ class Methods(grpc.GenericRpcHandler):
         if not isinstance(error, QuorepoError):
             log.exception("call failed", exc_info=error)
             error = QuorepoError("internal error; the node's log has the details")
-        error = await judged(self._edge, error)
         if change is not None:
+            error = await judged(self._edge, error, change.identity, change.request)
             change.failed(error)
         self._edge.metrics.errors.labels(error.reason).inc()
         await abort(context, error, self._edge.config)

@@ -73,10 +73,10 @@ class _Request:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Ready:
-    """What it asks for was looked at: every object is there."""
+    """What it asks for was looked at."""
 
     view: RepositoryView
-    changes: list[RefChange]
+    changes: list[RefChange] | QuorepoError  # the error tells of the repository's objects
 
 
 class RefUpdates:
@@ -112,7 +112,7 @@ class RefUpdates:
             raise
         for number, outcome in enumerate(outcomes):
             if isinstance(outcome.answer, QuorepoError):
-                error = await judged(self._edge, outcome.answer)
+                error = await judged(self._edge, outcome.answer, identity, request.requests[number])
                 outcomes[number] = Outcome(outcome.request_id, error)
                 self._edge.metrics.errors.labels(error.reason).inc()
                 parts[number].failed(error)
@@ -212,10 +212,10 @@ class RefUpdates:
     ) -> _Request | Outcome:
         request_id = ""
         try:
-            await self._edge.guard.authorize("write", message.repository)
             made = request_uuid(message.request_id)
             request_id = str(made)
             with telling_request_id(made):
+                await self._edge.guard.authorize("write", message.repository)
                 self._check_size(message)
                 check_not_hidden(self._edge, identity, [update.name for update in message.updates])
                 return _Request(message, made, normalize_path(message.repository), record)
@@ -261,6 +261,8 @@ class RefUpdates:
     ) -> ref_pb2.UpdateRefsResponse:
         view, changes = ready.view, ready.changes
         opened(view.path, view.repository_id)
+        if isinstance(changes, QuorepoError):
+            raise changes
 
         async def verify(target: Target) -> Verified:
             """Again, because objects were pruned meanwhile."""
@@ -306,7 +308,7 @@ def _checked(request: _Request, view: RepositoryView | None) -> _Ready | Quorepo
         _refuse_repeated(changes)
         _check_objects(view, changes)
     except QuorepoError as error:
-        return error
+        return _Ready(view, error)
     return _Ready(view, changes)
 
 

@@ -9,13 +9,17 @@ from __future__ import annotations
 import contextlib
 import hashlib
 from collections.abc import AsyncIterator
+from functools import partial
 
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.access_changes import make_creator_admin
 from quorepo.rpc.access.minting import Minting
-from quorepo.rpc.access.rights import Place
+from quorepo.rpc.access.repeats import check_answer, foreign_request, own_change
+from quorepo.rpc.access.rights import Action, Place
 from quorepo.rpc.access.visible_refs import shown_to
+from quorepo.rpc.access.visible_repositories import may_read, may_undelete, readable_views
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, check_result
 from quorepo.rpc.core.rejections import NotDeleted
 from quorepo.rpc.edge_context import EdgeContext
@@ -50,8 +54,10 @@ from quorepo.rpc.writes.reservations import Reservation
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
+    PermissionDenied,
     Rejected,
     RepositoryNotFound,
+    Unavailable,
 )
 from quorepo.storage.history import questions, streams
 from quorepo.storage.history.checkup import Findings
@@ -107,12 +113,13 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 default_branch=branch,
                 object_format=object_format_of(request.object_format),
                 timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
+                check=partial(check_answer, self._edge, origin),
             )
             place = Place(view.path, view.repository_id)
             await make_creator_admin(self._edge, origin, place)
         return repository_pb2.CreateRepositoryResponse(
             minted=minting.token(place) if minting else None,
-            repository=repository_message(view),
+            repository=repository_message(shown_to(self._edge, identity, view)),
             revision=revision_message(view),
         )
 
@@ -123,23 +130,22 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         await self._edge.guard.authorize("read", request.path)
         view = await open_view(self._edge, context, request.path, request.consistency)
         return repository_pb2.GetRepositoryResponse(
-            repository=repository_message(view), revision=revision_message(view)
+            repository=self._described(view), revision=revision_message(view)
         )
 
     async def ListRepositories(
         self, request: repository_pb2.ListRepositoriesRequest, context: Context
     ) -> repository_pb2.ListRepositoriesResponse:
         """A page of repositories in order of their paths."""
-        await self._edge.guard.authorize("read")
         chosen = [request.filter.SerializeToString(deterministic=True)]
         key = PageKey("repositories", request.path_prefix, *filter(None, chosen))
         token = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         after = await confirm_page(self._edge, context, request.consistency, token)
-        views, following = await self._edge.repositories.list(
-            after=after, limit=size, prefix=request.path_prefix, consistency="local"
+        views, following = await readable_views(
+            self._edge, caller(), after, size, request.path_prefix
         )
-        found = [repository_message(shown_to(self._edge, caller(), view)) for view in views]
+        found = [self._described(shown_to(self._edge, caller(), view)) for view in views]
         if (count := fitting(found)) < len(found):
             found, following = found[:count], views[count - 1].path
         return repository_pb2.ListRepositoriesResponse(
@@ -181,7 +187,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.RenameRepositoryResponse:
         """Renames with one log entry of the directory. A repeat gets its first answer."""
         identity = caller()
-        await self._edge.guard.authorize("admin", request.path)
+        if (first := await self._authorize_or_repeat("admin", request)) is not None:
+            return await self._renamed(first.path)
         await self._edge.guard.authorize("create", request.new_path)
         request_id = request_uuid(request.request_id)
         origin = self._edge.origin(identity.user, request_id.bytes)
@@ -194,7 +201,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             if view is None:
                 # Renamed by this same request already, or never there: apply keeps the answer.
                 view = await self._edge.reads.find(new_path, consistency="local")
-            if view is None:
+            if view is None or not self._edge.guard.may(
+                identity, "admin", Place(path, view.repository_id)
+            ):
                 raise RepositoryNotFound(path)
             try:
                 result = await self._edge.repositories.reservations.rename(
@@ -206,19 +215,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 )
             except NotFound:
                 raise RepositoryNotFound(path) from None
+            await check_answer(self._edge, origin, result.path.repository_id)
             if result.path.path != new_path:
                 raise Rejected("the request id is that of another renaming; nothing was changed")
-            renamed = result.path.repository_id  # on a repeat, `path` may hold another by now
-            row = await self._edge.reads.in_thread(lambda: self._storage.repository(renamed))
-            if row is None:
-                raise NotFound(
-                    f"repository {renamed!r} does not exist any more", missing="repository"
-                )
-        return repository_pb2.RenameRepositoryResponse(
-            repository_id=renamed,
-            path=new_path,
-            revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
-        )
+            return await self._renamed(result.path)
 
     async def ForkRepository(
         self, request: repository_pb2.ForkRepositoryRequest, context: Context
@@ -244,6 +244,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
             )
             made = result.repository
+            await check_answer(self._edge, origin, made.repository_id)
             place = Place(new_path, made.repository_id)
             await make_creator_admin(self._edge, origin, place)
         return repository_pb2.ForkRepositoryResponse(
@@ -259,20 +260,24 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.DeleteRepositoryResponse:
         """Idempotent by request id: a repeated request never deletes a successor at the path."""
         identity = caller()
-        await self._edge.guard.authorize("delete", request.path)
+        if (first := await self._authorize_or_repeat("delete", request)) is not None:
+            return _deleted(first.repository)
         request_id = request_uuid(request.request_id)
         origin = self._edge.origin(identity.user, request_id.bytes)
         with telling_request_id(request_id):
             await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
             done = await self._edge.reads.in_thread(lambda: self._deleted_by(origin))
-            if done is None:
+            if done is not None:
+                await check_answer(self._edge, origin, done.repository_id)
+            else:
                 path = normalize_path(request.path)
                 view = await self._edge.reads.open(path, consistency="local")
                 await self._edge.repositories.delete(
                     path, origin=origin, timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S)
                 )
-                await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-                done = await self._edge.reads.in_thread(lambda: self._deleted_by(origin))
+                with contextlib.suppress(Unavailable):  # it would say that nothing happened
+                    await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                    done = await self._edge.reads.in_thread(lambda: self._deleted_by(origin))
                 done = done or repository_pb2.DeleteRepositoryResponse(
                     revision=revision_message(view), repository_id=view.repository_id
                 )
@@ -283,21 +288,32 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.UndeleteRepositoryResponse:
         """Reserves the path for the tombstone's id, then takes the tombstone back."""
         identity = caller()
-        await self._edge.guard.authorize("delete")
+        if identity.reads_all:
+            await self._edge.guard.authorize("delete")
         request_id = request_uuid(request.request_id)
         origin = self._edge.origin(identity.user, request_id.bytes)
         with telling_request_id(request_id):
             await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
             wanted = request.repository_id
             row = await self._edge.reads.in_thread(lambda: self._storage.repository(wanted))
-            if row is None:
-                raise NotFound(f"there was never a repository {wanted[:80]!r}")
+            if row is None or not (
+                may_undelete(self._edge, identity, row)
+                if row.deleted
+                else may_read(self._edge, identity, wanted)
+            ):
+                whose = "" if identity.reads_all else " that this caller may restore"
+                raise NotFound(f"there was never a repository {wanted[:80]!r}{whose}")
             known = await self._edge.reads.kept(GROUP_STORAGE, origin.request_id, wanted)
+            if known is not None and not identity.reads_all:  # it names a former path
+                known = await own_change(self._edge, origin, wanted)
+                if known is None:
+                    raise foreign_request()
             if known is not None and known.WhichOneof("kind") == "repository":
                 return _undeleted(request.path or known.repository.path, known)
             if not row.deleted:
                 raise NotDeleted(f"repository {wanted!r} is not deleted")
             path = normalize_path(request.path or row.deleted_path or "")
+            await self._edge.guard.authorize("create", path)
             place = Reservation(path, wanted, GROUP_STORAGE)
             result = await self._edge.repositories.reservations.take_back(
                 place, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
@@ -308,12 +324,13 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.ListDeletedRepositoriesRequest, context: Context
     ) -> repository_pb2.ListDeletedRepositoriesResponse:
         """Returns a page of deleted repositories, sorted by id."""
-        await self._edge.guard.authorize("delete")
+        if caller().reads_all:
+            await self._edge.guard.authorize("delete")
         key = PageKey("deleted")
         token = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         after = await confirm_page(self._edge, context, request.consistency, token)
-        rows = await self._edge.reads.in_thread(lambda: self._storage.undeletable(after, size + 1))
+        rows = await self._undeletable(after, size + 1)
         found = [
             repository_pb2.DeletedRepository(
                 repository_id=row.repository_id,
@@ -379,12 +396,13 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     async def CheckRepositoryExists(
         self, request: repository_pb2.CheckRepositoryExistsRequest, context: Context
     ) -> repository_pb2.CheckRepositoryExistsResponse:
-        """Whether a path has a repository."""
-        await self._edge.guard.authorize("read", request.path)
+        """Whether a path has a repository that the caller may read."""
         path = normalize_path(request.path)
         await confirm(self._edge, context, request.consistency)
-        view = await self._edge.reads.find(path, consistency="local")
-        if view is None:
+        try:
+            await self._edge.guard.authorize("read", path)
+            view = await self._edge.reads.open(path, consistency="local")
+        except RepositoryNotFound:
             return repository_pb2.CheckRepositoryExistsResponse(exists=False)
         return repository_pb2.CheckRepositoryExistsResponse(
             exists=True, revision=revision_message(view)
@@ -540,6 +558,59 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             trailer=repository_pb2.CreateBundleResponse.Trailer(sha256=digest.digest(), size=size)
         )
 
+    def _described(self, view: RepositoryView) -> repository_pb2.Repository:
+        """A fork names its source only to a caller that may read the source."""
+        message = repository_message(view)
+        if message.forked_from_id and not may_read(self._edge, caller(), message.forked_from_id):
+            message.forked_from_id = ""
+        return message
+
+    async def _authorize_or_repeat(
+        self,
+        action: Action,
+        request: repository_pb2.RenameRepositoryRequest | repository_pb2.DeleteRepositoryRequest,
+    ) -> log_pb2.Result | None:
+        """A rename or a deletion takes the caller's grant away from the path. The caller's own
+        repeat gets the first result instead of the refusal."""
+        try:
+            await self._edge.guard.authorize(action, request.path)
+        except (RepositoryNotFound, PermissionDenied):
+            if caller().reads_all or not request.request_id:
+                raise
+            origin = self._edge.origin(caller().user, request_uuid(request.request_id).bytes)
+            await self._edge.reads.confirm()
+            if isinstance(request, repository_pb2.DeleteRepositoryRequest):
+                if first := await own_change(self._edge, origin.step("delete")):
+                    return first
+            elif first := await own_change(self._edge, origin):
+                is_same = first.path.path == normalize_path(request.new_path)
+                if is_same and may_read(self._edge, caller(), first.path.repository_id):
+                    return first
+            raise
+        return None
+
+    async def _renamed(self, result: log_pb2.PathResult) -> repository_pb2.RenameRepositoryResponse:
+        renamed = result.repository_id  # on a repeat, the old path may hold another by now
+        row = await self._edge.reads.in_thread(lambda: self._storage.repository(renamed))
+        if row is None:
+            raise NotFound(f"repository {renamed!r} does not exist any more", missing="repository")
+        return repository_pb2.RenameRepositoryResponse(
+            repository_id=renamed,
+            path=result.path,
+            revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
+        )
+
+    async def _undeletable(self, after: str, count: int) -> list[RepositoryRow]:
+        """The next tombstones that the caller may take back."""
+        found: list[RepositoryRow] = []
+        step = max(count, _PAGE_SIZE)
+        while True:
+            rows = await self._edge.reads.in_thread(partial(self._storage.undeletable, after, step))
+            found += [row for row in rows if may_undelete(self._edge, caller(), row)]
+            if len(found) >= count or len(rows) < step:
+                return found[:count]
+            after = rows[-1].repository_id
+
     async def _minting(
         self,
         request: repository_pb2.CreateRepositoryRequest | repository_pb2.ForkRepositoryRequest,
@@ -555,13 +626,15 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         result = self._storage.result_of(origin.step("delete").request_id)
         if result is None or result.WhichOneof("kind") != "repository":
             return None
-        deletion = result.repository
-        answer = repository_pb2.DeleteRepositoryResponse(
-            revision=revision_of(deletion.revision), repository_id=deletion.repository_id
-        )
-        if deletion.purge_ms:
-            answer.purge_time.CopyFrom(timestamp(deletion.purge_ms))
-        return answer
+        return _deleted(result.repository)
+
+
+def _deleted(deletion: log_pb2.RepositoryResult) -> repository_pb2.DeleteRepositoryResponse:
+    return repository_pb2.DeleteRepositoryResponse(
+        revision=revision_of(deletion.revision),
+        repository_id=deletion.repository_id,
+        purge_time=timestamp(deletion.purge_ms) if deletion.purge_ms else None,
+    )
 
 
 def _revision(outcome: Outcome) -> common_pb2.Revision:

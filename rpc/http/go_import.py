@@ -12,7 +12,7 @@ import html
 
 from aiohttp import web
 
-from quorepo.rpc.access.rights import ANONYMOUS
+from quorepo.rpc.access.rights import ANONYMOUS, Place
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.storage.errors import InvalidArgument, QuorepoError
 from quorepo.storage.names import normalize_path
@@ -53,7 +53,9 @@ async def _longest_repository(
             path = normalize_path("/".join(parts[:count]))
         except InvalidArgument:
             continue
-        may_read = edge.guard.may(identity, "read", edge.guard.directory.place(path))
-        if may_read and await edge.reads.find(path, consistency="local") is not None:
+        if not edge.guard.may(identity, "read", edge.guard.directory.place(path)):
+            continue
+        view = await edge.reads.find(path, consistency="local")  # a rename may come in between
+        if view is not None and edge.guard.may(identity, "read", Place(path, view.repository_id)):
             return path
     return None

@@ -18,6 +18,9 @@ from collections.abc import Callable
 from typing import Literal
 
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.access.repeats import foreign_request, may_have_answer
+from quorepo.rpc.access.rights import Identity, Place
+from quorepo.rpc.access.visible_repositories import may_read
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.imports.fetching import Source, fetch
 from quorepo.rpc.reads.reads import GROUP_STORAGE
@@ -47,6 +50,8 @@ class Operation:
     name: str
     path: str
     start_ms: int
+    actor: str = ""  # empty: not known any more
+    repository_id: str = ""  # once it is done
     state: State = "running"
     phase: str = "waiting"
     bytes_done: int = 0
@@ -94,17 +99,17 @@ class Imports:
         """
         source.check(self._config)
         name = self._prefix + str(uuid.UUID(bytes=origin.request_id))
-        known = self._operations.get(name)
+        known = self._repeated(name, origin)
         if known is not None and known.state in ("running", "done"):
             if (record := current_change()) is not None:
                 record.is_read = True  # the request that began it has the line
             return known
         made = await self._new.made_before(path, origin)
-        known = self._operations.get(name)  # another repeat may have come first
+        known = self._repeated(name, origin)  # another repeat may have come first
         if known is not None and not known.over:
             return known
         self._forget()
-        operation = Operation(name, path, self._edge.clock_ms())
+        operation = Operation(name, path, self._edge.clock_ms(), origin.actor)
         if made is not None:
             self._done(operation, made)
         else:
@@ -130,7 +135,7 @@ class Imports:
         """The node that runs, or ran, the operation. Raises InvalidArgument: no such name."""
         return _parts(name)[0]
 
-    async def get(self, name: str, actor: str, why: str = "") -> Operation:
+    async def get(self, name: str, identity: Identity, why: str = "") -> Operation:
         """An operation by name, as this node knows it.
 
         Args:
@@ -139,15 +144,16 @@ class Imports:
 
         Raises:
             InvalidArgument: no such name. Unavailable
-            NotFound: this node does not know it, and it was not done.
+            NotFound: this node does not know it, and it was not done; or the caller may not see it.
         """
         self._forget()
         known = self._operations.get(name)
-        if known is not None:
+        if known is not None and self._is_shown(known, identity):
             return known
         node, request_id = _parts(name)
-        made = await self._new.made(self._edge.origin(actor, request_id.bytes))
-        if made is not None:
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        made = await self._new.made(origin)
+        if made is not None and await may_have_answer(self._edge, origin, made.repository_id):
             operation = Operation(name, made.path, 0)
             self._done(operation, made)
             operation.end_ms = 0  # not known any more
@@ -161,14 +167,14 @@ class Imports:
             next_step=repeat if own else f"ask node {node}, or {repeat}",
         )
 
-    def all(self) -> list[Operation]:
-        """Those that this node knows, the oldest first."""
+    def all(self, identity: Identity) -> list[Operation]:
+        """Those that this node knows and the caller may see, the oldest first."""
         self._forget()
-        return list(self._operations.values())
+        return [o for o in self._operations.values() if self._is_shown(o, identity)]
 
-    async def cancel(self, name: str, actor: str, why: str = "") -> Operation:
+    async def cancel(self, name: str, identity: Identity, why: str = "") -> Operation:
         """Stops an operation unless it is over or proposed already, and gives what became of it."""
-        operation = await self.get(name, actor, why)
+        operation = await self.get(name, identity, why)
         if operation.task is not None and not operation.over and not operation.proposed:
             operation.task.cancel()
         await self.wait(operation, None)
@@ -178,6 +184,20 @@ class Imports:
         """Returns when the operation is over, or after `timeout_s`."""
         if operation.task is not None and not operation.over:
             await asyncio.wait({operation.task}, timeout=timeout_s)
+
+    def _is_shown(self, operation: Operation, identity: Identity) -> bool:
+        """Until it is done, a caller that depends on grants sees only what it may cancel."""
+        if identity.reads_all or operation.actor == identity.user:
+            return True
+        if operation.repository_id:
+            return may_read(self._edge, identity, operation.repository_id)
+        return self._edge.guard.may(identity, "admin", Place(operation.path))
+
+    def _repeated(self, name: str, origin: Origin) -> Operation | None:
+        known = self._operations.get(name)
+        if known and origin.visit and not self._is_shown(known, origin.visit.identity):
+            raise foreign_request()
+        return known
 
     async def _run(self, operation: Operation, source: Source, origin: Origin) -> None:
         """Never raises: the operation records how it ended."""
@@ -207,6 +227,8 @@ class Imports:
         received = self._edge.metrics.bytes_received.labels("import")
 
         def on_progress(count: int, objects: int) -> None:
+            if origin.visit is not None:  # its call is over, so the guard no longer reviews it
+                origin.visit.require("create", Place(operation.path))
             self._edge.disk.check_new()
             received.inc(count - operation.bytes_done)
             operation.bytes_done, operation.objects = count, objects
@@ -237,6 +259,7 @@ class Imports:
 
     def _done(self, operation: Operation, made: Made) -> None:
         operation.revision, operation.path = made.revision, made.path
+        operation.repository_id = made.repository_id
         self._end(operation, "done")
 
     def _end(self, operation: Operation, state: State) -> None:

@@ -7,8 +7,10 @@ Must not know HTTP, gRPC or how a picture is sent to a client.
 from __future__ import annotations
 
 import asyncio
+import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from sqlite3 import Connection
 from typing import Literal, TypeVar
 
 from quorepo.cluster.state.changes import Changes
@@ -300,6 +302,16 @@ class Reads:
             listing; "" at the end.
         """
         return await self.in_thread(lambda: self._list(after, limit, prefix))
+
+    async def views_of(self, rows: Sequence[PathRow], limit: int) -> list[RepositoryView]:
+        """The first `limit` repositories that exist at these paths."""
+        views = (view for row in rows if (view := self._view(row)) is not None)
+        return await self.in_thread(lambda: list(itertools.islice(views, limit)))
+
+    async def in_every_group(self, lookup: Callable[[Connection], list[_T]]) -> list[_T]:
+        """The rows that a lookup finds in the states of all groups."""
+        readers = self._readers.values()
+        return await self.in_thread(lambda: [row for each in readers for row in each.read(lookup)])
 
     @property
     def _directory(self) -> StateReader:

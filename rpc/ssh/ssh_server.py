@@ -174,7 +174,11 @@ class _Connection(asyncssh.SSHServer):
 
     async def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
         """The key alone decides who it is: git's users all log in as `git`. Called for each key
-        that a client offers, and again right before its signature is checked."""
+        that a client offers, and again right before its signature is checked.
+
+        asyncssh goes from the return through that check to `auth_completed` without suspending.
+        So nothing here may wait after `_offered` is set, or another key could take its place.
+        """
         try:
             self._offered = await self._server.edge.guard.logins.by_key(key.public_data)
         except Unauthenticated:

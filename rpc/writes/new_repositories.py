@@ -16,6 +16,7 @@ from pathlib import Path
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.access_changes import make_creator_admin
+from quorepo.rpc.access.repeats import check_answer
 from quorepo.rpc.access.rights import Place
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.core.core_batches import beside_the_log
@@ -71,6 +72,7 @@ class Made:
 
     path: str
     revision: log_pb2.Revision
+    repository_id: str
 
 
 class NewRepositories:
@@ -98,9 +100,10 @@ class NewRepositories:
         Raises:
             AlreadyExists: another request made a repository at the path.
             Unavailable: that can't be told now.
+            Rejected: the request is another caller's. OutcomeUnknown: see `make_creator_admin`.
         """
         if (made := await self.made(origin)) is not None:
-            return made
+            return await self._repeated(made, origin)
         if await self._edge.reads.find(path, consistency="local") is not None:
             raise _exists(path)
         return None
@@ -225,7 +228,7 @@ class NewRepositories:
                 )
         except (AlreadyExists, NotFound) as error:
             if len(parts) > 1 and (made := await self._made_elsewhere(origin)) is not None:
-                return made
+                return await self._repeated(made, origin)
             if isinstance(error, NotFound):
                 raise Unavailable(f"{error.message}; nothing was made") from error
             raise _exists(path) from None
@@ -237,7 +240,13 @@ class NewRepositories:
         look = self._edge.reads.find(path, consistency="local")
         self._edge.spawn(look, f"look at {path}")
         await make_creator_admin(self._edge, origin, Place(path, series.place.repository_id))
-        return Made(path, result.revision)
+        return Made(path, result.revision, series.place.repository_id)
+
+    async def _repeated(self, made: Made, origin: Origin) -> Made:
+        """The first attempt may have ended between the repository and its creator's grant."""
+        await check_answer(self._edge, origin, made.repository_id)
+        await make_creator_admin(self._edge, origin, Place(made.path, made.repository_id))
+        return made
 
     async def _made_elsewhere(self, origin: Origin) -> Made | None:
         """What this same request made, on its way through another node."""
@@ -251,11 +260,11 @@ class NewRepositories:
 
     def _kept(self, origin: Origin) -> Made | None:
         for step in Transactions.steps(origin):
-            kept = self._storage.result_of(step.request_id)
-            if kept is not None and kept.transaction.created and kept.transaction.answer:
-                told = json.loads(kept.transaction.answer)
-                if "filled" not in told:
-                    return Made(told["path"], kept.transaction.revision)
+            for repository_id, kept in self._storage.results_of(step.request_id):
+                if kept.transaction.created and kept.transaction.answer:
+                    told = json.loads(kept.transaction.answer)
+                    if "filled" not in told:
+                        return Made(told["path"], kept.transaction.revision, repository_id)
         finished = self._unfinished.finished(origin.request_id)
         return None if finished is None else Made(*finished)
 

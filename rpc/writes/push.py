@@ -21,6 +21,7 @@ from collections.abc import Callable
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.access_changes import make_creator_admin
+from quorepo.rpc.access.repeats import foreign_request, own_change
 from quorepo.rpc.access.rights import Identity, Place
 from quorepo.rpc.core.core_batches import beside_the_log
 from quorepo.rpc.core.rejections import RequestExpired
@@ -240,6 +241,7 @@ class _Push:
             if problem is not None:
                 raise problem
             if self._may_be_repeated:
+                await self._check_repeat(target)
                 target = await self._parts.tell_again(target, self._origin)
                 self.revision = self._parts.revision or self.revision
                 if not self._outcome.open():
@@ -376,6 +378,20 @@ class _Push:
                 await self._become_admin(Place(self._path, series.place.repository_id))
         finally:
             self._tell_record()  # of all parts, whether or not the client waits for it
+
+    async def _check_repeat(self, target: Target) -> None:
+        """Keeps another caller's report back, and finishes the grant of a push that created."""
+        if self._identity.reads_all:
+            return
+        kept = await self._transactions.kept(self._path, target.view, self._origin)
+        if kept is None:
+            return
+        if target.view is None:  # the caller's right on this path says nothing of that repository
+            own = await own_change(self._edge, self._origin)
+            if own is None or own.transaction != kept:
+                raise foreign_request()
+        elif kept.created:
+            await self._become_admin(Place(self._path, target.view.repository_id))
 
     async def _become_admin(self, place: Place) -> None:
         try:

@@ -5,6 +5,8 @@ The order of the steps is that of `reservations.py`. Must not know HTTP or gRPC.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.reads.reads import (
@@ -46,12 +48,14 @@ class Repositories:
         default_branch: bytes = b"",
         object_format: ObjectFormat = ObjectFormat.SHA1,
         timeout_s: float = PROPOSE_TIMEOUT_S,
+        check: Callable[[str], Awaitable[None]] | None = None,
     ) -> RepositoryView:
         """Creates an empty repository.
 
         Args:
             path: as a client writes it, with or without `.git`.
             default_branch: full ref name that HEAD points to; empty: follows the first push.
+            check: gets the repository's id before the result or an error tells of it.
 
         Raises:
             AlreadyExists: the path names a repository, created by another request.
@@ -71,6 +75,8 @@ class Repositories:
             return command
 
         made = await self.reservations.make(path, origin, command_for, timeout_s)
+        if check is not None:
+            await check(made.repository.repository_id)
         return await self._after_write(path, made.repository.repository_id)
 
     async def delete(

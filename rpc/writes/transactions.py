@@ -32,7 +32,7 @@ from quorepo.rpc.writes.push_checks import (
 from quorepo.rpc.writes.ref_parts import Room
 from quorepo.rpc.writes.repository_paths import Repositories, object_format_message
 from quorepo.rpc.writes.reservations import Reservation
-from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.errors import AppliedBefore, NotFound, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 
 __all__ = ["Series", "Target", "Transactions", "Verified", "refusal_reason", "refusal_reasons"]
@@ -142,7 +142,11 @@ class Transactions:
         """
         if target.view is not None:
             return Reservation(target.path, target.view.repository_id, target.view.group)
-        return await self._reservations.reserve(target.path, origin.step(f"reserve {attempt}"))
+        place = await self._reservations.reserve(target.path, origin.step(f"reserve {attempt}"))
+        # A used request id gets its first reservation back, wherever that repository is by now.
+        if origin.visit is not None and origin.visit.has_moved(place.path, place.repository_id):
+            raise AppliedBefore(f"this request id made {place.path!r}, which was renamed since")
+        return place
 
     async def commit(
         self,

@@ -19,6 +19,7 @@ from collections.abc import Sequence
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.access.repeats import foreign_request
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY
@@ -60,6 +61,9 @@ class Unfinished:
         """
         start = UNFINISHED + request_text(origin.request_id)
         for left, counter in await self._edge.reads.in_thread(lambda: self._living(start)):
+            needs_grants = origin.visit is not None and not origin.visit.identity.reads_all
+            if needs_grants and await self._edge.reads.creator(left.repository_id) != origin.actor:
+                raise foreign_request()
             aside = Reservation(f"{left.path}-left", left.repository_id, left.group)
             try:
                 # An attempt that still runs can't finish any more, or has just done so.
@@ -143,13 +147,13 @@ class Unfinished:
 
     # ---- blocking reads of this node's state
 
-    def finished(self, request_id: bytes) -> tuple[str, log_pb2.Revision] | None:
-        """The path of the repository that a request filled and gave that path to, and the revision
-        at which all was there."""
+    def finished(self, request_id: bytes) -> tuple[str, log_pb2.Revision, str] | None:
+        """The path of the repository that a request filled and gave that path to, the revision at
+        which all was there, and its id."""
         for repository_id, kept in self._storage.results_of(request_id):
             told = json.loads(kept.transaction.answer or b"{}")
             if told.get("filled") and self._has_its_path(repository_id):
-                return told["path"], kept.transaction.revision
+                return told["path"], kept.transaction.revision, repository_id
         return None
 
     def _has_its_path(self, repository_id: str) -> bool:

@@ -8,7 +8,21 @@ from quorepo.v1 import access_pb2, repository_pb2, user_pb2
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
-__all__ = ["add_user", "create", "grant", "mint", "outcome", "reading", "revoke", "unique"]
+__all__ = [
+    "add_user",
+    "create",
+    "delete",
+    "grant",
+    "listed",
+    "mint",
+    "outcome",
+    "reading",
+    "rename",
+    "revoke",
+    "revoke_token",
+    "undelete",
+    "unique",
+]
 
 
 def unique(start: str) -> str:
@@ -42,6 +56,37 @@ def create(api: Api, path: str, token: str = TOKEN) -> str:
     """Gives the id of the new repository."""
     request = repository_pb2.CreateRepositoryRequest(path=path)
     return api.call(api.repositories.CreateRepository, request, token).repository.repository_id
+
+
+def rename(api: Api, path: str, new_path: str, token: str = TOKEN) -> None:
+    request = repository_pb2.RenameRepositoryRequest(path=path, new_path=new_path)
+    api.call(api.repositories.RenameRepository, request, token)
+
+
+def delete(api: Api, path: str, token: str = TOKEN) -> None:
+    request = repository_pb2.DeleteRepositoryRequest(path=path)
+    api.call(api.repositories.DeleteRepository, request, token)
+
+
+def undelete(api: Api, repository_id: str, path: str = "", token: str = TOKEN) -> None:
+    request = repository_pb2.UndeleteRepositoryRequest(repository_id=repository_id, path=path)
+    api.call(api.repositories.UndeleteRepository, request, token)
+
+
+def revoke_token(api: Api, credential: user_pb2.NewCredential) -> None:
+    request = user_pb2.RevokeTokenRequest(user=credential.user, id=credential.id)
+    api.call(api.users.RevokeToken, request)
+
+
+def listed(api: Api, token: str, **fields) -> list[str]:
+    """The paths on all pages of a listing."""
+    request, paths = repository_pb2.ListRepositoriesRequest(page_size=2, **fields), []
+    while True:
+        page = api.call(api.repositories.ListRepositories, request, token)
+        paths += [repository.path for repository in page.repositories]
+        if not page.next_page_token:
+            return paths
+        request.page_token = page.next_page_token
 
 
 def outcome(function, *arguments, **named) -> str:

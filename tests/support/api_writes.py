@@ -80,7 +80,7 @@ def good_writes(path: str, oid: str) -> dict[str, Any]:
     }
 
 
-def call_any(api: Api, method: MethodDescriptor, request: Any) -> list[Any]:
+def call_any(api: Api, method: MethodDescriptor, request: Any, token: str = TOKEN) -> list[Any]:
     """Calls any method of the API and gives its answers; raises Refused.
 
     Args:
@@ -99,7 +99,7 @@ def call_any(api: Api, method: MethodDescriptor, request: Any) -> list[Any]:
         request_serializer=lambda m: m if isinstance(m, bytes) else m.SerializeToString(),
         response_deserializer=lambda data: data,
     )
-    metadata = (("authorization", f"Bearer {TOKEN}"),)
+    metadata = (("authorization", f"Bearer {token}"),)
     try:
         answer = call(sent, timeout=60, metadata=metadata)
         return list(_messages(answer)) if method.server_streaming else [answer]

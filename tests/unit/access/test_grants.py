@@ -1,7 +1,7 @@
 """Grants decide what users may do, through real git and through the API."""
 
 import pytest
-from support.access import add_user, create, grant, outcome, reading, revoke
+from support.access import add_user, create, grant, outcome, reading, rename, revoke
 from support.git import refs_of
 from support.raw_http import request
 
@@ -18,11 +18,6 @@ def advertised(api, path, token, service="git-upload-pack"):
 def role(api, user, path):
     answer = api.call(api.access.CheckAccess, access_pb2.CheckAccessRequest(user=user, path=path))
     return access_pb2.Role.Name(answer.role).removeprefix("ROLE_").lower()
-
-
-def rename(api, path, new_path):
-    asked = repository_pb2.RenameRepositoryRequest(path=path, new_path=new_path)
-    api.call(api.repositories.RenameRepository, asked)
 
 
 def test_a_writer_pushes_and_a_reader_only_clones(api, team, work):

@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 from grpc_channelz.v1 import channelz_pb2, channelz_pb2_grpc
+from support.access import add_user
 from support.edge import TOKEN
 from support.git import ENVIRONMENT, WorkTree
 from support.grpc_api import Api, Refused, serving_api
@@ -478,6 +479,9 @@ def test_channelz_is_served_when_configured_to_those_who_are_known(api: Api, tig
         assert refused.code == code
     stub = channelz_pb2_grpc.ChannelzStub(tight.channel)
     assert tight.call(stub.GetServers, channelz_pb2.GetServersRequest()).server
+    of_a_team = add_user(tight, "admin", "team/").token
+    refused = tight.refused(stub.GetServers, channelz_pb2.GetServersRequest(), of_a_team)
+    assert refused.code == "PERMISSION_DENIED"
 
 
 def test_a_diff_above_its_limits_is_cut_and_marked(tight: Api) -> None:

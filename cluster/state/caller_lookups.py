@@ -1,0 +1,95 @@
+"""Reads that narrow the state to one caller: where its grants reach, and which requests it made."""
+
+from __future__ import annotations
+
+import json
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.cluster.state.access_schema import has_access_tables
+from quorepo.cluster.state.rows import PathRow
+from quorepo.internal.v1 import log_pb2
+
+__all__ = ["Kept", "Selection", "ended_grants", "granted_folders", "kept", "selected_paths"]
+
+
+class Selection(NamedTuple):
+    """A set of repositories: the union of what the fields name."""
+
+    starts: list[str]  # of paths
+    paths: list[str]
+    repository_ids: list[str]
+    subjects: tuple[str, ...]  # the single repositories on which these have a grant
+
+
+class Kept(NamedTuple):
+    """The kept answer to a command."""
+
+    actor: str  # empty: the command left nothing in the history
+    scope: str
+    result: log_pb2.Result
+
+    @property
+    def repository_id(self) -> str:
+        """The repository that the command changed or renamed."""
+        return self.scope or self.result.path.repository_id
+
+
+def granted_folders(connection: Connection, subjects: tuple[str, ...]) -> list[str]:
+    """The scopes with a slash at their end in which these subjects may at least read."""
+    rows = connection.execute(
+        "SELECT DISTINCT scope FROM json_each(?) CROSS JOIN grants ON subject = value"
+        " WHERE role != 'none' AND scope LIKE '%/'",
+        (json.dumps(subjects),),
+    )
+    return [scope for (scope,) in rows]
+
+
+def selected_paths(
+    connection: Connection, selection: Selection, prefix: str, after: str, limit: int
+) -> list[PathRow]:
+    """The first paths of a selection that begin with `prefix` and follow `after`."""
+    found = connection.execute(
+        "SELECT * FROM paths WHERE path IN ("
+        " SELECT value FROM json_each(?) UNION SELECT path FROM paths WHERE repository_id IN ("
+        "  SELECT value FROM json_each(?) UNION"
+        "  SELECT scope FROM json_each(?) CROSS JOIN grants ON subject = value))"
+        " AND +path > ? AND instr(path, ?) = 1 ORDER BY path LIMIT ?",
+        (*map(json.dumps, selection[1:]), after, prefix, limit),
+    ).fetchall()
+    below: list[tuple[str, str, int, int]] = []
+    for start in sorted(selection.starts):
+        last = below[-1][0] if below else after
+        # 0xff sorts behind every character of UTF-8.
+        below += connection.execute(
+            "SELECT * FROM paths WHERE path >= ? AND path != ? AND path < CAST(? AS TEXT)"
+            " ORDER BY path LIMIT ?",
+            (max(start, last), last, start.encode() + b"\xff", limit - len(below)),
+        )
+    return [PathRow._make(row) for row in sorted({*found, *below})[:limit]]
+
+
+def ended_grants(
+    connection: Connection, subjects: tuple[str, ...], repository_id: str
+) -> list[GrantRow]:
+    """The grants that these subjects had on a repository when it was deleted."""
+    rows = connection.execute(
+        "SELECT subject, scope, role FROM json_each(?) CROSS JOIN ended_grants"
+        " ON subject = value AND scope = ?",
+        (json.dumps(subjects), repository_id),
+    )
+    return [GrantRow._make(row) for row in rows]
+
+
+def kept(connection: Connection, request_id: bytes) -> list[Kept]:
+    """The answers that a group keeps under a request id."""
+    history = "access_history" if has_access_tables(connection) else "transactions"
+    rows = connection.execute(
+        f"SELECT actor, requests.scope, result FROM requests LEFT JOIN {history}"  # noqa: S608
+        " USING (log_index) WHERE requests.request_id = ?",
+        (request_id,),
+    )
+    return [
+        Kept(actor or "", scope, log_pb2.Result.FromString(data)) for actor, scope, data in rows
+    ]

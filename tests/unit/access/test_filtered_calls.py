@@ -1,0 +1,183 @@
+"""Listings, events, forks and undeletions show a caller only what it may read."""
+
+import base64
+import contextlib
+
+import grpc
+import pytest
+from support.access import (
+    add_user,
+    create,
+    delete,
+    grant,
+    listed,
+    mint,
+    outcome,
+    reading,
+    revoke,
+    undelete,
+)
+from support.git import refs_of
+from support.grpc_api import serving_api
+from support.waiting import PATIENCE_S
+
+from quorepo.v1 import access_pb2, cluster_pb2, event_pb2, ref_pb2, repository_pb2
+
+PB, EVENT = repository_pb2, event_pb2.Event
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("node") / "data"
+    with serving_api(folder, git={"hidden_refs": ["refs/keep"]}) as api:
+        yield api
+
+
+@contextlib.contextmanager
+def watching(api, token, **fields):
+    metadata = (("authorization", f"Bearer {token}"),)
+    stream = api.events.Watch(event_pb2.WatchRequest(**fields), PATIENCE_S, metadata)
+    try:
+        assert next(stream).HasField("progress")
+        yield (response.event for response in stream if response.HasField("event"))
+    finally:
+        stream.cancel()
+
+
+def describe(api, path):
+    request = PB.UpdateRepositoryRequest(path=path, description="changed")
+    api.call(api.repositories.UpdateRepository, request)
+
+
+def test_a_listing_judges_only_what_the_grants_reach(api, team, monkeypatch):
+    paths = [f"{team}/{name}" for name in ("a/1", "a/2", "a/secret", "a/ü/3", "a2", "b", "c")]
+    for path in paths:
+        create(api, path)
+    user, guard, judged = add_user(api, "read", f"{team}/a/"), api.under_test.edge.guard, set()
+    for role, name in (("none", "a/secret"), ("write", "a/ü/"), ("read", "b")):
+        grant(api, user.user, role, f"{team}/{name}")
+    may = guard.may
+    with monkeypatch.context() as patch:
+        patch.setattr(guard, "may", lambda *a: judged.update(p.path for p in a[2:]) or may(*a))
+        assert listed(api, user.token) == [paths[i] for i in (0, 1, 3, 5)]
+    assert judged == {*paths[:4], paths[5]}
+    assert listed(api, user.token, path_prefix=f"{team}/b") == [paths[5]]
+    assert listed(api, mint(api, paths[1], user.token)) == [paths[1]]
+    assert listed(api, mint(api, f"{team}/a/", user.token)) == [*paths[:2], paths[3]]
+    for size in range(1, 5):
+        request = PB.ListRepositoriesRequest(page_size=size)
+        page = api.call(api.repositories.ListRepositories, request, user.token)
+        assert page.repositories[-1].path.encode() in base64.urlsafe_b64decode(page.next_page_token)
+
+
+def test_undeleting_needs_the_right_at_both_places(api, team):
+    ids = {name: create(api, f"{team}/{name}") for name in ("own/a", "own/b", "other/a")}
+    for name in ids:
+        delete(api, f"{team}/{name}")
+    user = add_user(api, "admin", f"{team}/own/")
+    grant(api, user.user, "write", f"{team}/other/")
+    request, found = PB.ListDeletedRepositoriesRequest(page_size=1), set()
+    for _ in range(2):
+        page = api.call(api.repositories.ListDeletedRepositories, request, user.token)
+        found.add(page.repositories[0].repository_id)
+        request.page_token = page.next_page_token
+    assert (found, request.page_token) == ({ids["own/a"], ids["own/b"]}, "")
+
+    def refusal(wanted):
+        request = PB.UndeleteRepositoryRequest(repository_id=wanted, path=f"{team}/own/taken")
+        refused = api.refused(api.repositories.UndeleteRepository, request, user.token)
+        return refused.text.replace(wanted, "ID")
+
+    assert refusal(ids["other/a"]) == refusal(create(api, f"{team}/alive")) == refusal("0000")
+    assert outcome(undelete, api, ids["own/a"], f"{team}/a", user.token) == "PERMISSION_DENIED"
+    undelete(api, ids["own/a"], "", user.token)
+
+
+def test_a_watch_of_all_follows_the_grants(api, team):
+    user = add_user(api, "read", f"{team}/a/")
+    grant(api, user.user, "read", f"{team}/b/")
+    with watching(api, user.token) as events:
+        create(api, f"{team}/secret")
+        create(api, f"{team}/a/1")
+        assert next(events).path == f"{team}/a/1"
+        revoke(api, user.user, f"{team}/a/")
+        describe(api, f"{team}/a/1")
+        create(api, f"{team}/b/1")
+        assert next(events).path == f"{team}/b/1"
+
+
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_watch_of_one_repository_ends_with_its_grant(api, team, is_changed):
+    create(api, team)
+    user = add_user(api, "read", team)
+    with watching(api, user.token, repository=team) as events:
+        revoke(api, user.user, team)
+        if is_changed:
+            describe(api, team)
+        with pytest.raises(grpc.RpcError, match="does not exist"):
+            next(events)
+
+
+def test_a_deletion_is_told_to_the_readers_and_uncovers_nothing(api, team):
+    paths = [f"{team}/secret", f"{team}/plain", f"{team}-single"]
+    _secret, plain, single = (create(api, path) for path in paths)
+    user = add_user(api, "read", f"{team}/")
+    grant(api, user.user, "none", paths[0])
+    grant(api, user.user, "read", paths[2])
+    for path in paths:
+        delete(api, path)
+    with watching(api, user.token, from_beginning=True) as events:
+        seen = [next(events) for _ in range(3)]
+    assert [(event.repository_id, event.kind) for event in seen] == [
+        (plain, EVENT.KIND_REPOSITORY_CREATED),
+        (plain, EVENT.KIND_REPOSITORY_DELETED),
+        (single, EVENT.KIND_REPOSITORY_DELETED),
+    ]
+
+
+def test_a_fork_gives_no_hidden_refs_and_no_right_on_its_source(api, team, work):
+    source, fork, url = f"{team}/source", f"{team}/own/fork", api.under_test.url
+    source_id, oid = create(api, source), work.commit("first")
+    work.git("push", url(source), "main")
+    keep = ref_pb2.RefUpdate(name=b"refs/keep/1", new_oid=oid, expected_old_oid="")
+    api.call(api.refs.UpdateRefs, ref_pb2.UpdateRefsRequest(repository=source, updates=[keep]))
+    user = add_user(api, "write", f"{team}/own/")
+    forking = (
+        api.repositories.ForkRepository,
+        PB.ForkRepositoryRequest(path=source, new_path=fork),
+    )
+    assert api.refused(*forking, user.token).code == "NOT_FOUND"
+    grant(api, user.user, "read", source)
+    api.call(*forking, user.token)
+
+    refs = api.call(api.refs.ListRefs, ref_pb2.ListRefsRequest(repository=fork), user.token).refs
+    assert [ref.name for ref in refs] == [b"refs/heads/main"]
+    assert "refs/keep/1" not in refs_of(url(fork, user.token))
+    assert "403" in work.git("push", url(source, user.token), "main:new", check=False).stderr
+
+    def source_told():
+        got = api.call(
+            api.repositories.GetRepository, PB.GetRepositoryRequest(path=fork), user.token
+        )
+        with watching(api, user.token, repository=fork, from_beginning=True) as events:
+            forks = listed(api, user.token, filter={"forked_from_id": source_id})
+            return got.repository.forked_from_id, next(events).source_repository_id, forks
+
+    assert source_told() == (source_id, source_id, [fork])
+    revoke(api, user.user, source)
+    assert source_told() == ("", "", [])
+    assert reading(api, source, user.token) == "NOT_FOUND"
+    delete(api, fork, user.token)
+
+
+def test_a_reader_of_all_folders_does_not_see_the_exception(api, team, monkeypatch):
+    create(api, team)
+    user = add_user(api, "read")
+    grant(api, user.user, "none", team)
+    monkeypatch.setattr(api.under_test.edge, "upkeep", [f"prune {team}", "prune an/other"])
+    status = str(api.call(api.cluster.GetStatus, cluster_pb2.GetStatusRequest(), user.token))
+    assert "an/other" in status
+    assert team not in status
+    asked = [access_pb2.CheckAccessRequest(user=user.user, path=path) for path in (team, "absent")]
+    hidden, absent = (api.call(api.access.CheckAccess, each, user.token) for each in asked)
+    assert hidden == absent
