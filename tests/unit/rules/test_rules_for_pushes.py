@@ -1,0 +1,186 @@
+"""Rules and the gate, as git sees them."""
+
+import os
+
+import pytest
+from support.access import mint
+from support.git import refs_of
+from support.issuers import Platform
+from support.ssh import make_key, needs_openssh, with_key
+
+
+@pytest.mark.parametrize("door", ["http", pytest.param("ssh", marks=needs_openssh)])
+def test_no_force_refuses_ref_by_ref(api, admin, team, app, work, push, user, tmp_path, door):
+    via = {}
+    if door == "ssh":
+        admin.users.add_key(user.user, make_key(tmp_path / "key"))
+        address = api.under_test.edge.config.listen.ssh
+        via = {"url": f"ssh://git@{address}/{app}", "environment": with_key(tmp_path / "key")}
+    admin.rules.set(team, "*", no_force=True)
+    work.commit("forward")
+    assert push("main", **via) == {}
+    before = refs_of(api.under_test.url(app))
+    counter = api.under_test.edge.metrics.rule_refusals.labels("force")._value
+    counted = counter.get()
+    work.git("commit", "--amend", "--message=rewritten")
+    rule = f"prohibited by rule '*' on {team!r}"
+    assert push("+main", ":other", "+main:refs/tags/v1", "main:new", **via) == {
+        "main": f"non-fast-forward {rule}",
+        "other": f"deletion {rule}",
+        "v1": f"moving a tag {rule}",
+    }
+    assert counter.get() == counted + 2
+    for refused in ("+main", ":other"):
+        assert push("--atomic", refused, "main:newer", **via)["newer"] == "atomic push failure"
+    assert refs_of(api.under_test.url(app)) == before | {"refs/heads/new": work.head()}
+    admin.rules.remove(team, "*")
+    assert push("+main", ":other", **via) == {}
+
+
+def test_all_matching_rules_hold(admin, team, app, push):
+    admin.rules.set(team, "other", no_delete=True)
+    admin.rules.set(app, "other", max_file_bytes=1000)
+    admin.rules.set(f"{team}ap/", "*", no_force=True)
+    assert push("+main:other") == {}
+    assert list(push(":other", ":v1")) == ["other"]
+
+
+def test_only_pushers_push(api, admin, app, work, push, user):
+    admin.rules.set(app, "release/*", pushers=[f"@{user.user}s", "boss"])
+    commands = len([c for c in api.under_test.core.commands if c.HasField("transaction")])
+    work.commit("more")
+    for token in (user.token, mint(api, app, write=True, as_name="boss")):
+        assert "by this user prohibited" in push("main:release/1/x", token=token)["release/1/x"]
+    assert len([c for c in api.under_test.core.commands if c.HasField("transaction")]) == commands
+    admin.users.add_to_group(f"@{user.user}s", user.user)
+    assert push("main:release/1/x", token=mint(api, app, user.token, write=True)) == {}
+
+
+@pytest.mark.parametrize("content", [bytes(1001), os.urandom(300_000)], ids=["inline", "file"])
+def test_a_large_file_is_refused_however_it_came(admin, app, work, push, content):
+    admin.rules.set(app, "main", max_file_bytes=1000)
+    work.commit("fits", {"a/fits": bytes(1000)})
+    assert push("main") == {}
+    work.commit("large", {"a/b/large": content})
+    work.commit("small again", {"a/b/large": "small"})
+    why = (
+        f"file 'a/b/large' of {len(content)} bytes (over 1000) prohibited by rule 'main' on {app!r}"
+    )
+    assert push("main", "v1:refs/heads/harmless") == {"main": why}
+    assert push("main") == {"main": why}
+    assert push("main:free") == {}
+    assert push("main") == {"main": why}
+
+
+def test_old_large_files_block_nothing(admin, app, work, push):
+    work.commit("large", {"large": bytes(2000)})
+    assert push("main:old") == {}
+    admin.rules.set(app, "*", max_file_bytes=1000)
+    work.git("mv", "large", "moved")
+    work.commit("moved")
+    assert push("main", "main:new") == {}
+    work.commit("changed", {"moved": bytes(2001)})
+    for name, target in (("blob", "main:moved"), ("tree", "main^{tree}"), ("commit", "main")):
+        work.git("tag", "--message=m", name, target)
+    assert set(push("--tags", "main~:refs/heads/fine")) == {"blob", "tree", "commit"}
+
+
+def test_a_first_push_is_judged(api, admin, team, work, push):
+    admin.rules.set(team, "*", max_file_bytes=1000)
+    work.commit("large", {"large": bytes(2000)})
+    assert list(push("main", url=api.under_test.url(f"{team}new"))) == ["main"]
+    assert not admin.repositories.exists(f"{team}new")
+
+
+def test_the_largest_push(admin, app, work, push):
+    admin.rules.set(app, "*", max_push_bytes=5000)
+    work.commit("one", {"one": os.urandom(3000)})
+    work.commit("two", {"two": os.urandom(3000)})
+    refused = push("main", ":other")
+    assert list(refused) == ["main"]
+    assert "(over 5000)" in refused["main"]
+    assert push("main~:main") == push("main") == {}
+
+
+def test_own_bytes_leave_out_what_a_fork_shares(api, admin, team, app, work, push):
+    work.commit("large", {"large": os.urandom(20_000)})
+    push("main")
+    admin.rules.set(team, "*", max_repository_bytes=5000)
+    admin.repositories.fork(app, f"{team}fork")
+    fork = api.under_test.url(f"{team}fork")
+    work.commit("one", {"one": os.urandom(3000)})
+    assert list(push("main", ":other")) == ["main"]
+    assert push("+v1:main") == push("main", url=fork) == {}
+    work.commit("two", {"two": os.urandom(3000)})
+    assert push("main", url=fork)["main"].startswith("repository of ")
+
+
+@pytest.mark.parametrize("pattern", ["a/*", "z/*"])
+def test_each_part_of_a_push_is_judged(api, admin, app, work, push, pattern):
+    admin.rules.set(app, pattern, max_file_bytes=1000)
+    work.commit("large", {"large": bytes(2000)})
+    names = {f"{folder}/{number}" for folder in "az" for number in range(25)}
+    refused = push(*(f"main:{name}" for name in names))
+    assert set(refused) == {name for name in names if name[0] == pattern[0]}
+    assert list(refs_of(api.under_test.url(app)).values()).count(work.head()) == 25
+    assert not admin.repositories.fsck(app).problems
+
+
+def test_the_claim_refs_of_a_token(api, admin, team, app, work, push):
+    platform = Platform(api, team.rstrip("/"))
+    refs = [{"pattern": "agent/*"}, {"pattern": "other", "no_force": True}]
+    token = platform.token(operations=["write"], refs=refs)
+    work.commit("more")
+    refused = push("main", "main:agent/1", "main:refs/tags/agent/2", "+main:other", token=token)
+    assert refused.pop("other") == "non-fast-forward prohibited by the token's rule 'other'"
+    assert set(refused) == {"main", "agent/2"}
+    assert push("main", token=mint(api, app, token, write=True))
+    assert push("main:agent/3", token=platform.token(operations=["write"], refs=[]))
+    admin.rules.set(app, "*", pushers="admin")  # the token's `sub`, which is no user of ours
+    assert push(":agent/1", token=token)
+    admin.rules.set(app, "*", pushers=f"{platform.name}:admin")
+    assert push(":agent/1", token=token) == {}
+
+
+@pytest.mark.parametrize("job", ["ingest", "rules"])
+@pytest.mark.parametrize("change", ["grant", "rule", "rename"])
+def test_a_change_in_the_middle_stops_a_push(
+    admin, team, app, work, push, user, after_job, job, change
+):
+    before, moved = work.head(), f"{team}strict/app"
+    admin.rules.set(f"{team}strict/", "*", pushers="admin")
+    if job == "rules":
+        admin.rules.set(team, "main", no_force=True)
+    action, words = {
+        "grant": (lambda: admin.access.grant(user.user, "read", team), "may not write"),
+        "rule": (lambda: admin.rules.set(app, "main", max_file_bytes=1), "(over 1)"),
+        "rename": (lambda: admin.repositories.rename(app, moved), "strict/"),
+    }[change]
+    after_job(job, action)
+    work.commit("more")
+    assert words in push("main", token=user.token)["main"]
+    assert admin.refs.get(moved if change == "rename" else app, "refs/heads/main").oid == before
+
+
+def test_a_push_to_a_free_path_meets_a_strangers_repository(
+    api, admin, team, push, user, after_job
+):
+    def create():
+        admin.repositories.create(f"{team}new")
+        admin.access.grant(user.user, "read", f"{team}new")
+
+    after_job("ingest", create)
+    assert "may not write" in push("main", url=api.under_test.url(f"{team}new", user.token))["main"]
+    assert refs_of(api.under_test.url(f"{team}new")) == {}
+
+
+def test_a_push_that_a_prune_overtakes_is_judged_again(admin, app, work, push, after_job):
+    def prune():
+        admin.refs.delete(app, ["refs/heads/other"])
+        assert admin.repositories.prune(app, grace_s=0).objects_dropped
+
+    admin.rules.set(app, "main", no_force=True)
+    work.git("commit", "--amend", "--message=rewritten")
+    after_job("ingest", prune)
+    assert list(push("+main", "main:new")) == ["main"]
+    assert admin.refs.get(app, "refs/heads/new").oid == work.head()
