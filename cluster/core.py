@@ -436,4 +436,4 @@ class _Core:
         return await self._admission.join(request, token_digest)
 
     async def get_status(self, request: core_pb2.CoreStatusRequest) -> core_pb2.CoreStatus:
-        return self._service.own_status()
+        return self._service.own_status(request.file_user)

@@ -112,6 +112,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self._packs: PackExchange | None = None
         self._checks: ReplacementChecks | None = None
         self._stores: Mapping[int, StateStore] = {}
+        self._reported = core_pb2.ReportAccessRequest()
         self.admission: Admission | None = None
 
     def serve(
@@ -263,12 +264,18 @@ class CoreService(core_pb2_grpc.CoreServicer):
     async def GetStatus(
         self, request: core_pb2.CoreStatusRequest, context: Context
     ) -> core_pb2.CoreStatus:
-        status = self.own_status()
+        status = self.own_status(request.file_user)
         if status.groups and not request.this_node_only:
-            peers = await self._members.ask_peers()
+            peers = await self._members.ask_peers(request.file_user)
             status.views.extend(node_view(view) for view in (status, *peers))
             merge_peers(status, peers)
         return status
+
+    async def ReportAccess(
+        self, request: core_pb2.ReportAccessRequest, context: Context
+    ) -> core_pb2.ReportAccessResponse:
+        self._reported = request
+        return core_pb2.ReportAccessResponse()
 
     async def IdentifyNode(
         self, request: core_pb2.IdentifyNodeRequest, context: Context
@@ -288,9 +295,12 @@ class CoreService(core_pb2_grpc.CoreServicer):
         except QuorepoError as error:
             await _refuse(context, grpc.StatusCode[error.grpc_code], error)
 
-    def own_status(self) -> core_pb2.CoreStatus:
+    def own_status(self, file_user: str = "") -> core_pb2.CoreStatus:
         """This node's own status; it asks no peer."""
         status = self._describe()
+        status.access.CopyFrom(self._reported.access)
+        if file_user:
+            status.access.has_file_user = file_user in self._reported.file_users
         if self._host is not None:
             groups = [self._host.status(group) for group in sorted(self._stores)]
             status.groups.extend(group_status_message(g, status.replica_id) for g in groups)

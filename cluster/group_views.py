@@ -64,6 +64,7 @@ def node_view(status: core_pb2.CoreStatus) -> core_pb2.CoreNodeView:
         ssh_address=status.ssh_address,
         level=status.level,
         serves_without_majority=status.serves_without_majority,
+        access=status.access,
     )
     if status.HasField("condition"):
         view.condition.CopyFrom(status.condition)

@@ -120,6 +120,7 @@ class EdgeContext:
     disk: DiskReserve
     refused_logins: RefusedLogins = dataclasses.field(default_factory=RefusedLogins)
     clock_ms: Callable[[], int] = _clock_ms  # Unix time, ms
+    users_file_problem: str = ""  # why `file_users` is older than the file; empty: it is not
     packs_to_derive: int = 0  # that wait for their derived files, or are being given them
     imports_running: int = 0  # from other servers
     upkeep: list[str] = dataclasses.field(default_factory=list)  # what runs or waits, for people

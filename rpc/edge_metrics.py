@@ -175,6 +175,11 @@ class EdgeMetrics:
             "Requests and connections that were ended because their credential or grant ended.",
             registry=self.registry,
         )
+        self.users_file_unusable = Gauge(
+            "quorepo_users_file_unusable",
+            "1 while auth.tokens_file is not usable, so that its former users stay in force.",
+            registry=self.registry,
+        )
         self.access_age = Gauge(
             "quorepo_access_age_seconds",
             "How long this node has judged users without a majority; 0 while it hears a majority.",

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import logging
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -26,8 +27,11 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir
+from quorepo.storage.logs import fields
 
 __all__ = ["NodeDisk", "founding_configuration", "open_disk"]
+
+log = logging.getLogger(__name__)
 
 _UPLOAD_AGE_S_MIN = 3600.0
 
@@ -69,6 +73,8 @@ async def open_disk(
     stores = {group: StateStore.open(layout) for group, layout in layouts.items()}
     loop = asyncio.get_running_loop()
     journal = Journal.open(data_dir / "journal", on_sync=metrics.journal_synced)
+    for folder in (layouts[groups[0]].state_dir, data_dir / "journal"):
+        _make_private(folder)
     coming = {
         group: await loop.run_in_executor(None, restore_packs, layout, stores[group], journal)
         for group, layout in layouts.items()
@@ -87,6 +93,19 @@ async def open_disk(
     for group, layout in layouts.items():
         finish_interrupted(layout, stores[group], journal)
     return disk
+
+
+def _make_private(folder: Path) -> None:
+    """The directory's state and the journal hold the signing key and the secrets of callbacks.
+    SQLite's files are readable by all, and a data directory that an operator made may be too."""
+    try:
+        if (mode := folder.stat().st_mode) & 0o077:
+            folder.chmod(mode & 0o7700)
+    except OSError as error:  # a volume of another owner, on which the node works all the same
+        log.warning(
+            "other users may read a folder that holds secrets",
+            extra=fields(path=str(folder), error=str(error)),
+        )
 
 
 def founding_configuration(identity: NodeIdentity) -> log_pb2.Configuration:

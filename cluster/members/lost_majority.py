@@ -56,6 +56,7 @@ __all__ = [
 ]
 
 _RECOVERING = "recovering"
+_ACTOR = "recover:"
 _READ_BYTES = 1024 * 1024
 
 
@@ -95,6 +96,11 @@ class Survivor:
     cluster_id: str
     groups: tuple[GroupLook, ...]
     repositories: tuple[tuple[str, int], ...]  # (path, revision counter)
+
+    @property
+    def access_as_of_ms(self) -> int:
+        """Later changes of users, grants and revocations are not on this disk."""
+        return self.groups[0].last_time_ms  # of the directory
 
     @property
     def reach(self) -> tuple[tuple[int, int], ...]:
@@ -195,7 +201,9 @@ def _look_at(
     pending, last_time_ms = [], store.log_time_ms
     for index, term, data in _entries(disk, group, store.applied_index + 1):
         entry = decode_entry(group, index, term, data)
-        last_time_ms = max(last_time_ms, entry.time_ms)
+        # The entry of an interrupted recovery says nothing about the age of this disk.
+        if not (is_configuration(data) and decode_configuration(data).actor.startswith(_ACTOR)):
+            last_time_ms = max(last_time_ms, entry.time_ms)
         if entry.kind == "command":
             pending.append(_pending(index, term, entry.time_ms, entry.data, directory))
         elif entry.kind == "configuration":
@@ -317,7 +325,7 @@ def _take_over(
     disk: NodeDisk, identity: NodeIdentity, group: int, me: log_pb2.Replica, cluster_id: str
 ) -> None:
     """One entry as the leader of a new term would append it: this replica is all there is."""
-    actor = f"recover:{cluster_id}"
+    actor = f"{_ACTOR}{cluster_id}"
     before = _in_force(disk, identity, group)
     if before.actor == actor:
         return  # an earlier run was here

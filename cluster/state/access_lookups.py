@@ -15,6 +15,7 @@ __all__ = [
     "GrantRow",
     "PolicyRow",
     "UserRow",
+    "changes_of_request",
     "credentials_of",
     "grants_below",
     "grants_on",
@@ -76,6 +77,12 @@ def usable_credentials(connection: Connection, kind: str, start: bytes) -> list[
         (start, start.ljust(32, b"\xff"), kind),
     )
     return [CredentialRow._make(row) for row in rows]
+
+
+def changes_of_request(connection: Connection, request_id: bytes) -> list[int]:
+    """The log indexes of the changes that a request made. Reads the whole history."""
+    query = "SELECT log_index FROM access_history WHERE request_id = ?"
+    return [index for (index,) in connection.execute(query, (request_id,))]
 
 
 def credentials_of(connection: Connection, name: str) -> list[CredentialRow]:

@@ -222,6 +222,26 @@ groups:
 
       # ---- certificates and tokens
 
+      - alert: QuorepoUsersFileWrong
+        expr: quorepo_users_file_unusable == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "auth.tokens_file of {{ $labels.instance }} is not usable: its former users stay in force, and the node would not start"
+          action: "quorepo config validate --config FILE there says why"
+      - alert: QuorepoUsersFilesDiffer
+        expr: max by (job) (quorepo_health_problems{kind="users_files_differ"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "auth.tokens_file differs between the nodes of {{ $labels.job }}: a token may work on some nodes only"
+          action: "quorepo cluster health names the nodes; copy the right file to every node"
+      - alert: QuorepoAccessOutdated
+        expr: quorepo_access_age_seconds > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has heard no majority for {{ humanizeDuration $value }}: it misses revocations, and after auth.stale_max_s it lets in only the users of auth.tokens_file"
+          action: "quorepo cluster health on it, with a token of that file, says which nodes it does not reach"
       - alert: QuorepoCertificateExpires
         expr: quorepo_peer_certificate_expiry_seconds < 30 * 86400
         labels: {severity: warning}

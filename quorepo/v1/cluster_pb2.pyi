@@ -265,6 +265,9 @@ class NodeStatus(_message.Message):
     OTHER_CLUSTER_ID_FIELD_NUMBER: _builtins.int
     OTHER_CLUSTER_REMOVED_US_FIELD_NUMBER: _builtins.int
     SERVES_WITHOUT_MAJORITY_FIELD_NUMBER: _builtins.int
+    USERS_FILE_VARIANT_FIELD_NUMBER: _builtins.int
+    USERS_FILE_UNUSABLE_FIELD_NUMBER: _builtins.int
+    FILE_USERS_ONLY_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     replica_id: _builtins.str
     reachable: _builtins.bool
@@ -304,6 +307,14 @@ class NodeStatus(_message.Message):
     """The node has no majority and serves git clients its own data, which may be old; see
     git.serve_without_majority.
     """
+    users_file_variant: _builtins.int
+    """Within one answer, nodes with the same number have the same users, roles and credentials in force
+    from auth.tokens_file. 0: the node did not tell.
+    """
+    users_file_unusable: _builtins.bool
+    """that file was changed and is not usable; the former users stay"""
+    file_users_only: _builtins.bool
+    """The node has heard no majority for auth.stale_max_s, and lets in only the users of that file."""
     @_builtins.property
     def catch_up(self) -> Global___CatchUp:
         """What a newcomer still lacks, in the group where it lacks most."""
@@ -345,10 +356,13 @@ class NodeStatus(_message.Message):
         other_cluster_id: _builtins.str = ...,
         other_cluster_removed_us: _builtins.bool = ...,
         serves_without_majority: _builtins.bool = ...,
+        users_file_variant: _builtins.int = ...,
+        users_file_unusable: _builtins.bool = ...,
+        file_users_only: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up", "condition", b"condition", "serving", b"serving"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up", "condition", b"condition", "draining", b"draining", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["catch_up", b"catch_up", "condition", b"condition", "draining", b"draining", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -415,6 +429,7 @@ class ServingStatus(_message.Message):
     IMPORTS_RUNNING_MAX_FIELD_NUMBER: _builtins.int
     UPKEEP_FIELD_NUMBER: _builtins.int
     STATE_AGE_MS_FIELD_NUMBER: _builtins.int
+    ACCESS_AGE_MS_FIELD_NUMBER: _builtins.int
     answers_kept: _builtins.int
     """finished packs that are cached for identical requests"""
     answers_bytes: _builtins.int
@@ -436,6 +451,8 @@ class ServingStatus(_message.Message):
     """imports.concurrent_max; more are refused as busy"""
     state_age_ms: _builtins.int
     """How old the data that git clients get may be. Set while the node serves without a majority."""
+    access_age_ms: _builtins.int
+    """how old the node's users and grants may be; 0 while it hears a majority"""
     @_builtins.property
     def upkeep(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """consolidations and prunes that run or wait: "prune team/app" """
@@ -455,10 +472,11 @@ class ServingStatus(_message.Message):
         imports_running_max: _builtins.int = ...,
         upkeep: _abc.Iterable[_builtins.str] | None = ...,
         state_age_ms: _builtins.int | None = ...,
+        access_age_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_state_age_ms", b"_state_age_ms", "state_age_ms", b"state_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_state_age_ms", b"_state_age_ms", "answers_bytes", b"answers_bytes", "answers_bytes_max", b"answers_bytes_max", "answers_kept", b"answers_kept", "imports_running", b"imports_running", "imports_running_max", b"imports_running_max", "jobs_running", b"jobs_running", "jobs_waiting", b"jobs_waiting", "jobs_waiting_max", b"jobs_waiting_max", "packs_to_derive", b"packs_to_derive", "state_age_ms", b"state_age_ms", "upkeep", b"upkeep", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_state_age_ms", b"_state_age_ms", "access_age_ms", b"access_age_ms", "answers_bytes", b"answers_bytes", "answers_bytes_max", b"answers_bytes_max", "answers_kept", b"answers_kept", "imports_running", b"imports_running", "imports_running_max", b"imports_running_max", "jobs_running", b"jobs_running", "jobs_waiting", b"jobs_waiting", "jobs_waiting_max", b"jobs_waiting_max", "packs_to_derive", b"packs_to_derive", "state_age_ms", b"state_age_ms", "upkeep", b"upkeep", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__state_age_ms: _TypeAlias = _typing.Literal["state_age_ms"]  # noqa: Y015
     _WhichOneofArgType__state_age_ms: _TypeAlias = _typing.Literal["_state_age_ms", b"_state_age_ms"]  # noqa: Y015

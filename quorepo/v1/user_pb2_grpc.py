@@ -120,13 +120,14 @@ class UserServiceServicer:
 
     def DisableUser(self, request, context):
         """Shuts a user out, or lets the user in again. Credentials and grants stay.
+        Shutting out fails with FAILED_PRECONDITION while a node that answers has the name in its `auth.tokens_file`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RemoveUser(self, request, context):
-        """Removes a user with all credentials, grants and places in groups.
+        """Removes a user with all credentials, grants and places in groups. Fails as DisableUser does.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -41,9 +41,11 @@ class UserServiceStub:
     ListUsers: _grpc.UnaryUnaryMultiCallable[_user_pb2.ListUsersRequest, _user_pb2.ListUsersResponse]
     """Users in the order of their names, without their tokens and keys."""
     DisableUser: _grpc.UnaryUnaryMultiCallable[_user_pb2.DisableUserRequest, _access_pb2.AccessChange]
-    """Shuts a user out, or lets the user in again. Credentials and grants stay."""
+    """Shuts a user out, or lets the user in again. Credentials and grants stay.
+    Shutting out fails with FAILED_PRECONDITION while a node that answers has the name in its `auth.tokens_file`.
+    """
     RemoveUser: _grpc.UnaryUnaryMultiCallable[_user_pb2.RemoveUserRequest, _access_pb2.AccessChange]
-    """Removes a user with all credentials, grants and places in groups."""
+    """Removes a user with all credentials, grants and places in groups. Fails as DisableUser does."""
     CreateToken: _grpc.UnaryUnaryMultiCallable[_user_pb2.CreateTokenRequest, _user_pb2.NewCredential]
     """Gives a user another token. A token that users make for themselves ends no later than the token they call with."""
     RevokeToken: _grpc.UnaryUnaryMultiCallable[_user_pb2.RevokeTokenRequest, _access_pb2.AccessChange]
@@ -69,9 +71,11 @@ class UserServiceAsyncStub(UserServiceStub):
     ListUsers: _aio.UnaryUnaryMultiCallable[_user_pb2.ListUsersRequest, _user_pb2.ListUsersResponse]  # type: ignore[assignment]
     """Users in the order of their names, without their tokens and keys."""
     DisableUser: _aio.UnaryUnaryMultiCallable[_user_pb2.DisableUserRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Shuts a user out, or lets the user in again. Credentials and grants stay."""
+    """Shuts a user out, or lets the user in again. Credentials and grants stay.
+    Shutting out fails with FAILED_PRECONDITION while a node that answers has the name in its `auth.tokens_file`.
+    """
     RemoveUser: _aio.UnaryUnaryMultiCallable[_user_pb2.RemoveUserRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Removes a user with all credentials, grants and places in groups."""
+    """Removes a user with all credentials, grants and places in groups. Fails as DisableUser does."""
     CreateToken: _aio.UnaryUnaryMultiCallable[_user_pb2.CreateTokenRequest, _user_pb2.NewCredential]  # type: ignore[assignment]
     """Gives a user another token. A token that users make for themselves ends no later than the token they call with."""
     RevokeToken: _aio.UnaryUnaryMultiCallable[_user_pb2.RevokeTokenRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
@@ -118,7 +122,9 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.DisableUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Shuts a user out, or lets the user in again. Credentials and grants stay."""
+        """Shuts a user out, or lets the user in again. Credentials and grants stay.
+        Shutting out fails with FAILED_PRECONDITION while a node that answers has the name in its `auth.tokens_file`.
+        """
 
     @_abc_1.abstractmethod
     def RemoveUser(
@@ -126,7 +132,7 @@ class UserServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _user_pb2.RemoveUserRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Removes a user with all credentials, grants and places in groups."""
+        """Removes a user with all credentials, grants and places in groups. Fails as DisableUser does."""
 
     @_abc_1.abstractmethod
     def CreateToken(

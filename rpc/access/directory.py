@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
 from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.cluster.state.glance import Glance, Moment
+from quorepo.cluster.state.levels import cluster_level
 from quorepo.cluster.state.lookups import path_in
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.access.rights import Place
@@ -109,6 +110,11 @@ class Directory:
         except Unavailable:
             return False
 
+    @property
+    def level(self) -> int:
+        """The level that the cluster has reached."""
+        return self.remembered(self._level)
+
     def now_ms(self) -> int:
         """The time by which tokens end: a clock that is behind must not keep them alive."""
         return max(self._edge.clock_ms(), self._log_time_ms)
@@ -188,6 +194,9 @@ class Directory:
 
     def _has_tables(self) -> bool:
         return self._read(lambda connection: [has_access_tables(connection)])[0]
+
+    def _level(self) -> int:
+        return self._read(lambda connection: [cluster_level(connection)])[0]
 
     def _place(self, path: str) -> Place:
         [row] = self._read(lambda connection: [path_in(connection, path)])

@@ -24,7 +24,7 @@ from quorepo.rpc.access.rights import NAME, Identity, Proof, Role
 from quorepo.rpc.tokens import token_digest
 from quorepo.storage.errors import ConfigError
 
-__all__ = ["FileUsers", "TokenDigest", "load_ssh_keys", "load_tokens", "ssh_key"]
+__all__ = ["FileUsers", "TokenDigest", "load_ssh_keys", "load_tokens", "load_users", "ssh_key"]
 
 _ROLES = ("read", "write", "admin")
 _TOKEN_CHARACTERS_MIN = 20
@@ -61,6 +61,9 @@ class FileUsers:
             self._add(user, token.role, Proof("token", token.sha256))
         for key, owner in (keys or {}).items():
             self._add(owner.user, owner.role, Proof("key", hashlib.sha256(key).digest()))
+        lines = (f"{i.user} {i.role} {p.kind} {p.value.hex()}" for p, i in self._identities.items())
+        # Equal for files that mean the same. It is a secret: a guessed token can be tested with it.
+        self.digest = hashlib.sha256("\n".join(sorted(lines)).encode()).digest()
 
     def find(self, proof: Proof) -> Identity | None:
         """The owner of a token or key. Digests are compared, so the time tells nothing of it."""
@@ -79,6 +82,11 @@ class FileUsers:
     def _add(self, user: str, role: Role, proof: Proof) -> None:
         self._identities[proof] = Identity(user, role, account=user, proof=proof)
         self.roles[user] = role
+
+
+def load_users(path: Path) -> FileUsers:
+    """Raises ConfigError, as `load_tokens` and `load_ssh_keys` do."""
+    return FileUsers(load_tokens(path), load_ssh_keys(path))
 
 
 def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
@@ -122,7 +130,7 @@ def _users(path: Path) -> Iterator[tuple[str, Any, list[bytes]]]:
     text = read_private(path, "tokens_file", "auth")
     try:
         data = tomllib.loads(text.decode())
-    except ValueError as error:
+    except (ValueError, RecursionError) as error:
         raise ConfigError(f"auth.tokens_file {str(path)!r} is not TOML: {error}") from error
     for user, value in data.items():
         if not NAME.fullmatch(user):

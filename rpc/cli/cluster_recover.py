@@ -188,6 +188,10 @@ def _preview(best: Survivor, survivors: Sequence[Survivor]) -> str:
         f"This disk has {len(best.repositories)} repositories:"
     )
     lines += [f"  {path} at revision {counter}" for path, counter in best.repositories]
+    lines.append(
+        f"users, grants and revocations are as of {_time(best.access_as_of_ms)}: tokens, keys and "
+        "grants that were revoked later work again, so revoke them again"
+    )
     return "\n".join(lines)
 
 
@@ -244,5 +248,6 @@ def _document(best: Survivor, survivors: Sequence[Survivor]) -> dict[str, Any]:
             for g in best.groups
         ],
         "repositories": [{"path": p, "revision": c} for p, c in best.repositories],
+        "access_as_of_ms": best.access_as_of_ms,
         "new_cluster_id": None,
     }

@@ -27,6 +27,7 @@ import click
 from quorepo.rpc.access.loopback import is_loopback, stays_here
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.shared_options import Settings, common_options, config_option
+from quorepo.rpc.tokens import TOKEN_PREFIX
 
 __all__ = ["Scrubber", "debug_bundle"]
 
@@ -40,6 +41,9 @@ _REMOVED = "[removed]"
 _PATTERNS = (
     re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.S),
     re.compile(r"quorepo-join-\d+:[A-Za-z0-9+/=_.-]+"),
+    re.compile(rf"{TOKEN_PREFIX}[0-9a-f]{{32,}}"),
+    re.compile(r"\beyJ[\w-]+\.[\w-]+\.[\w-]+"),  # a signed token
+    re.compile(r"(?<=signature=)[0-9a-f]{64}"),  # of a bundle URL
     re.compile(r"(?i)(?<=bearer )[A-Za-z0-9+/=_.~-]{8,}"),
     re.compile(r"(?i)(?<=basic )[A-Za-z0-9+/=]{8,}"),
     re.compile(r"(?<=://)[^\s/@]+:[^\s/@]+(?=@)"),

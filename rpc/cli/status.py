@@ -103,6 +103,9 @@ def status_document(answer: Any) -> dict[str, Any]:
                 "condition": _condition(node.condition) if node.HasField("condition") else None,
                 "other_cluster_id": node.other_cluster_id or None,
                 "serves_without_majority": node.serves_without_majority,
+                "users_file_variant": node.users_file_variant or None,
+                "users_file_unusable": node.users_file_unusable,
+                "file_users_only": node.file_users_only,
             }
             for node in answer.nodes
         ],
@@ -159,7 +162,7 @@ def _serving_lines(document: dict[str, Any]) -> str:
             kept_mib=node["serving"]["answers_bytes"] / 2**20,
             max_mib=node["serving"]["answers_bytes_max"] / 2**20,
             upkeep_now="; ".join(node["serving"]["upkeep"]) or "no upkeep",
-            age=_age(node["serving"].get("state_age_ms")),
+            age=_ages(node["serving"]),
             **node["serving"],
         )
         for node in document["nodes"]
@@ -168,12 +171,15 @@ def _serving_lines(document: dict[str, Any]) -> str:
     return "\n".join(textwrap.fill(line, _COLUMNS, subsequent_indent="  ") for line in lines)
 
 
-def _age(state_age_ms: int | None) -> str:
+def _ages(serving: dict[str, Any]) -> str:
     from quorepo.rpc.fetch.old_reads import age_text
 
-    if state_age_ms is None:
-        return ""
-    return f"; no majority: git clients get what may be {age_text(state_age_ms)} old"
+    text = ""
+    if (state_age_ms := serving.get("state_age_ms")) is not None:
+        text += f"; no majority: git clients get what may be {age_text(state_age_ms)} old"
+    if access_age_ms := serving.get("access_age_ms"):
+        text += f"; users and grants may be {age_text(access_age_ms)} old"
+    return text
 
 
 def _picture(document: dict[str, Any], output: str) -> Any:
@@ -234,6 +240,8 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
         state = "no leader" if leaderless else "catching up"
     if node.get("serves_without_majority"):
         state = "no majority: old clones only"
+    if node.get("file_users_only"):
+        state += ", file users only"
     if node["draining"] and node["phase"] not in ("draining", "drained"):
         state += ", to be drained"
     return state

@@ -74,6 +74,7 @@ class ServingStatus:
     imports_running_max: int
     upkeep: tuple[str, ...] = added(())  # what runs or waits: "prune team/app"
     state_age_ms: int | None = added(None)  # set while the node serves without a majority
+    access_age_ms: int = added(0)  # how old users and grants may be; 0 with a majority
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -125,6 +126,9 @@ class NodeStatus:
     other_cluster_id: str = added("")  # set when the node belongs to another cluster
     other_cluster_removed_us: bool = added(False)
     serves_without_majority: bool = added(False)
+    users_file_variant: int = added(0)  # equal on nodes whose files of users agree; 0: not known
+    users_file_unusable: bool = added(False)
+    file_users_only: bool = added(False)  # no majority for longer than auth.stale_max_s
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

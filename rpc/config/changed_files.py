@@ -22,5 +22,5 @@ def look_of(paths: Iterable[Path]) -> tuple[object, ...]:
         except OSError as error:
             seen.append(error.errno)
         else:
-            seen.append((status.st_ino, status.st_mtime_ns, status.st_size))
+            seen.append((status.st_ino, status.st_mtime_ns, status.st_size, status.st_mode))
     return tuple(seen)

@@ -90,7 +90,7 @@ class AuthSection(Section):
         description="TOML file, outside data_dir, mode 0600, of lines `user = { role = "
         '"read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with `ssh_keys = '
         '["ssh-ed25519 …"]` beside the digest or in its place, or `user = "token"` for an admin '
-        "whose token may be stored in plain text."
+        "whose token may be stored in plain text. A change is in force within a second."
     )
     stale_max_s: float = Field(
         default=900.0,

@@ -101,9 +101,12 @@ class Core(Protocol):
         """Copies a pack to a majority; see `CoreClient.replicate_pack`."""
 
     async def status(
-        self, timeout_s: float = 5.0, *, this_node_only: bool = False
+        self, timeout_s: float = 5.0, *, this_node_only: bool = False, file_user: str = ""
     ) -> core_pb2.CoreStatus:
         """What the core says of itself and of every group, see `CoreClient.status`."""
+
+    async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
+        """Tells the core which users this edge lets in."""
 
     async def create_join_token(
         self, node: str, lifetime_s: float, actor: str, timeout_s: float
@@ -268,11 +271,12 @@ class CoreClient:
         return tuple(response.replicas)
 
     async def status(
-        self, timeout_s: float = 5.0, *, this_node_only: bool = False
+        self, timeout_s: float = 5.0, *, this_node_only: bool = False, file_user: str = ""
     ) -> core_pb2.CoreStatus:
         """Returns the status of the core and of every group.
 
         The core also asks the other nodes for their views, unless `this_node_only` is set.
+        Each view says whether that node's file of users has the name `file_user`.
 
         Raises:
             Unavailable: no core within `timeout_s`.
@@ -280,12 +284,20 @@ class CoreClient:
 
         async def call(deadline: _Deadline) -> core_pb2.CoreStatus:
             answer: core_pb2.CoreStatus = await self._stub.GetStatus(
-                core_pb2.CoreStatusRequest(this_node_only=this_node_only),
+                core_pb2.CoreStatusRequest(this_node_only=this_node_only, file_user=file_user),
                 timeout=deadline.left_s(),
             )
             return answer
 
         return await self._until_answered(call, timeout_s)
+
+    async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
+        """Tells the core which users this edge lets in. Raises Unavailable."""
+
+        async def call(deadline: _Deadline) -> None:
+            await self._stub.ReportAccess(request, timeout=deadline.left_s())
+
+        await self._until_answered(call, timeout_s)
 
     async def create_join_token(
         self, node: str, lifetime_s: float, actor: str, timeout_s: float

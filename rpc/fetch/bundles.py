@@ -1,9 +1,8 @@
 """Bundles at signed, short-lived URLs: how a large clone begins with a plain download.
 
-Owns the URL's form, its signature, and what is read from disk for it. A URL names one pack of one
-repository and ends after `limits.bundle_url_s`; whoever has it needs no other credential, so it is
-given only to clients that may read the repository. All nodes that have the same users accept it
-(the key is derived from their tokens' digests), whichever node gave it. Must not know HTTP.
+Owns what is offered, and what is read from disk for it. A URL names one pack of one repository and
+needs no other credential. Every node accepts it until `limits.bundle_url_s` is over, or until the
+caller that got it may no longer read the repository. Must not know HTTP.
 
 What is signed says what was offered, not what may be seen now: when it is asked for, the same
 question is asked again, and a pack that is not the answer any more is not sent.
@@ -11,17 +10,24 @@ question is asked again, and a pack that is not the answer any more is not sent.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
-import hashlib
-import hmac
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from urllib.parse import urlencode
 
+from quorepo.rpc.access.visits import Visit
 from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.fetch.bundle_urls import NEXT_STEP, checked_holder, signed_query
 from quorepo.rpc.reads.repository_view import RepositoryView
-from quorepo.storage.errors import DamagedPack, NotFound, PermissionDenied
+from quorepo.storage.errors import (
+    DamagedPack,
+    NotFound,
+    PermissionDenied,
+    RepositoryNotFound,
+    Unauthenticated,
+)
 from quorepo.storage.git.fetch_jobs import (
     FindBundle,
 )
@@ -30,7 +36,6 @@ __all__ = ["SUFFIX", "BundleFile", "bundle_uri", "open_bundle"]
 
 SUFFIX = ".bundle"
 _BATCH_BYTES = 256 * 1024
-_NEXT_STEP = "clone without the bundle, or ask for a new URL (git's command bundle-uri)"
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -72,37 +77,47 @@ async def bundle_uri(edge: EdgeContext, view: RepositoryView) -> str | None:
     if found is None:
         return None
     digest, _file = found
-    expires_s = edge.clock_ms() // 1000 + int(edge.config.limits.bundle_url_s)
-    query = urlencode({"expires": expires_s, "signature": _sign(edge, view, digest, expires_s)})
-    return f"bundles/{digest}{SUFFIX}?{query}"
+    query = await signed_query(edge, view.repository_id, digest)
+    return None if query is None else f"bundles/{digest}{SUFFIX}?{urlencode(query)}"
 
 
+@contextlib.asynccontextmanager
 async def open_bundle(
-    edge: EdgeContext, path: str, name: str, expires: str, signature: str
-) -> BundleFile:
+    edge: EdgeContext, path: str, name: str, query: Mapping[str, str]
+) -> AsyncIterator[BundleFile]:
     """The file behind a URL.
 
     Raises:
-        PermissionDenied: the URL is not one that this cluster gave, or its time is over.
+        PermissionDenied: this cluster did not give the URL, its time is over, or its holder lost
+            the right to read; the last also in the middle of the block.
         NotFound: the repository, or its pack, is not what it was; nothing is wrong with the URL.
         Unavailable: no worker is free.
     """
     digest = name.removesuffix(SUFFIX)
     view = await edge.reads.find(path, consistency="local")
-    expires_s = int(expires) if expires.isascii() and expires.isdigit() and len(expires) < 16 else 0
-    given = signature.encode("utf-8", "replace")
-    # Whether there is a repository is told to nobody who has no URL of it.
-    if view is None or not hmac.compare_digest(
-        _sign(edge, view, digest, expires_s).encode(), given
-    ):
+    # A path without a repository gets the same answer as a wrong signature.
+    holder = checked_holder(edge, "" if view is None else view.repository_id, digest, query)
+    if holder is None:
+        yield await _still_offered(edge, view, digest)
+        return
+    guard = edge.guard
+    is_file_user = holder.proof is not None and edge.file_users.find(holder.proof)
+    if guard.directory.is_due and not is_file_user:
+        await guard.directory.confirm()
+    try:
+        with Visit(guard, guard.logins.again(holder)):
+            await guard.authorize("read", path)
+            yield await _still_offered(edge, view, digest)
+    except (Unauthenticated, RepositoryNotFound) as error:  # a 401 would make git ask its user
         raise PermissionDenied(
-            "this bundle URL was not given by this cluster", next_step=_NEXT_STEP
-        )
-    if expires_s * 1000 < edge.clock_ms():
-        raise PermissionDenied("the time of this bundle URL is over", next_step=_NEXT_STEP)
-    found = await _offered(edge, view)
+            "the caller that got this bundle URL may no longer read it", next_step=NEXT_STEP
+        ) from error
+
+
+async def _still_offered(edge: EdgeContext, view: RepositoryView | None, digest: str) -> BundleFile:
+    found = None if view is None else await _offered(edge, view)
     if found is None or found[0] != digest:
-        raise NotFound("this bundle is not offered any more", next_step=_NEXT_STEP)
+        raise NotFound("this bundle is not offered any more", next_step=NEXT_STEP)
     return found[1]
 
 
@@ -114,9 +129,3 @@ async def _offered(edge: EdgeContext, view: RepositoryView) -> tuple[str, Bundle
     if found is None:
         return None
     return found.digest.hex(), BundleFile(found.header, found.path, found.pack_bytes)
-
-
-def _sign(edge: EdgeContext, view: RepositoryView, digest: str, expires_s: int) -> str:
-    key = edge.file_users.derived_key(b"bundle URLs")
-    what = f"{view.repository_id}\n{digest}\n{expires_s}".encode("utf-8", "replace")
-    return hmac.new(key, what, hashlib.sha256).hexdigest()

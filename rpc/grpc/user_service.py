@@ -12,15 +12,16 @@ from quorepo.cluster.state.access_lookups import CredentialRow, UserRow
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.access.minting import checked_ttl_s
+from quorepo.rpc.access.node_reports import nodes_with_file_user
 from quorepo.rpc.access.rights import ANYONE, EVERYTHING, checked_name
 from quorepo.rpc.access.users_file import ssh_key
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.access_service import commit, role_message, role_of
-from quorepo.rpc.grpc.conversions import PageKey, page_size, timestamp
+from quorepo.rpc.grpc.conversions import PageKey, page_size, request_uuid, timestamp
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.tokens import new_token, token_digest
-from quorepo.storage.errors import AppliedBefore, InvalidArgument, LimitExceeded, NotFound
+from quorepo.storage.errors import AppliedBefore, InvalidArgument, LimitExceeded, NotFound, Rejected
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
 __all__ = ["UserService"]
@@ -87,6 +88,8 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         """Also ends the tokens that the user minted, for as long as it lasts."""
         await self._guard.authorize("admin")
         name = checked_name(request.user, "a user")
+        if not request.enable:
+            await self._refuse_file_user(name, request.request_id)
         change = entries.ChangeAccess(
             disable_user=entries.DisableUser(user=name, disabled=not request.enable)
         )
@@ -98,6 +101,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         """A later user of the same name inherits no grant and no token."""
         await self._guard.authorize("admin")
         name = checked_name(request.user, "a user")
+        await self._refuse_file_user(name, request.request_id)
         change = entries.ChangeAccess(remove_user=entries.RemoveUser(user=name))
         return (await commit(self._edge, request, context, change))[0]
 
@@ -173,6 +177,20 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         if identity.limits or not identity.is_replicated or identity.account != user:
             await self._guard.authorize("admin")
         checked_name(user, "a user")
+
+    async def _refuse_file_user(self, user: str, request_id: str) -> None:
+        """An admin must not believe that a user is shut out while a node's file lets it in."""
+        nodes = await nodes_with_file_user(self._edge, user)
+        if not nodes:
+            return
+        await self._edge.reads.confirm()
+        repeated = request_uuid(request_id).bytes
+        if not await self._directory.many_rows(access_lookups.changes_of_request, repeated):
+            raise Rejected(
+                f"auth.tokens_file still lets {user!r} in on {', '.join(nodes)}; nothing was "
+                "changed",
+                next_step="remove the user's line from the file there; no restart is needed",
+            )
 
     def _token(
         self, user: str, options: user_pb2.TokenOptions

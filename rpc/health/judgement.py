@@ -36,6 +36,7 @@ KINDS = (
     *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "disconnected", "versions"),
+    *("users_files_differ", "users_file_unusable", "file_users_only"),
     *("removed_member", "drained", "learner"),
 )
 _ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
@@ -114,6 +115,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_clocks(offsets_s),
         *(problem for node in status.nodes for problem in _of_node(node, status)),
         *_of_groups(status),
+        *_of_users([node for node in status.nodes if node.reachable and _member(node)]),
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
     return Judgement(
@@ -218,6 +220,37 @@ def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             "warning",
             f"nodes run different versions ({listed})",
             "finish the upgrade: the same version on every node, one node at a time",
+        )
+
+
+def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    variants: dict[int, list[str]] = {}
+    for node in nodes:
+        if node.users_file_variant:
+            variants.setdefault(node.users_file_variant, []).append(node.name)
+        if node.users_file_unusable:
+            yield Problem(
+                "users_file_unusable",
+                "warning",
+                f"auth.tokens_file of {node.name} is not usable: its former users stay in force, "
+                "and the node would not start",
+                f"on {node.name}: quorepo config validate; it says what to mend",
+            )
+        if node.file_users_only:
+            yield Problem(
+                "file_users_only",
+                "warning",
+                f"{node.name} has heard no majority for longer than auth.stale_max_s: it lets in "
+                "only the users of auth.tokens_file",
+                f"bring a majority back, or mend the network of {node.name}",
+            )
+    if len(variants) > 1:
+        listed = "; another on ".join(", ".join(names) for names in variants.values())
+        yield Problem(
+            "users_files_differ",
+            "warning",
+            f"auth.tokens_file differs between nodes (one set of users on {listed})",
+            "copy the right file to every node; no restart is needed",
         )
 
 

@@ -18,6 +18,7 @@ from quorepo.cluster.state.members import intentions
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.access.node_reports import add_reports
 from quorepo.rpc.grpc.member_views import (
     condition_message,
     fill_in,
@@ -71,6 +72,7 @@ class ClusterPicture:
         if not this_node_only:
             fill_in(nodes, status, await self._draining())
             await self._find_strangers(nodes, status)
+        add_reports(self._edge, nodes, status)
         return cluster_pb2.GetStatusResponse(
             cluster_id=status.cluster_id,
             answered_by=own_name,
@@ -164,4 +166,5 @@ class ClusterPicture:
             imports_running=edge.imports_running,
             imports_running_max=edge.config.imports.concurrent_max,
             state_age_ms=edge.old_reads.age_ms,
+            access_age_ms=edge.guard.directory.age_ms,
         )

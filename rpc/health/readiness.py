@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from quorepo.rpc.access.node_reports import report_to_core
 from quorepo.rpc.health.judgement import Service, service_of
 from quorepo.rpc.health.picture import CORE_TIMEOUT_S
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
@@ -65,6 +66,7 @@ class Readiness:
             if not self._edge.stopping:
                 status = await self._edge.core.status(CORE_TIMEOUT_S, this_node_only=True)
                 self._edge.push_slots.drained = status.draining
+                await report_to_core(self._edge, status)
                 ready = status.ready
             if ready and not self._caught_up:
                 await self._edge.core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)

@@ -159,23 +159,22 @@ class SmartHttp:
 
     async def bundle(self, request: web.Request) -> web.StreamResponse:
         """GET bundles/<digest>.bundle: the signature in the URL is the credential."""
-        query = request.query
-        with self._edge.metrics.in_flight.labels("bundle").track_inprogress():
-            file = await open_bundle(
-                self._edge,
-                normalize_path(request.match_info["path"]),
-                request.match_info["name"],
-                query.get("expires", ""),
-                query.get("signature", ""),
-            )
-            response = web.StreamResponse(headers=_NO_CACHE)
-            response.content_type = "application/x-git-bundle"
-            response.content_length = file.size_bytes
-            await response.prepare(request)
-            sent = self._edge.metrics.bytes_sent.labels("bundle")
-            async for piece in file.pieces():
-                await response.write(piece)
-                sent.inc(len(piece))
+        edge, path = self._edge, normalize_path(request.match_info["path"])
+        name, response = request.match_info["name"], web.StreamResponse(headers=_NO_CACHE)
+        try:
+            with edge.metrics.in_flight.labels("bundle").track_inprogress():
+                async with open_bundle(edge, path, name, request.query) as file:
+                    response.content_type = "application/x-git-bundle"
+                    response.content_length = file.size_bytes
+                    await response.prepare(request)
+                    sent = edge.metrics.bytes_sent.labels("bundle")
+                    async for piece in file.pieces():
+                        await response.write(piece)
+                        sent.inc(len(piece))
+        except QuorepoError:
+            if response.prepared and request.transport is not None:
+                request.transport.abort()  # the error would pass for a part of the bundle
+            raise
         return response
 
     async def fetch(self, request: web.Request) -> web.StreamResponse:

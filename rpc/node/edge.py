@@ -119,6 +119,7 @@ async def _guarding(edge: EdgeContext) -> AsyncIterator[None]:
             edge.on_fatal(error if isinstance(error, FatalError) else FatalError(f"{task}"))
 
     guard = edge.guard
+    edge.metrics.users_file_unusable.set_function(lambda: bool(edge.users_file_problem))
     edge.metrics.access_age.set_function(lambda: guard.directory.age_ms / 1000)
     tasks = [asyncio.create_task(watch) for watch in (guard.watch(), guard.directory.watch())]
     for task in tasks:

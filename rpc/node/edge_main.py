@@ -37,7 +37,7 @@ _GRPC_GRACE_S = 2.0
 async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) -> int:
     # Imported here: a child first ties its life to its parent's, and that must not take long.
     from quorepo.rpc.access.tls import listener_certificates
-    from quorepo.rpc.access.users_file import FileUsers, load_ssh_keys, load_tokens
+    from quorepo.rpc.access.users_file import load_users
     from quorepo.rpc.config.config_watch import ConfigWatch
     from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config
@@ -49,8 +49,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
 
     config = load_config(config_path)
     start_logging("edge", config.node.name, config.log)
-    users_file = config.auth.tokens_file
-    file_users = FileUsers(load_tokens(users_file), load_ssh_keys(users_file))
+    file_users = load_users(config.auth.tokens_file)
     stop = asyncio.Event()
     failures: list[FatalError] = []
 
@@ -101,11 +100,13 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
 def _look_after(stack: contextlib.AsyncExitStack, edge: EdgeContext) -> list[asyncio.Task[None]]:
     """What the edge does without being asked. Returns the work that ends before the requests do."""
     from quorepo.rpc.access.access_changes import note_uses
+    from quorepo.rpc.access.users_watch import UsersWatch
     from quorepo.rpc.health.health_watch import HealthWatch
     from quorepo.rpc.upkeep.consolidation import Upkeep
     from quorepo.rpc.upkeep.derivation import Derivation
 
     _in_background(stack, edge.reads.let_removed_packs_go(), "removed packs")
+    _in_background(stack, UsersWatch(edge).watch(), "file of users")
     _in_background(stack, HealthWatch(edge).run(), "health")
     _in_background(stack, edge.old_reads.watch(), "majority")
     _in_background(stack, note_uses(edge), "uses of credentials")

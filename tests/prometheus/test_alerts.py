@@ -108,3 +108,14 @@ def test_a_configuration_that_stays_wrong_is_told_and_a_half_written_one_is_not(
     check_alerts(tmp_path, {**node("n1"), series: "0x4 1x100"}, {})
     fires = {"QuorepoConfigurationWrong": (2 * MINUTE + 15, None)}
     check_alerts(tmp_path, {**node("n1"), series: "0+3x100"}, fires)
+
+
+def test_problems_with_users_are_told_and_an_election_is_not(tmp_path):
+    check_alerts(tmp_path, node("n1", quorepo_access_age_seconds=10), {})
+    series = node("n1", quorepo_users_file_unusable=1, quorepo_access_age_seconds=301)
+    fires = {
+        "QuorepoUsersFileWrong": (MINUTE, None),
+        "QuorepoUsersFilesDiffer": (10 * MINUTE, None),
+        "QuorepoAccessOutdated": (0, None),
+    }
+    check_alerts(tmp_path, series | problem("n1", "users_files_differ"), fires)

@@ -62,6 +62,8 @@ def test_every_problem_that_a_node_can_see_has_an_alert():
         "disk_stalled": "quorepo_disk_stalled_seconds > 0",
         "packs_missing": "quorepo_packs_missing > 0",
         "drained": "quorepo_node_draining == 1",
+        "users_file_unusable": "quorepo_users_file_unusable == 1",
+        "file_users_only": "quorepo_access_age_seconds > ",
         "node_not_ready": "quorepo_ready == 0",
     }
     expressions = [" ".join(alert["expr"].split()) for alert in ALERTS]

@@ -19,7 +19,15 @@ from quorepo.v1 import import_pb2
 from support.api_writes import all_methods
 from support.demo import Demo
 
-__all__ = ["METHODS", "Call", "changes", "everything_allowed", "invoke", "takes_request_id"]
+__all__ = [
+    "METHODS",
+    "Call",
+    "call_at",
+    "changes",
+    "everything_allowed",
+    "invoke",
+    "takes_request_id",
+]
 
 METHODS = {f"{m.containing_service.name}/{m.name}": m for m in all_methods()}
 _STORAGE = 1
@@ -59,6 +67,13 @@ def invoke(channel: grpc.Channel, token: str, call: Call, timeout_s: float = 60)
         return answer
     wait = import_pb2.WaitOperationRequest(name=answer.operation.name)
     return invoke(channel, token, Call("ImportService/WaitOperation", wait), timeout_s)
+
+
+def call_at(demo: Demo, node: str, method: str, token: str = "", /, **fields: Any) -> Any:
+    """The same at a node of a demo, with a request of these fields; by default as its admin."""
+    request = GetMessageClass(METHODS[method].input_type)(**fields)
+    with grpc.insecure_channel(demo.nodes[node].grpc) as channel:
+        return invoke(channel, token or demo.token, Call(method, request))
 
 
 @contextlib.contextmanager

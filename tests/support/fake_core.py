@@ -75,6 +75,7 @@ class FakeCore:
         self.ahead_ms = 0
         self.newcomers: dict[str, core_pb2.IdentifyNodeResponse] = {}
         self.read_indexes = 0
+        self._access = core_pb2.CoreAccess()
         self.commands: list[log_pb2.Command] = []
         self.replicated: list[log_pb2.PackAddition] = []
         self._layouts = {group: GroupLayout(data_dir, group) for group in (0, 1)}
@@ -187,7 +188,7 @@ class FakeCore:
         return ("n1",)
 
     async def status(
-        self, timeout_s: float = 5.0, *, this_node_only: bool = False
+        self, timeout_s: float = 5.0, *, this_node_only: bool = False, file_user: str = ""
     ) -> core_pb2.CoreStatus:
         role = "leader" if self.has_leader else "follower"
         groups = [core_pb2.CoreGroupStatus(group=group, role=role) for group in self._stores]
@@ -198,7 +199,11 @@ class FakeCore:
             groups=groups,
             draining=self.draining,
             serves_without_majority=self.is_fit and not self.has_leader,
+            access=self._access,
         )
+
+    async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
+        self._access = request.access
 
     async def create_join_token(
         self, node: str, lifetime_s: float, actor: str, timeout_s: float

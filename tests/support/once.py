@@ -1,6 +1,7 @@
 """Calls that change something, each ready to be made: for tests that repeat them with their id.
 
-`CASES` has one for every method of the API that takes a request id; see `test_leader_change.py`.
+`CASES`, `MEMBERS` and `ACCESS` cover every method of the API that takes a request id; see
+`test_leader_change.py`.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ from collections.abc import Callable
 from typing import Any
 
 import grpc
+from google.protobuf.message_factory import GetMessageClass
 
 import quorepo
 from quorepo.rpc.client.codecs import signature_message
@@ -26,13 +28,14 @@ from quorepo.v1 import (
     repository_pb2,
     transfer_pb2,
 )
-from support.api_calls import Call, invoke
+from support.access_requests import FIELDS
+from support.api_calls import METHODS, Call, invoke
 from support.demo import Demo
 from support.membership import peer_address
 from support.operators import ADA
 from support.raw_http import ZERO, blob_entry, blob_id, commands, pack
 
-__all__ = ["CASES", "MEMBERS", "Case", "request_of"]
+__all__ = ["ACCESS", "CASES", "MEMBERS", "Case", "request_of"]
 
 ADA_MESSAGE = signature_message(ADA)
 OPERATION = operation_pb2
@@ -55,7 +58,7 @@ class Case:
 
 def request_of(name: str, client: quorepo.Client, path: str, demo: Demo) -> Call:
     """A call with a request id of its own."""
-    request = {**CASES, **MEMBERS}[name].make(client, path, demo)
+    request = {**CASES, **MEMBERS, **ACCESS}[name].make(client, path, demo)
     first = request[0].header if isinstance(request, tuple) else request
     made = new_request_uuid()
     if name == "RefService/BatchUpdateRefs":
@@ -289,7 +292,24 @@ def _made(answer: Any) -> Any:
     return answer.operation.state, answer.operation.path, answer.revision
 
 
+def _of_access(name: str) -> Case:
+    """A repeat has the same answer, except for the nodes that are behind at that moment."""
+    kind = GetMessageClass(METHODS[name].input_type)
+    return Case(
+        lambda _client, path, demo: kind(**FIELDS[name](demo, path)),
+        changes=0,
+        told=lambda answer: [
+            value
+            for field, value in answer.ListFields()
+            if field.name not in ("change", "nodes_behind")
+        ],
+    )
+
+
+ACCESS = {name: _of_access(name) for name in FIELDS}
 CASES = {
+    # All changes of access go through one `commit`. These would fail if they were applied twice.
+    **{name: ACCESS[name] for name in ("UserService/AddUser", "UserService/RemoveUser")},
     "OperationService/CommitFiles": Case(commit_files),
     "OperationService/Merge": Case(merge),
     "OperationService/Merge fast-forward": Case(fast_forward),

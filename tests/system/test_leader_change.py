@@ -28,7 +28,7 @@ from support.membership import (
     start_newcomer,
     wipe,
 )
-from support.once import CASES, MEMBERS, request_of
+from support.once import ACCESS, CASES, MEMBERS, request_of
 from support.operators import prepare
 from support.waiting import eventually
 
@@ -43,12 +43,15 @@ LEADER, SERVING, THIRD = "n1", "n3", "n2"
 RETRIED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN)
 # What changes something, or seems to, and takes no request id.
 WITHOUT_REQUEST_ID = {
+    "AccessService/MintToken": "a signed token is not stored",
     "ClusterService/CreateJoinToken": "each call makes a secret of its own; an unused one expires",
     "ClusterService/TransferLeader": "changes who leads, and nothing that is stored",
     "ClusterService/Verify": "joins the pass that runs",
     "ImportService/CancelOperation": "an operation that is over stays as it is",
 }
 READS = {
+    *(f"UserService/{name}" for name in ("GetUser", "ListUsers", "ListGroups")),
+    *(f"AccessService/{name}" for name in ("ListGrants", "CheckAccess", "ListIssuers")),
     *(f"ClusterService/{name}" for name in ("GetStatus", "ListNodes", "GetNode", "ListJoinTokens")),
     *("ClusterService/GetMembershipChange", "ClusterService/ListMembershipChanges"),
     *(f"ImportService/{name}Operation" for name in ("Get", "Wait")),
@@ -249,5 +252,5 @@ def test_every_method_that_changes_something_is_among_these() -> None:
     for name, method in METHODS.items():
         is_read = name in READS or "consistency" in method.input_type.fields_by_name
         expected = name not in WITHOUT_REQUEST_ID and not is_read
-        assert (name in CASES or name in MEMBERS) == expected, name
+        assert (name in CASES or name in MEMBERS or name in ACCESS) == expected, name
         assert not expected or takes_request_id(method), name

@@ -24,7 +24,7 @@ import pytest
 from support.api_calls import Call, everything_allowed, invoke
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
-from support.once import CASES, request_of
+from support.once import ACCESS, CASES, request_of
 from support.operators import ADA, prepare
 from support.raw_http import PUSH_TYPE, ZERO, blob_entry, blob_id, commands, pack
 from support.ssh import make_key, needs_openssh, with_key
@@ -35,7 +35,7 @@ from quorepo.rpc.access.refused_logins import LINES_MAX
 from quorepo.rpc.demo import demo_folder as layout
 from quorepo.rpc.grpc.call_record import CHANGES
 from quorepo.types import FileAction, RefUpdate
-from quorepo.v1 import cluster_pb2, import_pb2, ref_pb2, repository_pb2
+from quorepo.v1 import access_pb2, cluster_pb2, import_pb2, ref_pb2, repository_pb2
 
 pytestmark = pytest.mark.system
 
@@ -275,6 +275,8 @@ def test_a_push_over_ssh_has_one_line(cluster: Cluster, work: WorkTree) -> None:
 
 # What a line has of each method's good request, besides who asked, the path and the request id.
 DETAILS: dict[str, Line] = {
+    "UserService/AddUser": {"subject": ...},
+    "AccessService/SetGrant": {"subject": "@team"},
     "OperationService/Rebase": {"forced": True},
     "RefService/DeleteRefs": {"forced": True},
     "RepositoryService/RenameRepository": {"new_path": ...},
@@ -292,7 +294,7 @@ WITH_REFS = (
 )
 
 
-@pytest.mark.parametrize("name", CASES)
+@pytest.mark.parametrize("name", CASES | ACCESS)
 def test_a_call_that_changes_something_has_one_line(cluster: Cluster, name: str) -> None:
     path = f"grpc/{uuid.uuid4().hex[:8]}"
     prepare(cluster.client, path)
@@ -307,7 +309,7 @@ def test_a_call_that_changes_something_has_one_line(cluster: Cluster, name: str)
         line = cluster.record(lambda line: line["request"] == wanted)  # noqa: B023
         told = by("admin", "admin", "grpc", outcome="applied")
         told["action"] = CHANGES[f"/quorepo.v1.{call.method}"]
-        if name.startswith("ClusterService"):
+        if name.startswith("ClusterService") or (name in ACCESS and not hasattr(first, "path")):
             told["path"] = ""
         assert fields_of(line, told) == told
         assert line["path"].startswith(path if told.get("path") is None else "")
@@ -358,8 +360,16 @@ def test_calls_of_the_cluster_have_one_line(cluster: Cluster) -> None:
     assert sent not in logs
 
 
+def test_a_minted_token_has_one_line_without_the_token(cluster: Cluster) -> None:
+    path = f"minted/{uuid.uuid4().hex[:8]}"
+    prepare(cluster.client, path)
+    minted = cluster.call("AccessService/MintToken", access_pb2.MintTokenRequest(path=path))
+    line = cluster.record(lambda line: (line["action"], line["path"]) == ("MintToken", path))
+    assert minted.token not in json.dumps(line)
+
+
 def test_every_method_that_changes_something_is_tried_here() -> None:
-    tried = {name.partition(" ")[0] for name in CASES}
+    tried = {name.partition(" ")[0] for name in CASES | ACCESS} | {"AccessService/MintToken"}
     tried |= {f"ClusterService/{name}" for name in (
         "CreateJoinToken", "TransferLeader", "AddNode", "PromoteNode", "RemoveNode", "ReplaceNode",
         "CancelMembershipChange",

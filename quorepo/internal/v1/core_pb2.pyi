@@ -344,20 +344,95 @@ class CoreStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     THIS_NODE_ONLY_FIELD_NUMBER: _builtins.int
+    FILE_USER_FIELD_NUMBER: _builtins.int
     this_node_only: _builtins.bool
     """do not ask the other nodes for their own views"""
+    file_user: _builtins.str
+    """each node tells whether its file of users has this name"""
     def __init__(
         self,
         *,
         this_node_only: _builtins.bool = ...,
+        file_user: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["this_node_only", b"this_node_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_user", b"file_user", "this_node_only", b"this_node_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CoreStatusRequest: _TypeAlias = CoreStatusRequest  # noqa: Y015
+
+@_typing.final
+class CoreAccess(_message.Message):
+    """Which users a node lets in. Empty: its edge has not reported yet, or runs the version before."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    USERS_DIGEST_FIELD_NUMBER: _builtins.int
+    USERS_FILE_UNUSABLE_FIELD_NUMBER: _builtins.int
+    FILE_USERS_ONLY_FIELD_NUMBER: _builtins.int
+    HAS_FILE_USER_FIELD_NUMBER: _builtins.int
+    users_digest: _builtins.bytes
+    """of the meaning of the file in force; never shown to a client"""
+    users_file_unusable: _builtins.bool
+    file_users_only: _builtins.bool
+    has_file_user: _builtins.bool
+    """the answer to CoreStatusRequest.file_user"""
+    def __init__(
+        self,
+        *,
+        users_digest: _builtins.bytes = ...,
+        users_file_unusable: _builtins.bool = ...,
+        file_users_only: _builtins.bool = ...,
+        has_file_user: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_users_only", b"file_users_only", "has_file_user", b"has_file_user", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CoreAccess: _TypeAlias = CoreAccess  # noqa: Y015
+
+@_typing.final
+class ReportAccessRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACCESS_FIELD_NUMBER: _builtins.int
+    FILE_USERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def access(self) -> Global___CoreAccess: ...
+    @_builtins.property
+    def file_users(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        access: Global___CoreAccess | None = ...,
+        file_users: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "file_users", b"file_users"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportAccessRequest: _TypeAlias = ReportAccessRequest  # noqa: Y015
+
+@_typing.final
+class ReportAccessResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    def __init__(
+        self,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReportAccessResponse: _TypeAlias = ReportAccessResponse  # noqa: Y015
 
 @_typing.final
 class CoreReplicaStatus(_message.Message):
@@ -593,6 +668,7 @@ class CoreStatus(_message.Message):
     CLUSTER_LEVEL_FIELD_NUMBER: _builtins.int
     CONDITION_FIELD_NUMBER: _builtins.int
     SERVES_WITHOUT_MAJORITY_FIELD_NUMBER: _builtins.int
+    ACCESS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     replica_id: _builtins.str
     cluster_id: _builtins.str
@@ -626,6 +702,8 @@ class CoreStatus(_message.Message):
     def condition(self) -> Global___CoreCondition:
         """not set by the version before"""
 
+    @_builtins.property
+    def access(self) -> Global___CoreAccess: ...
     def __init__(
         self,
         *,
@@ -645,10 +723,11 @@ class CoreStatus(_message.Message):
         cluster_level: _builtins.int = ...,
         condition: Global___CoreCondition | None = ...,
         serves_without_majority: _builtins.bool = ...,
+        access: Global___CoreAccess | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "condition", b"condition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version", "views", b"views"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version", "views", b"views"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -670,6 +749,7 @@ class CoreNodeView(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     CONDITION_FIELD_NUMBER: _builtins.int
     SERVES_WITHOUT_MAJORITY_FIELD_NUMBER: _builtins.int
+    ACCESS_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     replica_id: _builtins.str
     phase: _builtins.str
@@ -684,6 +764,8 @@ class CoreNodeView(_message.Message):
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___CoreGroupStatus]: ...
     @_builtins.property
     def condition(self) -> Global___CoreCondition: ...
+    @_builtins.property
+    def access(self) -> Global___CoreAccess: ...
     def __init__(
         self,
         *,
@@ -699,10 +781,11 @@ class CoreNodeView(_message.Message):
         level: _builtins.int = ...,
         condition: Global___CoreCondition | None = ...,
         serves_without_majority: _builtins.bool = ...,
+        access: Global___CoreAccess | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "condition", b"condition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

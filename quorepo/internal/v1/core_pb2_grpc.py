@@ -59,6 +59,11 @@ class CoreStub:
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStatusRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStatus.FromString,
                 _registered_method=True)
+        self.ReportAccess = channel.unary_unary(
+                '/quorepo.internal.v1.Core/ReportAccess',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessResponse.FromString,
+                _registered_method=True)
         self.CreateJoinToken = channel.unary_unary(
                 '/quorepo.internal.v1.Core/CreateJoinToken',
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreJoinTokenRequest.SerializeToString,
@@ -120,6 +125,13 @@ class CoreServicer:
 
     def GetStatus(self, request, context):
         """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportAccess(self, request, context):
+        """Tells which users the edge lets in. The core shows it in its status until the next report.
+        """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
@@ -186,6 +198,11 @@ def add_CoreServicer_to_server(servicer, server):
                     servicer.GetStatus,
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStatusRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStatus.SerializeToString,
+            ),
+            'ReportAccess': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportAccess,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessResponse.SerializeToString,
             ),
             'CreateJoinToken': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateJoinToken,
@@ -348,6 +365,33 @@ class Core:
             '/quorepo.internal.v1.Core/GetStatus',
             quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStatusRequest.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStatus.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportAccess(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/ReportAccess',
+            quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -42,6 +42,8 @@ class CoreStub:
     ReplicatePack: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReplicatePackRequest, _core_pb2.ReplicatePackResponse]
     """Copies a pack from this node's quarantine to a majority of the group, the leader included."""
     GetStatus: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]
+    ReportAccess: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]
+    """Tells which users the edge lets in. The core shows it in its status until the next report."""
     CreateJoinToken: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreJoinTokenRequest, _core_pb2.CoreJoinTokenResponse]
     """Makes a token with which one node may join, and records it in the directory."""
     IdentifyNode: _grpc.UnaryUnaryMultiCallable[_core_pb2.IdentifyNodeRequest, _core_pb2.IdentifyNodeResponse]
@@ -67,6 +69,8 @@ class CoreAsyncStub(CoreStub):
     ReplicatePack: _aio.UnaryUnaryMultiCallable[_core_pb2.ReplicatePackRequest, _core_pb2.ReplicatePackResponse]  # type: ignore[assignment]
     """Copies a pack from this node's quarantine to a majority of the group, the leader included."""
     GetStatus: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]  # type: ignore[assignment]
+    ReportAccess: _aio.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]  # type: ignore[assignment]
+    """Tells which users the edge lets in. The core shows it in its status until the next report."""
     CreateJoinToken: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreJoinTokenRequest, _core_pb2.CoreJoinTokenResponse]  # type: ignore[assignment]
     """Makes a token with which one node may join, and records it in the directory."""
     IdentifyNode: _aio.UnaryUnaryMultiCallable[_core_pb2.IdentifyNodeRequest, _core_pb2.IdentifyNodeResponse]  # type: ignore[assignment]
@@ -119,6 +123,14 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         request: _core_pb2.CoreStatusRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.CoreStatus, _abc.Awaitable[_core_pb2.CoreStatus]]: ...
+
+    @_abc_1.abstractmethod
+    def ReportAccess(
+        self,
+        request: _core_pb2.ReportAccessRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_core_pb2.ReportAccessResponse, _abc.Awaitable[_core_pb2.ReportAccessResponse]]:
+        """Tells which users the edge lets in. The core shows it in its status until the next report."""
 
     @_abc_1.abstractmethod
     def CreateJoinToken(

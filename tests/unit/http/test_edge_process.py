@@ -63,6 +63,9 @@ class _Service(core_pb2_grpc.CoreServicer):
     async def ReplicatePack(self, request: core_pb2.ReplicatePackRequest, context: Any) -> Any:
         return core_pb2.ReplicatePackResponse(replicas=["n1"])
 
+    async def ReportAccess(self, request: Any, context: Any) -> Any:
+        return core_pb2.ReportAccessResponse()
+
     async def GetStatus(self, request: Any, context: Any) -> Any:
         return await self._core.status()
 

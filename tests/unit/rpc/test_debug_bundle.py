@@ -22,6 +22,7 @@ from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.rpc.cli import debug_bundle, status
 from quorepo.rpc.cli.debug_bundle import Scrubber
 from quorepo.rpc.cli.shared_options import Settings
+from quorepo.rpc.tokens import new_token
 
 KEY = (
     "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMBMGByqGSM49\nsecretsecretsecret\n"
@@ -50,6 +51,11 @@ SECRETS = [
 )
 def test_what_looks_like_a_secret_is_taken_out(text: str, left: str) -> None:
     assert Scrubber(["admin-secret-1", "short", ""]).clean(text) == left
+
+
+def test_tokens_and_bundle_urls_are_removed_and_metrics_stay() -> None:
+    text = f"{new_token()} eyJhbGci.eyJpc3Mi.c2-_ln ?signature={'a1' * 32} quorepo_access_ended"
+    assert Scrubber().clean(text) == "[removed] [removed] ?signature=[removed] quorepo_access_ended"
 
 
 @pytest.fixture
