@@ -66,6 +66,13 @@ FIELDS: dict[str, Callable[[Demo, str], dict[str, Any]]] = {
         "subject": _made(demo, path, "AccessService/SetGrant")["subject"],
         "path": path,
     },
+    "RuleService/SetRule": lambda _, path: {
+        "rule": {"path": path, "ref_pattern": "kept", "no_delete": True}
+    },
+    "RuleService/RemoveRule": lambda demo, path: {
+        "ref_pattern": _made(demo, path, "RuleService/SetRule")["rule"]["ref_pattern"],
+        "path": path,
+    },
     "AccessService/AddIssuer": lambda _, path: {
         "issuer": {
             "name": unique("issuer"),

@@ -276,6 +276,7 @@ def test_a_push_over_ssh_has_one_line(cluster: Cluster, work: WorkTree) -> None:
 # What a line has of each method's good request, besides who asked, the path and the request id.
 DETAILS: dict[str, Line] = {
     "UserService/AddUser": {"subject": ...},
+    "RuleService/SetRule": {"subject": "kept"},
     "AccessService/SetGrant": {"subject": "@team"},
     "OperationService/Rebase": {"forced": True},
     "RefService/DeleteRefs": {"forced": True},
