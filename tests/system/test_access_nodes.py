@@ -235,8 +235,8 @@ def test_an_absent_node_is_named_and_a_wiped_node_gets_users_by_snapshot(demo):
     wait_for_status(demo, "n3", revoked.token, 401)
 
 
-def test_health_and_removals_go_by_the_file_of_each_node(demo, tmp_path):
-    file = tmp_path / "tokens"
+def test_health_and_removals_go_by_the_file_of_each_node(demo):
+    file = demo.directory / "secrets/tokens-of-n2"
     shutil.copy(demo.directory / "secrets/tokens", file)
     digest = token_digest(demo.token).hex()
     same = file.read_text().replace(f'"{demo.token}"', f'{{role = "admin", sha256 = "{digest}"}}')
@@ -253,13 +253,14 @@ def test_health_and_removals_go_by_the_file_of_each_node(demo, tmp_path):
         assert "of n2" in told["users_file_unusable"]
         assert [git_status(demo, node, token) for node in ("n1", "n2")] == [401, 200]
 
-        def refused():  # a node that is too slow to answer is only named afterwards
-            with contextlib.suppress(pytest.fail.Exception):
-                with pytest.raises(grpc.RpcError, match="in on n2; nothing was changed") as caught:
-                    call_at(demo, "n1", "UserService/DisableUser", user=user.user)
-                return caught
+        def refusal():  # a call goes through if n2 is too slow to answer
+            try:
+                call_at(demo, "n1", "UserService/DisableUser", user=user.user)
+            except grpc.RpcError as error:
+                return str(error)
+            return ""
 
-        eventually(refused)
+        assert "in on n2; nothing was changed" in eventually(refusal)
     finally:
         file.write_text(same)
     wait_for_problems(demo, "n1")
