@@ -7,7 +7,7 @@ import http.client
 import re
 from pathlib import Path
 from typing import Any
-from urllib.parse import urlsplit
+from urllib.parse import urljoin, urlsplit
 
 from support.access import unique
 from support.api_calls import call_at
@@ -39,7 +39,7 @@ def git_status(demo: Demo, node: str, token: str, service: str = "git-upload-pac
 
 
 def bundle_url(demo: Demo, node: str, token: str) -> str:
-    """Relative to the repository. A node offers none while it is making the first key."""
+    """The URL of a bundle. A node offers none while it is making the first key."""
     body = packet(b"command=bundle-uri\n") + b"0000"
 
     def offered() -> list[bytes]:
@@ -58,8 +58,9 @@ def _ask(demo: Demo, node: str, target: str, token: str, body: bytes = b"") -> t
     headers = {"Content-Type": FETCH_TYPE, "Git-Protocol": "version=2"} if body else {}
     if token:
         headers["Authorization"] = f"Bearer {token}"
+    target = urljoin(f"/{PATH}/", target)
     address = urlsplit(demo.nodes[node].http).netloc
     with contextlib.closing(http.client.HTTPConnection(address, timeout=PATIENCE_S)) as connection:
-        connection.request("POST" if body else "GET", f"/{PATH}/{target}", body or None, headers)
+        connection.request("POST" if body else "GET", target, body or None, headers)
         answer = connection.getresponse()
         return answer.status, answer.read()
