@@ -112,6 +112,12 @@ class Stub(repository_pb2_grpc.RepositoryServiceServicer, cluster_pb2_grpc.Clust
             token="quorepo-join-1:secret", ca_fingerprint="00" * 32, peer_addresses=["n1:7423"]
         )
 
+    def GetMembershipChange(
+        self, request: cluster_pb2.GetMembershipChangeRequest, context: grpc.ServicerContext
+    ) -> cluster_pb2.MembershipChange:
+        self._admit(request, context)
+        return cluster_pb2.MembershipChange(change_id=request.change_id, ended_ms=1)
+
     def GetStatus(
         self, request: cluster_pb2.GetStatusRequest, context: grpc.ServicerContext
     ) -> cluster_pb2.GetStatusResponse:

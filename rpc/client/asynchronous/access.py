@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 
 from google.protobuf.message import Message
@@ -90,7 +91,8 @@ class Access:
         answer = await self._transport.unary(
             pb.CheckAccessResponse, "AccessService/CheckAccess", request
         )
-        return taken(AccessCheck, answer)
+        found = taken(AccessCheck, answer)
+        return found if answer.file_role else dataclasses.replace(found, file_role="")
 
     async def mint_token(
         self, path: str, *, write: bool = False, as_name: str = "", ttl_s: float | None = None

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Sequence
 
 from google.protobuf.message import Message
@@ -87,7 +88,8 @@ class Access:
         """The role of a subject on a path, and the grants that decide it."""
         request = pb.CheckAccessRequest(user=subject, path=path)
         answer = self._transport.unary(pb.CheckAccessResponse, "AccessService/CheckAccess", request)
-        return taken(AccessCheck, answer)
+        found = taken(AccessCheck, answer)
+        return found if answer.file_role else dataclasses.replace(found, file_role="")
 
     def mint_token(
         self, path: str, *, write: bool = False, as_name: str = "", ttl_s: float | None = None

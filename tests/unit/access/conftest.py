@@ -14,3 +14,8 @@ def api(tmp_path_factory):
 @pytest.fixture
 def team():
     return unique("team")
+
+
+@pytest.fixture
+def endpoint(api):
+    return str(api.under_test.edge.config.listen.grpc)

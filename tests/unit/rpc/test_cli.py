@@ -12,8 +12,10 @@ import pytest
 from support.cli import TOKEN, Run, Stub
 
 from quorepo.rpc.cli import main as cli_main
-from quorepo.rpc.cli.change_dialog import refuse_impossible
+from quorepo.rpc.cli.change_dialog import _wait, refuse_impossible
 from quorepo.rpc.cli.failures import Failure
+from quorepo.rpc.cli.node_connection import connected
+from quorepo.rpc.cli.shared_options import Settings
 from quorepo.storage.errors import (
     AlreadyExists,
     NotFound,
@@ -214,3 +216,15 @@ def test_an_interrupt_ends_with_130(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(SystemExit) as caught:
         cli_main.main()
     assert caught.value.code == 130
+
+
+def test_a_token_that_ends_during_a_change_of_members_does_not_deny_the_change(stub: Stub) -> None:
+    stub.error = Unauthenticated("the credential has expired")
+    change = cluster_pb2.MembershipChange(change_id="1" * 32, kind="add", node="n4")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("QUOREPO_TOKEN", TOKEN)
+        settings = Settings((stub.address,), None, None, "table", 60.0)
+        with connected(settings) as client, pytest.raises(Failure) as caught:
+            _wait(settings, client, change)
+    assert caught.value.exit_code == 4
+    assert "has expired; the change of n4 was recorded and goes on" in caught.value.message
