@@ -27,7 +27,7 @@ _NUMBER = r"[0-9]{1,12}(?:\.[0-9]+)?"
 _PART = rf"({_NUMBER}) *([A-Za-z]+) *"
 
 
-class Duration(click.ParamType):
+class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
     """An option whose value is a number of seconds above 0."""
 
     name = "time"

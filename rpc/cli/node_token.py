@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-import math
 import os
+import re
 import uuid
 from pathlib import Path
 from typing import Any
 
 import click
 
-from quorepo.rpc.cli.durations import Duration
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.groups import CommandGroup
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["token"]
+
+_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 @click.group("token", cls=CommandGroup, invoke_without_command=True)
@@ -27,7 +28,6 @@ __all__ = ["token"]
 )
 @click.option(
     "--ttl",
-    type=Duration(),
     default="1h",
     show_default=True,
     metavar="TIME",
@@ -42,7 +42,7 @@ __all__ = ["token"]
 @common_options
 @click.pass_context
 def token(
-    context: click.Context, /, node: str, ttl: float, path: Path | None, settings: Settings
+    context: click.Context, /, node: str, ttl: str, path: Path | None, settings: Settings
 ) -> None:
     """Creates a token that lets one node join once. Subcommands list and revoke tokens.
 
@@ -60,13 +60,12 @@ def token(
         _make(node, ttl, path, settings)
 
 
-def _make(node: str, ttl: float, path: Path | None, settings: Settings) -> None:
+def _make(node: str, ttl: str, path: Path | None, settings: Settings) -> None:
     from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit, note
     from quorepo.v1 import cluster_pb2
 
-    lifetime_s = min(math.ceil(ttl), 2**32 - 1)  # what the field holds; the node has the limit
-    request = cluster_pb2.CreateJoinTokenRequest(node=node, lifetime_s=lifetime_s)
+    request = cluster_pb2.CreateJoinTokenRequest(node=node, lifetime_s=_seconds(ttl))
     if path is not None and path.exists():
         raise Failure(
             f"{str(path)!r} exists; nothing was tried",
@@ -166,6 +165,17 @@ def revoke(settings: Settings, token_id: str, request_id: uuid.UUID | None) -> N
     emit_done(
         _document(answer.token), settings.output, f"revoked {answer.token.id}: it lets nobody in"
     )
+
+
+def _seconds(text: str) -> int:
+    found = re.fullmatch(r"([1-9][0-9]{0,6})([smhd])", text)
+    if found is None:
+        raise Failure(
+            f"{text!r} is no time; nothing was tried",
+            next_step="write it as in 30m, 4h or 7d",
+            exit_code=EXIT_USAGE,
+        )
+    return int(found[1]) * _UNITS[found[2]]
 
 
 def _write_private(path: Path, token: str) -> None:

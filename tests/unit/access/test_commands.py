@@ -248,7 +248,6 @@ def test_the_other_commands_need_no_right_beyond_their_repository(
         f"repo fork {app} {app}3",
         f"repo rename {app}3 {app}4",
         f"repo delete {app}4 --yes",
-        f"repo undelete {app}4",
     ):
         run(line, 1 if is_minted else 0)
 

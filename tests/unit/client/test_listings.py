@@ -63,6 +63,7 @@ def test_no_listing_is_missing_here(client: quorepo.Client) -> None:
         for name, method in inspect.getmembers(service, inspect.ismethod)
         if "page_size" in inspect.signature(method).parameters
     }
+    paged -= {"access.list", "users.list", "users.groups"}  # in test_client_access.py
     assert paged == {*LISTINGS, "imports.pages"}  # that is in test_client_imports.py
 
 
