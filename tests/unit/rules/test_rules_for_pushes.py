@@ -174,9 +174,11 @@ def test_a_push_to_a_free_path_meets_a_strangers_repository(
     assert refs_of(api.under_test.url(f"{team}new")) == {}
 
 
-def test_a_push_that_a_prune_overtakes_is_judged_again(admin, app, work, push, after_job):
+def test_a_push_that_a_prune_overtakes_is_judged_again(api, admin, app, work, push, after_job):
     def prune():
         admin.refs.delete(app, ["refs/heads/other"])
+        api.under_test.core.ahead_ms += 1
+        admin.refs.delete(app, ["refs/tags/v1"])  # log time must pass the first deletion
         assert admin.repositories.prune(app, grace_s=0).objects_dropped
 
     admin.rules.set(app, "main", no_force=True)
