@@ -17,7 +17,7 @@ from typing import Any, TypeVar
 from quorepo.rpc.access.guard import Guard
 from quorepo.rpc.access.refused_logins import RefusedLogins
 from quorepo.rpc.access.users_file import FileUsers
-from quorepo.rpc.access.visits import current_visit
+from quorepo.rpc.access.visits import current_visit, user_served
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.core.core_client import Core
@@ -36,6 +36,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 from quorepo.storage.logs import Work, current_work, fields, work_for
 from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.workers.shares import Shares
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["EdgeContext", "Slots", "TakesNothing"]
@@ -63,8 +64,7 @@ class Slots:
 
     def __init__(self, kind: str, count_max: int) -> None:
         self._kind = kind
-        self._count_max = count_max
-        self._count = 0
+        self._shares = Shares(count_max)
         self.closed = False  # set when this process is about to stop
         self.drained = False  # an operator wants no more of them here
         self.problem = ""  # why this node can take none, for people; empty: it can
@@ -86,19 +86,19 @@ class Slots:
 
     @contextlib.contextmanager
     def take(self) -> Iterator[None]:
-        """Holds one slot. Raises Unavailable when none is free."""
+        """Holds one slot. Raises Unavailable when none is free for the current user."""
         self.check_open()
-        if self._count >= self._count_max:
+        user = user_served()
+        if not self._shares.take(user):
             raise Unavailable(
-                f"this node is busy: it serves {self._count} {self._kind} already "
+                f"this node is busy: it serves {self._shares.taken} {self._kind} already "
                 "(workers.queue_max)",
                 next_step="try again later, or try another node",
             )
-        self._count += 1
         try:
             yield
         finally:
-            self._count -= 1
+            self._shares.give_back(user)
 
 
 @dataclasses.dataclass(slots=True)

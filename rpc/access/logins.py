@@ -209,6 +209,7 @@ class Logins:
         identity = dataclasses.replace(
             maker,
             user=claims.sub,
+            minted_by=maker.user,
             limits=(*maker.limits, *(reach.limit() for reach in claims.reach)),
             expires_ms=claims.exp * 1000,
             is_replicated=True,

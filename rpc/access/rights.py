@@ -108,6 +108,7 @@ class Identity:
     expires_ms: int = 0  # 0: never
     is_replicated: bool = False  # the directory vouches for the caller, not this node's file
     proof: Proof | None = dataclasses.field(default=None, repr=False, compare=False)
+    minted_by: str = ""  # of a token that the cluster signed: the user that began the chain
 
 
 ANONYMOUS = Identity("", "none", limits=(Limit(frozenset({"read"}), frozenset({"/"})),))

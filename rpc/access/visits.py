@@ -12,7 +12,7 @@ import contextvars
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self
 
-from quorepo.rpc.access.rights import Action, Identity, Place
+from quorepo.rpc.access.rights import ANYONE, Action, Identity, Place
 from quorepo.storage.errors import QuorepoError
 
 if TYPE_CHECKING:
@@ -29,9 +29,9 @@ def current_visit() -> Visit | None:
 
 
 def user_served() -> str:
-    """The actor of the current visit; empty if there is none."""
+    """The user whose share of the node the running task uses; empty for the node's own work."""
     visit = _current.get()
-    return "" if visit is None else visit.identity.user
+    return "" if visit is None else visit.identity.minted_by or visit.identity.user or ANYONE
 
 
 def opened(path: str, repository_id: str) -> None:

@@ -76,7 +76,7 @@ class ApiSection(Section):
         500,
         ge=1,
         description="Most commits, merges and the like that wait on one node for their turn to "
-        "change one branch.",
+        "change one branch, plus a quarter for users that have few.",
     )
     branch_turn_s: float = Field(
         10.0,
@@ -87,11 +87,15 @@ class ApiSection(Section):
     calls_max: int = Field(
         1000,
         ge=1,
-        description="Most calls that one node serves at a time. gRPC itself refuses the others: "
-        "RESOURCE_EXHAUSTED without details.",
+        description="Most calls that one node serves at a time, plus a quarter for users that "
+        "have few. The others get RESOURCE_EXHAUSTED without details.",
     )
     watchers_max: int = Field(
-        64, ge=1, le=500, description="Most calls of Watch that one node serves at a time."
+        64,
+        ge=1,
+        le=500,
+        description="Most calls of Watch that one node serves at a time, plus a quarter for users "
+        "that have few.",
     )
     watch_heartbeat_s: float = Field(
         10.0, gt=0, description="Seconds without an event after which Watch reports its progress."

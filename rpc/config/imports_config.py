@@ -32,7 +32,11 @@ class ImportsSection(Section):
         None, description="CA certificates (PEM) of sources, instead of this machine's."
     )
     concurrent_max: int = Field(
-        2, ge=1, le=64, description="Most imports that this node runs at a time."
+        2,
+        ge=1,
+        le=64,
+        description="Most imports that this node runs at a time, plus a quarter (at least one) "
+        "for users that have few.",
     )
     bytes_max: int = Field(
         2 * GIB, ge=1, description="Most bytes that one import receives, refs included."

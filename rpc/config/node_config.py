@@ -124,7 +124,11 @@ class WorkersSection(Section):
         "occupies all of them. History queries that would wait long may start two more.",
     )
     queue_max: int = Field(
-        64, ge=1, le=65536, description="Jobs waiting for a worker before new ones are refused."
+        64,
+        ge=1,
+        le=65536,
+        description="Jobs waiting for a worker before new ones are refused. Also the most pushes, "
+        "and fetches, at a time, plus a quarter for users that have few.",
     )
 
 

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
+import contextlib
 import hashlib
 from collections.abc import AsyncIterator
 from typing import Any
 
+from quorepo.rpc.access.visits import user_served
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import PageKey, open_view, page_size, revision_message
 from quorepo.rpc.grpc.error_status import Context
@@ -27,6 +28,7 @@ from quorepo.storage.history import questions
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.questions import Page
 from quorepo.storage.packs.pack_set import BLOB
+from quorepo.storage.workers.shares import Places
 from quorepo.v1 import blob_pb2, blob_pb2_grpc
 
 __all__ = ["BlobService"]
@@ -48,7 +50,13 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
         self._edge = edge
         self._history = history
-        self._large = asyncio.Semaphore(_LARGE_STREAMS_MAX)
+        self._large = Places(
+            _LARGE_STREAMS_MAX,
+            2 * edge.config.api.calls_max,
+            "large blobs wait",
+            extra=2,
+            patience_s=5,
+        )
 
     async def GetBlob(
         self, request: blob_pb2.GetBlobRequest, context: Context
@@ -192,8 +200,8 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         return await self._history.ask(view, questions.Blobs, prepare, finish, timeout_s)
 
     async def _chunks(self, view: RepositoryView, oid: bytes, size: int) -> AsyncIterator[bytes]:
-        large = self._large if size > _LARGE_BYTES else asyncio.Semaphore(1)
-        async with large:
+        is_large = size > _LARGE_BYTES
+        async with self._large.place(user_served()) if is_large else contextlib.nullcontext():
             content = await self._edge.reads.in_thread(lambda: objects.read_blob(view, oid))
             for start in range(0, size, _CHUNK_BYTES):
                 yield content[start : start + _CHUNK_BYTES]

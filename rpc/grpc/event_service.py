@@ -17,6 +17,7 @@ from collections.abc import AsyncIterator
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.rpc.access.visible_refs import hidden_from
+from quorepo.rpc.access.visits import user_served
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import time_left_s, timestamp
@@ -27,6 +28,7 @@ from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, READ_INDEX_T
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
+from quorepo.storage.workers.shares import has_room
 from quorepo.v1 import common_pb2, event_pb2, event_pb2_grpc
 
 __all__ = ["CursorOutOfRange", "EventService"]
@@ -82,7 +84,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         """Until the client leaves, or the node stops."""
         await self._edge.guard.authorize("read", request.repository or None)
         at_most = self._edge.config.api.watchers_max
-        if self._feed.watchers >= at_most:
+        if not has_room(at_most, self._feed.watchers, self._feed.users.count(user_served())):
             raise LimitExceeded(
                 f"this node serves {at_most} watchers already (api.watchers_max)",
                 limit="api.watchers_max",
@@ -91,7 +93,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         watch = fields(user=caller().user, path=request.repository, resumed=bool(request.cursor))
         log.info("watch begins", extra=watch)
         sent = 0
-        with self._feed.watching() as key:
+        with self._feed.watching(user_served()) as key:
             try:
                 await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
                 async for response in self._watch(request, key):

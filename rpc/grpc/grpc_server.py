@@ -73,6 +73,7 @@ _READY_POLL_INTERVAL_S = 0.5
 # For pushes and fetches to end before the server closes: as long as HTTP's get
 # (http/http_server.py).
 _TRANSFER_GRACE_S = 10.0
+_UNJUDGED_CALLS = 16
 _BIND_WAIT_S = 5.0
 _BIND_POLL_INTERVAL_S = 0.1
 
@@ -107,7 +108,9 @@ class GrpcServer:
         self._watcher: asyncio.Task[None] | None = None
         self._server = grpc.aio.server(
             options=_OPTIONS,
-            maximum_concurrent_rpcs=edge.config.api.calls_max,
+            # `Methods` shares api.calls_max between users. This bounds the calls that it has not
+            # judged yet, or is refusing.
+            maximum_concurrent_rpcs=2 * edge.config.api.calls_max + _UNJUDGED_CALLS,
         )
         self._add_services(history)
 

@@ -19,7 +19,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from quorepo.rpc.access.rights import Identity
-from quorepo.rpc.access.visits import Visit, current_visit
+from quorepo.rpc.access.visits import Visit, current_visit, user_served
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.call_record import CHANGES, WRITING_METHODS, address_of, answered, describe
@@ -33,6 +33,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.logs import work_for
+from quorepo.storage.workers.shares import Shares
 
 __all__ = ["WRITING_METHODS", "Methods", "caller", "end_after_answer"]
 
@@ -69,6 +70,7 @@ class Methods(grpc.GenericRpcHandler):
     def __init__(self, edge: EdgeContext) -> None:
         self._edge = edge
         self._handlers: dict[str, Any] = {}
+        self._calls = _Calls(edge.config.api.calls_max)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         """What a call is handled by."""
@@ -113,7 +115,7 @@ class Methods(grpc.GenericRpcHandler):
         async def call(request: Any, context: Context) -> Any:
             change = self._begin(action, request, context)
             try:
-                with await self._admit(context, writes, change):
+                with await self._admit(context, writes, change), self._calls:
                     response = await behaviour(received(request, change), context)
                 if change is not None:
                     answered(change, response)
@@ -136,7 +138,7 @@ class Methods(grpc.GenericRpcHandler):
         async def call(request: Any, context: Context) -> None:
             change = self._begin(action, request, context)
             try:
-                with await self._admit(context, writes, change):
+                with await self._admit(context, writes, change), self._calls:
                     answers = behaviour(received(request, change), context)
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
@@ -198,7 +200,24 @@ class Methods(grpc.GenericRpcHandler):
         if change is not None:
             change.failed(error)
         self._edge.metrics.errors.labels(error.reason).inc()
+        if isinstance(error, _TooManyCalls):  # as gRPC's own refusal, which clients try again
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, error.message)
         await abort(context, error, self._edge.config)
+
+
+class _TooManyCalls(Unavailable):
+    """The caller has used up its share of api.calls_max."""
+
+
+class _Calls(Shares):
+    """As a context manager inside a visit, it holds the place of one call."""
+
+    def __enter__(self) -> None:
+        if not self.take(user_served()):
+            raise _TooManyCalls(f"this node is busy: it serves {self.taken} calls (api.calls_max)")
+
+    def __exit__(self, *_exception: object) -> None:
+        self.give_back(user_served())
 
 
 class _Undecodable:

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.access.visits import user_served
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.imports.fetching import Source, fetch
 from quorepo.rpc.reads.reads import GROUP_STORAGE
@@ -32,6 +33,7 @@ from quorepo.storage.errors import (
     QuorepoError,
     Unavailable,
 )
+from quorepo.storage.workers.shares import has_room
 
 __all__ = ["Imports", "Operation"]
 
@@ -56,6 +58,7 @@ class Operation:
     end_ms: int = 0
     ended_at: float = 0.0  # monotonic
     proposed: bool = False
+    share_of: str = dataclasses.field(default_factory=user_served)
     task: asyncio.Task[None] | None = None
 
     @property
@@ -109,10 +112,11 @@ class Imports:
             self._done(operation, made)
         else:
             self._new.check_room()
-            running = sum(not o.over for o in self._operations.values())
-            if running >= self._config.concurrent_max:
+            running = [o.share_of for o in self._operations.values() if not o.over]
+            own = running.count(operation.share_of)
+            if not has_room(self._config.concurrent_max, len(running), own):
                 raise Unavailable(
-                    f"this node runs {running} imports already (imports.concurrent_max)",
+                    f"this node runs {len(running)} imports already (imports.concurrent_max)",
                     next_step="try again later, or another node",
                 )
             work = self._run(operation, source, origin)

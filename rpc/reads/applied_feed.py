@@ -28,6 +28,7 @@ class AppliedFeed:
         self._changed = asyncio.Event()
         self._sent: dict[object, int] = {}  # log index that each watcher has been told up to
         self._task: asyncio.Task[None] | None = None
+        self.users: list[str] = []  # of each watcher
 
     @property
     def watchers(self) -> int:
@@ -39,9 +40,10 @@ class AppliedFeed:
         return max((self._applied - sent for sent in self._sent.values()), default=0)
 
     @contextlib.contextmanager
-    def watching(self) -> Iterator[object]:
+    def watching(self, user: str) -> Iterator[object]:
         """One watcher, by its key for the other calls; the last one that leaves ends the task."""
         key = object()
+        self.users.append(user)
         self._sent[key] = self._applied
         if self._task is None:
             self._task = asyncio.create_task(self._follow(), name="applied feed")
@@ -49,6 +51,7 @@ class AppliedFeed:
             yield key
         finally:
             del self._sent[key]
+            self.users.remove(user)
             if not self._sent:
                 self._task.cancel()
                 self._task = None

@@ -9,12 +9,13 @@ same time, it only costs one of them another attempt.
 from __future__ import annotations
 
 import asyncio
-import collections
 import contextlib
 import math
 from collections.abc import AsyncIterator, Hashable
 
+from quorepo.rpc.access.visits import user_served
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.workers.shares import has_room
 
 __all__ = ["Turns"]
 
@@ -24,15 +25,15 @@ class _Line:
 
     def __init__(self) -> None:
         self.holder: asyncio.Future[None] | None = None
-        self.waiting: collections.deque[asyncio.Future[None]] = collections.deque()
+        self.waiting: dict[asyncio.Future[None], str] = {}  # with their users, the next first
 
 
 class Turns:
     """One line for each thing; lives in one event loop."""
 
     def __init__(self, turn_s: float, waiting_max: int) -> None:
-        """After `turn_s` whoever has a turn no longer keeps others waiting. At most `waiting_max`
-        stand in one line."""
+        """After `turn_s` whoever has a turn no longer keeps others waiting. `waiting_max` stand in
+        one line, and a reserve for other users."""
         self._turn_s = turn_s
         self._waiting_max = waiting_max
         self._lines: dict[Hashable, _Line] = {}
@@ -43,7 +44,7 @@ class Turns:
 
     @contextlib.asynccontextmanager
     async def turn(self, thing: Hashable, timeout_s: float = math.inf) -> AsyncIterator[None]:
-        """In order of arrival. Whoever is cancelled gives up the place or the turn.
+        """Users take turns, each in order of arrival. A cancelled writer gives up its place.
 
         Raises:
             Unavailable: too many wait already, or no turn came within `timeout_s`.
@@ -51,26 +52,28 @@ class Turns:
         line = self._lines.setdefault(thing, _Line())
         loop = asyncio.get_running_loop()
         place: asyncio.Future[None] = loop.create_future()
+        user = user_served()
+        own = list(line.waiting.values()).count(user)
         if line.holder is None:
             line.holder = place
-        elif len(line.waiting) >= self._waiting_max:
+        elif not has_room(self._waiting_max, len(line.waiting), own):
             raise Unavailable(
                 f"{len(line.waiting)} others wait for their turn to change this branch already "
                 "(api.branch_writers_max); nothing was changed",
                 next_step="try again in a few seconds",
             )
         else:
-            line.waiting.append(place)
+            line.waiting[place] = user
         try:
             if line.holder is not place:
                 await self._wait(line, place, timeout_s)
-            timer = loop.call_later(self._turn_s, self._end, thing, line, place)
+            timer = loop.call_later(self._turn_s, self._end, thing, line, place, user)
             try:
                 yield
             finally:
                 timer.cancel()
         finally:
-            self._end(thing, line, place)
+            self._end(thing, line, place, user)
 
     async def _wait(self, line: _Line, place: asyncio.Future[None], timeout_s: float) -> None:
         before = len(line.waiting)
@@ -84,15 +87,17 @@ class Turns:
                 next_step="try again with the same request id, and more time",
             ) from None
 
-    def _end(self, thing: Hashable, line: _Line, place: asyncio.Future[None]) -> None:
+    def _end(self, thing: Hashable, line: _Line, place: asyncio.Future[None], user: str) -> None:
         """The next one's turn, if it was this one's."""
         if line.holder is not place:
-            with contextlib.suppress(ValueError):
-                line.waiting.remove(place)
+            line.waiting.pop(place, None)
             return
         line.holder = None
+        if len(set(line.waiting.values())) > 1:  # this user's writers go behind all others
+            line.waiting = dict(sorted(line.waiting.items(), key=lambda item: item[1] == user))
         while line.waiting and line.holder is None:
-            following = line.waiting.popleft()
+            following = next(iter(line.waiting))
+            del line.waiting[following]
             if not following.done():  # else its client has just left
                 line.holder = following
                 following.set_result(None)

@@ -1,6 +1,7 @@
 """Shares places among callers, so that a busy caller leaves some for the others.
 
-The waiting caller that holds the fewest places is next. Must not know what a place is.
+The waiting caller that holds the fewest places is next, and callers that hold equally many take
+turns. Must not know what a place is.
 """
 
 from __future__ import annotations
@@ -14,11 +15,45 @@ from typing import Final, Generic, TypeVar
 
 from quorepo.storage.errors import Unavailable
 
-__all__ = ["Line", "Places", "Waiter"]
+__all__ = ["Line", "Places", "Shares", "Waiter", "has_room"]
 
 _FOR_OTHERS: Final = 4  # one place in a line of so many is left to others
 
 _Place = TypeVar("_Place")
+
+
+def has_room(count_max: int, taken: int, own: int) -> bool:
+    """Whether a caller that holds `own` of the `taken` places gets another.
+
+    Any caller may fill `count_max`. A reserve of a quarter lies above that, and a caller gets a
+    place there only while it holds fewer than remain free. So a second flood leaves half of the
+    reserve (Choudhury and Hahne, "Dynamic queue length thresholds", 1998).
+    """
+    return taken < count_max or own < count_max + max(1, count_max // _FOR_OTHERS) - taken
+
+
+class Shares:
+    """Places without a queue, given by `has_room`."""
+
+    def __init__(self, count_max: int) -> None:
+        self._count_max = count_max
+        self._held: dict[str, int] = {}
+        self.taken = 0
+
+    def take(self, caller: str) -> bool:
+        """Returns whether the caller got a place."""
+        own = self._held.get(caller, 0)
+        if not has_room(self._count_max, self.taken, own):
+            return False
+        self._held[caller] = own + 1
+        self.taken += 1
+        return True
+
+    def give_back(self, caller: str) -> None:
+        """Frees a place that `take` gave."""
+        self.taken -= 1
+        if own := self._held.pop(caller) - 1:
+            self._held[caller] = own
 
 
 @dataclasses.dataclass(slots=True, eq=False)
@@ -87,7 +122,8 @@ class Line(Generic[_Place]):
         self._held[waiter.caller] += 1
 
     def ended(self, caller: str) -> None:
-        """A place that `next` gave is free again."""
+        """A place that `next` gave is free again. The caller's waiters go behind all others."""
+        self.waiting.sort(key=lambda waiter: waiter.caller == caller)
         self._held[caller] -= 1
         if not self._held[caller]:
             del self._held[caller]

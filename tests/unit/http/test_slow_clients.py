@@ -164,7 +164,7 @@ def test_a_push_that_arrives_too_slowly_gives_its_place_to_others(
                 while not ended.wait(0.05):
                     connection.sendall(b"x")
 
-            eventually(lambda: server.edge.push_slots._count, what="it has the only place")
+            eventually(lambda: server.edge.push_slots._shares.taken, what="it has the only place")
             thread = threading.Thread(target=trickle)
             thread.start()
             try:

@@ -32,7 +32,7 @@ class State:
 async def test_one_read_wakes_all_who_wait() -> None:
     state = State()
     feed = state.feed()
-    with feed.watching() as one, feed.watching() as other:
+    with feed.watching("ada") as one, feed.watching("ada") as other:
         await feed.wait(4, 60)
         waiting = [asyncio.create_task(feed.wait(5, 60)) for _ in range(20)]
         feed.told(one, 5)
@@ -52,7 +52,7 @@ async def test_one_read_wakes_all_who_wait() -> None:
 async def test_a_wait_ends_with_its_time_and_when_the_node_stops() -> None:
     state = State()
     feed = state.feed()
-    with feed.watching():
+    with feed.watching("ada"):
         await feed.wait(5, 0.001)
         waiting = asyncio.create_task(feed.wait(5, 60))
         state.stopping = True
@@ -62,7 +62,7 @@ async def test_a_wait_ends_with_its_time_and_when_the_node_stops() -> None:
 async def test_a_state_that_cannot_be_read_is_told_and_forgotten() -> None:
     state = State()
     feed = state.feed()
-    with feed.watching():
+    with feed.watching("ada"):
         await feed.wait(4, 60)
         state.broken = True
         with pytest.raises(Unavailable):

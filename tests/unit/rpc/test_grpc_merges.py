@@ -13,6 +13,8 @@ import pytest
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, serving_api
 
+from quorepo.rpc.access.rights import Identity
+from quorepo.rpc.access.visits import Visit
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 from quorepo.v1 import commit_pb2, common_pb2, errors_pb2, operation_pb2, repository_pb2
 
@@ -182,9 +184,14 @@ def test_a_check_needs_no_place_among_the_pushes(api: Api, path: str, work: Work
     diverge(work, 9)
     publish(api, work, path)
     edge = api.under_test.edge
+
+    async def fill(stack: contextlib.ExitStack) -> None:
+        with Visit(edge.guard, Identity("admin")):
+            for _ in range(edge.config.workers.queue_max):
+                stack.enter_context(edge.push_slots.take())
+
     with contextlib.ExitStack() as stack:
-        for _ in range(edge.config.workers.queue_max):
-            stack.enter_context(edge.push_slots.take())
+        api.under_test.do(fill(stack))
         assert api.refused(api.operations.Merge, merge(path)).code == "UNAVAILABLE"
         check = PB.MergeCheckRequest(repository=path, target=b"one", source=b"two")
         assert api.call(api.operations.MergeCheck, check).clean

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.workers.shares import Places
+from quorepo.storage.workers.shares import Places, Shares
 
 
 class Asker:
@@ -88,3 +88,26 @@ async def test_the_line_has_room_for_others_too() -> None:
     for asker in waiting:
         asker.end.set()
     await asyncio.gather(*(asker.task for asker in waiting))
+
+
+async def test_callers_take_turns_at_a_single_place() -> None:
+    places, served = Places(1, 100, "jobs wait", extra=0, patience_s=1000), []
+
+    async def ask(caller: str) -> None:
+        async with places.place(caller):
+            served.append(caller)
+            await asyncio.sleep(0)
+
+    await asyncio.gather(*map(ask, "aaaabbc"))
+    assert "".join(served) == "abcabaa"
+
+
+@pytest.mark.parametrize(
+    ("count", "expected"), [(64, [64, 8, 4, 2, 1, 1, 0]), (2, [2, 1, 0]), (1, [1, 1, 0])]
+)
+def test_a_lone_caller_gets_all_and_each_flood_leaves_some(count, expected) -> None:
+    shares = Shares(count)
+    got = [sum(shares.take(str(caller)) for _ in range(100)) for caller in range(len(expected))]
+    assert got == expected
+    shares.give_back("0")
+    assert shares.take("newcomer")

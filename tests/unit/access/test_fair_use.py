@@ -1,0 +1,113 @@
+"""A user that floods a node gets every configured place, and other users still get in."""
+
+import asyncio
+import contextlib
+import socket
+import time
+
+import grpc
+import jwt
+import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from support.access import add_user, create, mint, outcome, reading
+from support.grpc_api import Refused, serving_api
+from support.waiting import eventually
+
+from quorepo.rpc.access.rights import ANONYMOUS, Identity
+from quorepo.rpc.access.visits import Visit, user_served
+from quorepo.rpc.writes.turns import Turns
+from quorepo.storage.errors import Unavailable
+from quorepo.v1 import access_pb2, event_pb2, import_pb2
+
+
+def as_user(api, token, function):
+    async def run():
+        guard = api.under_test.edge.guard
+        with Visit(guard, await guard.logins.by_header(f"Bearer {token}") if token else ANONYMOUS):
+            return function()
+
+    return api.under_test.do(run())
+
+
+def test_a_share_belongs_to_the_maker_of_a_token_or_to_the_sub_of_an_issuer(api, team):
+    path, key = f"{team}/", Ed25519PrivateKey.generate()
+    pem = key.public_key().public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo).decode()
+    issuer = access_pb2.Issuer(name=team, public_keys=[pem], below=[path], audience="us")
+    api.call(api.access.AddIssuer, access_pb2.AddIssuerRequest(issuer=issuer))
+    claims = {"iss": team, "aud": "us", "exp": int(time.time()) + 3600}
+    claims |= {"repositories": [path], "operations": ["read"]}
+    tokens = {f"{team}:{sub}": jwt.encode({**claims, "sub": sub}, key, "EdDSA") for sub in "ab"}
+    user = add_user(api, "read")
+    for name, token in {**tokens, user.user: user.token}.items():
+        child = mint(api, path, token, as_name="child")
+        for each in (token, child, mint(api, path, child, as_name="grandchild")):
+            assert as_user(api, each, user_served) == name
+    assert as_user(api, "", user_served) == "@anyone"
+
+
+def test_another_user_pushes_while_a_flood_holds_all_slots(api, team, work):
+    flood, other, edge = add_user(api, "write"), add_user(api, "write"), api.under_test.edge
+    work.commit("first")
+    with contextlib.ExitStack() as stack:
+        for _ in range(edge.config.workers.queue_max):
+            as_user(api, flood.token, lambda: stack.enter_context(edge.push_slots.take()))
+        disguised = mint(api, f"{team}/", flood.token, write=True, as_name="other")
+        refused = work.git("push", api.under_test.url(f"{team}/a", disguised), "main", check=False)
+        assert "this node is busy" in refused.stderr
+        work.git("push", api.under_test.url(f"{team}/b", other.token), "main")
+
+
+def test_users_take_turns_at_a_branch_even_when_its_line_is_full(api):
+    turns, served = Turns(1000, 3), []
+
+    async def write(user):
+        with Visit(api.under_test.edge.guard, Identity(user)):
+            async with turns.turn("main"):
+                served.append(user)
+                await asyncio.sleep(0)
+
+    async def write_all():
+        return await asyncio.gather(*map(write, "aaaaab"), return_exceptions=True)
+
+    assert isinstance(api.under_test.do(write_all())[4], Unavailable)
+    assert "".join(served) == "abaaa"
+
+
+@pytest.mark.parametrize("limit", ["calls_max", "watchers_max"])
+def test_another_user_is_served_while_a_flood_holds_all_calls(tmp_path, limit):
+    with serving_api(tmp_path / "data", api={limit: 3}) as api:
+        flood, other = add_user(api, "read"), add_user(api, "read")
+        create(api, "app")
+
+        def watch(user):
+            metadata = (("authorization", f"Bearer {user.token}"),)
+            call = api.events.Watch(event_pb2.WatchRequest(), timeout=60, metadata=metadata)
+            next(call)
+            return call
+
+        calls = [watch(flood) for _ in range(3)]
+        with pytest.raises(grpc.RpcError) as caught:
+            watch(flood)
+        refused = Refused(caught.value)
+        assert (refused.code, limit in refused.text) == ("RESOURCE_EXHAUSTED", True)
+        assert bool(refused.status.details) == (limit == "watchers_max")
+        for call in [*calls, watch(other)]:
+            call.cancel()
+        eventually(lambda: reading(api, "app", flood.token) == "OK")
+
+
+def test_another_user_imports_while_a_flood_runs_all_imports(tmp_path):
+    imports = {"concurrent_max": 1, "allow_http": True, "allow_private": True}
+    with (
+        socket.create_server(("127.0.0.1", 0)) as silent,
+        serving_api(tmp_path / "data", imports=imports) as api,
+    ):
+        flood, other = add_user(api, "admin"), add_user(api, "admin")
+        url = f"http://127.0.0.1:{silent.getsockname()[1]}/app.git"
+
+        def start(user, path):
+            request = import_pb2.ImportRepositoryRequest(path=path, url=url)
+            return outcome(api.call, api.imports.ImportRepository, request, user.token)
+
+        assert list(map(start, (flood, flood, other), "abc")) == ["OK", "UNAVAILABLE", "OK"]
