@@ -1,8 +1,9 @@
 """What calls of `quorepo.Client` take and return (docs/client.md)."""
 
-from quorepo.rpc.client import cluster_types, literals, types
+from quorepo.rpc.client import audit_types, cluster_types, literals, types
+from quorepo.rpc.client.audit_types import *  # noqa: F403
 from quorepo.rpc.client.cluster_types import *  # noqa: F403
 from quorepo.rpc.client.literals import *  # noqa: F403
 from quorepo.rpc.client.types import *  # noqa: F403
 
-__all__ = [*types.__all__, *cluster_types.__all__, *literals.__all__]
+__all__ = [*types.__all__, *audit_types.__all__, *cluster_types.__all__, *literals.__all__]

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import logging
 import os
 import time
@@ -18,6 +19,8 @@ from quorepo.rpc.access.guard import Guard
 from quorepo.rpc.access.refused_logins import RefusedLogins
 from quorepo.rpc.access.users_file import FileUsers
 from quorepo.rpc.access.visits import current_visit, user_served
+from quorepo.rpc.audit.trail import Trail
+from quorepo.rpc.audit.witness import login_refused
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.core.core_client import Core
@@ -118,7 +121,8 @@ class EdgeContext:
     push_slots: Slots
     fetch_slots: Slots
     disk: DiskReserve
-    refused_logins: RefusedLogins = dataclasses.field(default_factory=RefusedLogins)
+    refused_logins: RefusedLogins = dataclasses.field(init=False)
+    trail: Trail = dataclasses.field(init=False)
     clock_ms: Callable[[], int] = _clock_ms  # Unix time, ms
     packs_to_derive: int = 0  # that wait for their derived files, or are being given them
     imports_running: int = 0  # from other servers
@@ -143,6 +147,9 @@ class EdgeContext:
         self.old_reads = OldReads(self)
         count, queue_max = self.config.workers.count, self.config.workers.queue_max
         self.questions = QuestionWorkers(self.workers, count, queue_max, self.config.limits)
+        folder = self.config.node.data_dir / "audit"
+        self.trail = Trail(folder, self.config.audit.bytes_max, self.disk, self.clock_ms)
+        self.refused_logins = RefusedLogins(on_each=functools.partial(login_refused, self))
 
     def stop_taking(self) -> None:
         """New work is refused from now on; what runs goes on."""

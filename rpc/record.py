@@ -16,7 +16,7 @@ import contextvars
 import logging
 import re
 import time
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
 
@@ -108,6 +108,7 @@ class Change(Work):
         "is_proposed",
         "is_read",
         "names",
+        "on_end",
         "outcome",
         "path",
         "reason",
@@ -137,6 +138,7 @@ class Change(Work):
         self.is_read = False  # it turned out to change nothing: only a refusal is told
         self.has_parts = False  # that have lines of their own
         self.is_proposed = False  # what it wants may be, or come, in the log
+        self.on_end: Callable[[Change], None] | None = None  # tells the audit
         self._started = time.monotonic()
         self._held = 1
         self._is_ended = False
@@ -161,7 +163,7 @@ class Change(Work):
     def part(self, request: Any) -> Change:
         """The record of one of several requests that came in one call."""
         part = Change(self.action, self.via, self.client, self.agent)
-        part.identity, part.request = self.identity, request
+        part.identity, part.request, part.on_end = self.identity, request, self.on_end
         return part
 
     # ---- what became of it
@@ -266,6 +268,8 @@ class Change(Work):
         self._is_ended = True
         if self.has_line and log.isEnabledFor(logging.INFO):
             log.info("change", extra={"fields": self.line()})
+        if self.on_end is not None:
+            self.on_end(self)
 
     @property
     def has_line(self) -> bool:

@@ -77,6 +77,7 @@ _STATEMENTS = (
         path        TEXT NOT NULL,      -- the scope as people named it then
         detail      TEXT NOT NULL
     ) STRICT""",
+    "CREATE INDEX access_history_by_scope ON access_history (scope, log_index)",
     f"PRAGMA user_version={ACCESS_FORMAT}",
 )
 

@@ -15,7 +15,7 @@ from quorepo.cluster.state.effects import Applied, Context
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.errors import FatalError
 
-__all__ = ["change_access", "end_grants", "note_rename"]
+__all__ = ["change_access", "end_grants", "note_release", "note_rename"]
 
 
 def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied:
@@ -37,6 +37,12 @@ def note_rename(context: Context, command: log_pb2.RenamePath) -> None:
     """Records a rename, because other grants and rules hold at the new path."""
     if has_access_tables(context.connection):
         _done(context, "rename", "", command.repository_id, f"from {command.path}")
+
+
+def note_release(context: Context, command: log_pb2.ReleasePath) -> None:
+    """Records the path of a deleted repository, because an undelete may give it another."""
+    if has_access_tables(context.connection):
+        _done(context, "release", "", command.repository_id, f"from {command.path}")
 
 
 def _add_user(context: Context, command: access_pb2.AddUser) -> Applied:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from quorepo.cluster.state.commands import DIRECTORY_GROUP, rejection
 from quorepo.cluster.state.effects import Applied, Context
-from quorepo.cluster.state.machine_access import end_grants, note_rename
+from quorepo.cluster.state.machine_access import end_grants, note_release, note_rename
 from quorepo.internal.v1 import log_pb2
 
 __all__ = ["register_node", "release_path", "rename_path", "reserve_path"]
@@ -51,6 +51,7 @@ def release_path(context: Context, command: log_pb2.ReleasePath) -> Applied:
         return holder
     context.connection.execute("DELETE FROM paths WHERE path = ?", (command.path,))
     end_grants(context, command.repository_id)
+    note_release(context, command)
     return _path_result(command.path, *holder, created=False)
 
 

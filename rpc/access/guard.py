@@ -185,6 +185,8 @@ class Guard:
         return directory.remembered(self.role, identity.account, place)
 
     def _refusal(self, identity: Identity, action: Action, place: Place) -> QuorepoError:
+        if (visit := current_visit()) is not None:
+            visit.lacked[place.path] = action
         if not identity.user:
             return no_credential()
         self._edge.metrics.access_refusals.labels(action).inc()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import logging
+from collections.abc import Callable
 from typing import Final
 
 from quorepo.storage.logs import fields
@@ -29,12 +30,19 @@ _PATH_CHARACTERS_MAX: Final = 200
 class RefusedLogins:
     """Of one edge; lives in its event loop."""
 
-    def __init__(self, window_s: float = WINDOW_S) -> None:
+    def __init__(
+        self,
+        window_s: float = WINDOW_S,
+        on_each: Callable[[str, str, str, str], None] = lambda *_: None,
+    ) -> None:
+        """`on_each` gets the arguments of every `tell`."""
+        self._on_each = on_each
         self._window_s = window_s
         self._counts: dict[str, int] = {}  # of the addresses with a window that is open
 
     def tell(self, via: str, client: str, path: str = "", why: str = "wrong credential") -> None:
         """A login was refused. `why` must not quote what the client sent."""
+        self._on_each(via, client, path, why)
         place = _place(client)
         if place not in self._counts and len(self._counts) >= ADDRESSES_MAX:
             place = _OTHERS

@@ -40,7 +40,10 @@ def opened(path: str, repository_id: str) -> None:
     A rename may have put another repository at the path since the caller was authorized.
     """
     visit = _current.get()
-    if visit is not None and path in visit.allowed:
+    if visit is None:
+        return
+    visit.used[path] = repository_id
+    if path in visit.allowed:
         for action, judged_id in visit.allowed[path].items():
             if judged_id != repository_id:
                 visit.require(action, Place(path, repository_id))
@@ -52,7 +55,7 @@ class Visit:
 
     __slots__ = (
         *("_close", "_guard", "_proposes", "_reset", "_task"),
-        *("allowed", "ended_by", "identity"),
+        *("allowed", "ended_by", "identity", "lacked", "used"),
     )
 
     def __init__(
@@ -67,6 +70,9 @@ class Visit:
         # What grants or a signed token allowed: by path and action, the repository that was judged.
         self.allowed: dict[str, dict[Action, str]] = {}
         self.ended_by: QuorepoError | None = None
+        # For the audit, by path: the ids of the opened repositories, and the missing rights.
+        self.used: dict[str, str] = {}
+        self.lacked: dict[str, Action] = {}
 
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()

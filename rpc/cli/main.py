@@ -52,6 +52,7 @@ _COMMANDS = {
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
     "transfer": ("quorepo.rpc.cli.transfer", "Connect git to the API, as git's core.sshCommand."),
+    "audit": ("quorepo.rpc.cli.audit", "List the changes, refusals and reads of a path."),
     "cluster": ("quorepo.rpc.cli.cluster_command", "Check and repair the whole cluster."),
     "doctor": ("quorepo.rpc.cli.doctor", "Check this machine and the links between the nodes."),
     "config": ("quorepo.rpc.cli.config", "Show, check and describe a node's configuration."),

@@ -20,6 +20,7 @@ from pydantic import BaseModel, Field, ValidationError, model_validator
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.audit_config import AuditSection
 from quorepo.rpc.config.cluster_config import ClusterSection, TlsSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
 from quorepo.rpc.config.config_types import (
@@ -157,6 +158,7 @@ class NodeConfig(Section):
     workers: WorkersSection = Field(default_factory=lambda: WorkersSection())
     storage: StorageSection = Field(default_factory=lambda: StorageSection())
     log: LogSection = Field(default_factory=lambda: LogSection())
+    audit: AuditSection = Field(default_factory=lambda: AuditSection())
 
     @model_validator(mode="after")
     def _parts_fit(self) -> NodeConfig:

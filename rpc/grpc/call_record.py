@@ -6,6 +6,7 @@ at all. Must not know how a change is made.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
@@ -158,6 +159,7 @@ def answered(change: Change, response: Any) -> None:
             change.settle("not_applied", why="; ".join(problems))
 
 
+@functools.lru_cache(maxsize=4096)
 def address_of(peer: str) -> str:
     """The client's address in what gRPC calls a peer: `ipv4:127.0.0.1:4711`, `ipv6:%5B::1%5D:1`."""
     kind, _, place = peer.partition(":")

@@ -19,6 +19,7 @@ from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.access_service import AccessService
+from quorepo.rpc.grpc.audit_service import AuditService
 from quorepo.rpc.grpc.blob_service import BlobService
 from quorepo.rpc.grpc.cluster_service import ClusterService
 from quorepo.rpc.grpc.commit_service import CommitService
@@ -37,6 +38,8 @@ from quorepo.storage.logs import fields
 from quorepo.v1 import (
     access_pb2,
     access_pb2_grpc,
+    audit_pb2,
+    audit_pb2_grpc,
     blob_pb2,
     blob_pb2_grpc,
     cluster_pb2,
@@ -103,6 +106,7 @@ class GrpcServer:
         self._repositories = RepositoryService(edge, history := HistoryReads(edge))
         self._operations = OperationService(edge, history)
         self._events = EventService(edge)
+        self._audit = AuditService(edge)
         self._transfers = TransferService(edge)
         self._imports = ImportService(edge)
         self._watcher: asyncio.Task[None] | None = None
@@ -144,6 +148,7 @@ class GrpcServer:
         self._repositories.close()
         self._events.close()
         await self._imports.close()
+        await self._audit.close()
 
     async def _bind(self) -> None:
         """Waits a little for a predecessor whose end the kernel has not completed yet."""
@@ -198,6 +203,7 @@ class GrpcServer:
         diff_pb2_grpc.add_DiffServiceServicer_to_server(diffs, server)
         operation_pb2_grpc.add_OperationServiceServicer_to_server(self._operations, server)
         event_pb2_grpc.add_EventServiceServicer_to_server(self._events, server)
+        audit_pb2_grpc.add_AuditServiceServicer_to_server(self._audit, server)
         import_pb2_grpc.add_ImportServiceServicer_to_server(self._imports, server)
         transfer_pb2_grpc.add_TransferServiceServicer_to_server(self._transfers, server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self._cluster, server)
@@ -214,6 +220,7 @@ class GrpcServer:
                 (diff_pb2, "DiffService"),
                 (operation_pb2, "OperationService"),
                 (event_pb2, "EventService"),
+                (audit_pb2, "AuditService"),
                 (transfer_pb2, "TransferService"),
                 (import_pb2, "ImportService"),
                 (cluster_pb2, "ClusterService"),

@@ -19,7 +19,8 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from quorepo.rpc.access.rights import Identity
-from quorepo.rpc.access.visits import Visit, current_visit, user_served
+from quorepo.rpc.access.visits import current_visit, user_served
+from quorepo.rpc.audit.witness import AuditedVisit
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.call_record import CHANGES, WRITING_METHODS, address_of, answered, describe
@@ -34,6 +35,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.logs import work_for
 from quorepo.storage.workers.shares import Shares
+from quorepo.v1 import cluster_pb2
 
 __all__ = ["WRITING_METHODS", "Methods", "caller", "end_after_answer"]
 
@@ -46,8 +48,10 @@ _OPEN_SERVICES = frozenset(
         "grpc.reflection.v1alpha.ServerReflection",
     }
 )
-
-
+# Monitoring polls the cluster, and an audit that recorded its own pages might never end.
+_UNAUDITED_READS = frozenset(
+    {"ListAuditRecords", *cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].methods_by_name}
+)
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
 
 
@@ -115,7 +119,7 @@ class Methods(grpc.GenericRpcHandler):
         async def call(request: Any, context: Context) -> Any:
             change = self._begin(action, request, context)
             try:
-                with await self._admit(context, writes, change), self._calls:
+                with await self._admit(context, name, writes, change), self._calls:
                     response = await behaviour(received(request, change), context)
                 if change is not None:
                     answered(change, response)
@@ -138,10 +142,11 @@ class Methods(grpc.GenericRpcHandler):
         async def call(request: Any, context: Context) -> None:
             change = self._begin(action, request, context)
             try:
-                with await self._admit(context, writes, change), self._calls:
+                with await self._admit(context, name, writes, change) as visit, self._calls:
                     answers = behaviour(received(request, change), context)
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
+                            visit.note_read()
                             await _write(context, response)
             except grpc.aio.AbortError:
                 raise
@@ -165,7 +170,9 @@ class Methods(grpc.GenericRpcHandler):
         work_for(change)  # this task ends with the call
         return change
 
-    async def _admit(self, context: Context, writes: bool, change: Change | None) -> Visit:
+    async def _admit(
+        self, context: Context, name: str, writes: bool, change: Change | None
+    ) -> AuditedVisit:
         if self._edge.stopping:
             raise Unavailable("this node is stopping", next_step="use another node")
         authorization = dict(context.invocation_metadata() or ()).get("authorization")
@@ -180,7 +187,10 @@ class Methods(grpc.GenericRpcHandler):
             change.identity = identity
         if writes:
             self._edge.push_slots.check_open()
-        return Visit(self._edge.guard, identity)
+        visit = AuditedVisit(self._edge, identity, name, "grpc", address_of(context.peer()), change)
+        if name in _UNAUDITED_READS:
+            visit.is_read_due = False
+        return visit
 
     def _cancelled(self, name: str, change: Change | None, error: asyncio.CancelledError) -> None:
         self._edge.metrics.cancelled_calls.labels(name).inc()

@@ -19,7 +19,7 @@ from typing import Any
 from aiohttp import HttpVersion11, StreamReader, web
 
 from quorepo.rpc.access.rights import ANONYMOUS, Action, Identity
-from quorepo.rpc.access.visits import Visit
+from quorepo.rpc.audit.witness import AuditedVisit, bundle_read
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import (
     RECEIVE_PACK,
@@ -168,6 +168,7 @@ class SmartHttp:
                 query.get("expires", ""),
                 query.get("signature", ""),
             )
+            bundle_read(self._edge, request.remote or "", request.match_info["path"])
             response = web.StreamResponse(headers=_NO_CACHE)
             response.content_type = "application/x-git-bundle"
             response.content_length = file.size_bytes
@@ -257,7 +258,7 @@ class SmartHttp:
             identity = ANONYMOUS if is_anonymous else await guard.logins.by_header(header)
             if change is not None:
                 change.identity, change.path = identity, asked
-            with Visit(guard, identity):
+            with AuditedVisit(self._edge, identity, service, "http", request.remote or "", change):
                 path = normalize_path(asked)
                 await guard.authorize(_ACTIONS[service], path)
                 yield path, identity

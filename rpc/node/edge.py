@@ -111,7 +111,7 @@ async def open_edge(
 
 @contextlib.asynccontextmanager
 async def _guarding(edge: EdgeContext) -> AsyncIterator[None]:
-    """An edge that no longer notices revocations must not serve."""
+    """An edge that no longer notices revocations, or keeps its audit trail, must not serve."""
 
     def ended(task: asyncio.Task[None]) -> None:
         if not task.cancelled():
@@ -121,6 +121,7 @@ async def _guarding(edge: EdgeContext) -> AsyncIterator[None]:
     guard = edge.guard
     edge.metrics.access_age.set_function(lambda: guard.directory.age_ms / 1000)
     tasks = [asyncio.create_task(watch) for watch in (guard.watch(), guard.directory.watch())]
+    tasks.append(asyncio.create_task(edge.trail.keep_writing()))
     for task in tasks:
         task.add_done_callback(ended)
     try:

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.access.rights import Identity
 from quorepo.rpc.access.visits import Visit
+from quorepo.rpc.audit.witness import AuditedVisit
 from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import RECEIVE_PACK
@@ -249,7 +250,8 @@ class _Connection(asyncssh.SSHServer):
                 change = Change("push", "ssh", self._peer, agent)
                 change.identity, change.path = identity, command.path
             identity = edge.guard.logins.again(identity)  # the connection may be days old
-            with change or contextlib.nullcontext(), Visit(edge.guard, identity):
+            visit = AuditedVisit(edge, identity, command.service, "ssh", self._peer, change)
+            with change or contextlib.nullcontext(), visit:
                 result = await command.run(_Streams(stdin, stdout))
         except QuorepoError as error:
             result = error.reason

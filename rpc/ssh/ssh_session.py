@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from quorepo.rpc.access.rights import Identity
+from quorepo.rpc.access.visits import current_visit
+from quorepo.rpc.audit.witness import AuditedVisit
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import (
     UPLOAD_PACK,
@@ -90,6 +92,8 @@ class GitCommand:
         edge, version = self._edge, self._version
         await edge.guard.authorize("read", path)
         await reply.write((await advertise_fetches(edge, path, version, may_be_old=True)).body)
+        if isinstance(visit := current_visit(), AuditedVisit):
+            visit.note_read()  # the client decides how long the session lasts
         if warning := edge.old_reads.warning():
             # Here, once: `git ls-remote`, and a fetch that brings nothing, show it too.
             self._tell(f"remote: {warning}")

@@ -52,7 +52,7 @@ READS = {
     *(f"ClusterService/{name}" for name in ("GetStatus", "ListNodes", "GetNode", "ListJoinTokens")),
     *("ClusterService/GetMembershipChange", "ClusterService/ListMembershipChanges"),
     *(f"ImportService/{name}Operation" for name in ("Get", "Wait")),
-    *("ImportService/ListOperations", "EventService/Watch"),
+    *("ImportService/ListOperations", "EventService/Watch", "AuditService/ListAuditRecords"),
     "TransferService/UploadPack",  # its header is that of a push; a request id is refused
 }
 

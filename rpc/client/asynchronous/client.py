@@ -6,6 +6,7 @@ import os
 from collections.abc import Sequence
 from typing import Self
 
+from quorepo.rpc.client.asynchronous.audit import Audit
 from quorepo.rpc.client.asynchronous.blobs import Blobs
 from quorepo.rpc.client.asynchronous.cluster import Cluster
 from quorepo.rpc.client.asynchronous.commits import Commits
@@ -30,7 +31,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        cluster: the calls.
+        audit, cluster: the calls.
     """
 
     def __init__(
@@ -75,6 +76,7 @@ class Client:
         self.imports = Imports(self._transport, session)
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
+        self.audit = Audit(self._transport)
         self.cluster = Cluster(self._transport)
 
     async def close(self) -> None:

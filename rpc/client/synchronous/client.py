@@ -10,6 +10,7 @@ from typing import Self
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.options import make_options
 from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.synchronous.audit import Audit
 from quorepo.rpc.client.synchronous.blobs import Blobs
 from quorepo.rpc.client.synchronous.cluster import Cluster
 from quorepo.rpc.client.synchronous.commits import Commits
@@ -31,7 +32,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        cluster: the calls.
+        audit, cluster: the calls.
     """
 
     def __init__(
@@ -76,6 +77,7 @@ class Client:
         self.imports = Imports(self._transport, session)
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
+        self.audit = Audit(self._transport)
         self.cluster = Cluster(self._transport)
 
     def close(self) -> None:

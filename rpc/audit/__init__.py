@@ -1,0 +1,1 @@
+"""The audit: changes from the history, refusals and reads from the files of each node."""

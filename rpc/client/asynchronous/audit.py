@@ -1,0 +1,92 @@
+"""Changes, refusals and reads of a path."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, Sequence
+from datetime import UTC, datetime
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.audit_types import AuditKind, AuditNode, AuditPage, AuditRecord, AuditRef
+from quorepo.rpc.client.choices import choice
+from quorepo.v1 import audit_pb2 as pb
+
+__all__ = ["Audit"]
+
+_KINDS: dict[AuditKind, pb.AuditRecord.Kind.ValueType] = {
+    "change": pb.AuditRecord.KIND_CHANGE,
+    "refusal": pb.AuditRecord.KIND_REFUSAL,
+    "read": pb.AuditRecord.KIND_READ,
+}
+_WORDS = {number: word for word, number in _KINDS.items()}
+
+
+class Audit:
+    """AuditService."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    async def pages(
+        self,
+        path: str = "/",
+        *,
+        user: str = "",
+        since: datetime | None = None,
+        kinds: Sequence[AuditKind] = (),
+        page_size: int = 1000,
+        token: str = "",
+    ) -> AsyncGenerator[AuditPage, None]:
+        """The records of a path, for its admins. A page may be empty; its `nodes` say whose
+        refusals and reads are missing.
+
+        Args:
+            path: one repository (`team/app`), all below a path (`team/`), or `/`.
+            user: NAME includes `NAME:sub`.
+            since: a time without a zone is in UTC.
+            kinds: empty: all.
+            token: `next_token` of a page with the same arguments.
+        """
+        request = pb.ListAuditRecordsRequest(
+            path=path,
+            user=user,
+            since=codecs.timestamp(since),
+            kinds=[choice("kinds", _KINDS, kind) for kind in kinds or _KINDS],
+            page_size=page_size,
+            page_token=token,
+        )
+        while True:
+            answer = await self._transport.unary(
+                pb.ListAuditRecordsResponse, "AuditService/ListAuditRecords", request
+            )
+            records, nodes = map(_record, answer.records), map(_node, answer.nodes)
+            yield AuditPage(tuple(records), tuple(nodes), answer.next_page_token)
+            if not answer.next_page_token:
+                return
+            request.page_token = answer.next_page_token
+
+
+def _record(message: pb.AuditRecord) -> AuditRecord:
+    return AuditRecord(
+        time=message.time.ToDatetime(UTC),
+        kind=_WORDS[message.kind],
+        user=message.user,
+        action=message.action,
+        path=message.path,
+        repository_id=message.repository_id,
+        subject=message.subject,
+        reason=message.reason,
+        detail=message.detail,
+        refs=tuple(AuditRef(ref.name, ref.old_oid, ref.new_oid) for ref in message.refs),
+        refs_more=message.refs_more,
+        request_id=message.request_id,
+        count=message.count,
+        node=message.node,
+        via=message.via,
+        client=message.client,
+    )
+
+
+def _node(message: pb.AuditNode) -> AuditNode:
+    kept_since = {name: time.ToDatetime(UTC) for name, time in sorted(message.kept_since.items())}
+    return AuditNode(message.name, message.answered, kept_since, message.problem)

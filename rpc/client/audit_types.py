@@ -1,0 +1,61 @@
+"""What `client.audit` returns. protos/quorepo/v1/audit.proto describes the fields."""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import datetime
+from typing import Literal
+
+__all__ = ["AuditKind", "AuditNode", "AuditPage", "AuditRecord", "AuditRef"]
+
+AuditKind = Literal["change", "refusal", "read"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AuditRef:
+    """A ref that was changed or refused. An empty oid: the ref is absent, or that is not known."""
+
+    name: str
+    old_oid: str
+    new_oid: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AuditRecord:
+    """A change, or `count` equal refusals or reads."""
+
+    time: datetime
+    kind: AuditKind
+    user: str
+    action: str
+    path: str
+    repository_id: str
+    subject: str
+    reason: str
+    detail: str
+    refs: tuple[AuditRef, ...]
+    refs_more: int
+    request_id: str
+    count: int
+    node: str
+    via: str
+    client: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AuditNode:
+    """Whether a node answered, and the time of the oldest record in each set of its files."""
+
+    name: str
+    answered: bool
+    kept_since: dict[str, datetime]
+    problem: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class AuditPage:
+    """Records, the oldest first. Only the last page has an empty `next_token`."""
+
+    records: tuple[AuditRecord, ...]
+    nodes: tuple[AuditNode, ...]
+    next_token: str

@@ -1,0 +1,88 @@
+"""A node's audit files stay bounded and readable through floods, crashes and a full disk."""
+
+import pytest
+
+from quorepo.rpc.audit import files
+from quorepo.rpc.audit.entries import Entry, Key, Query
+from quorepo.rpc.audit.files import FileSet
+from quorepo.rpc.audit.trail import Trail
+from quorepo.storage.disk.disk_space import DiskReserve
+
+
+def kept(file_set, since_ms=0):
+    scan, _oldest_ms = file_set.scan("n1", Query(Key(since_ms), 10_000))
+    return [entry for _key, entry in scan.found]
+
+
+def at(*times):
+    return [Entry(time_ms=time_ms, action="fetch", user="é\n") for time_ms in times]
+
+
+def trail_in(folder, bytes_max=200_000, reserve_bytes=0):
+    return Trail(folder / "audit", bytes_max, DiskReserve(folder, reserve_bytes), lambda: 1)
+
+
+def test_a_line_torn_anywhere_costs_only_that_line(tmp_path):
+    FileSet(tmp_path, "a", 10_000).append(at(1, 2))
+    (file,) = tmp_path.iterdir()
+    whole = file.read_bytes()
+    for size in range(len(whole) // 2, len(whole)):
+        file.write_bytes(whole[:size])
+        restarted = FileSet(tmp_path, "a", 10_000)
+        restarted.append(at(3))
+        assert (kept(restarted), kept(restarted, 2)) == (at(1, 3), at(3))
+
+
+def test_entries_come_in_order_after_the_clock_went_back(tmp_path):
+    FileSet(tmp_path, "a", 10_000).append(at(5, 9, 2, 7))
+    restarted = FileSet(tmp_path, "a", 10_000)
+    restarted.append(at(3, 8))
+    assert kept(restarted, 3) == at(3, 5, 7, 8, 9)
+
+
+def test_the_newest_entries_are_kept_and_found_without_reading_the_others(tmp_path, monkeypatch):
+    file_set = FileSet(tmp_path, "a", 200_000)
+    for start in range(0, 10_000, 1000):
+        file_set.append(at(*range(start, start + 1000)))
+    assert 170_000 < sum(file.stat().st_size for file in tmp_path.iterdir()) <= 200_000
+    _scan, oldest_ms = file_set.scan("n1", Query(Key(0), 1))
+    assert kept(file_set) == at(*range(oldest_ms, 10_000))
+    lines, decode = [], files._decode
+    monkeypatch.setattr(files, "_decode", lambda line: lines.append(line) or decode(line))
+    assert kept(file_set, 9998) == at(9998, 9999)
+    assert len(lines) < 200
+
+
+async def test_floods_leave_the_refusals_of_other_users(tmp_path):
+    trail = trail_in(tmp_path)
+    trail.refusals.count(Entry(user="ada", action="before"), "ada")
+    for tally in trail.tallies.values():
+        for number in range(5000):
+            tally.count(Entry(user=f"flood:{number}", action="fetch"), "flood")
+        await trail.write()
+    first, *flood = kept(trail.refusals.files)
+    assert (first.user, flood[-1].action, sum(e.count for e in flood)) == ("ada", "left out", 5000)
+    assert sum(file.stat().st_size for file in (tmp_path / "audit").iterdir()) <= 200_000
+
+
+async def test_what_could_not_be_written_is_counted_and_told_once(tmp_path, caplog):
+    trail = trail_in(tmp_path)
+    (tmp_path / "audit").touch()
+    for _ in range(3):
+        trail.reads.count(Entry(action="fetch"))
+        await trail.write()
+    assert trail.problem
+    assert caplog.text.count("the audit loses") == 1
+    (tmp_path / "audit").unlink()
+    await trail.write()
+    assert [(entry.action, entry.count) for entry in kept(trail.reads.files)] == [("left out", 3)]
+    assert not trail.problem
+
+
+@pytest.mark.parametrize("setting", [{"bytes_max": 0}, {"reserve_bytes": 2**60}])
+async def test_nothing_is_written_when_it_is_off_or_the_disk_is_full(tmp_path, setting):
+    trail = trail_in(tmp_path, **setting)
+    trail.reads.count(Entry(action="fetch"))
+    await trail.write()
+    assert trail.problem
+    assert list(tmp_path.iterdir()) == kept(trail.reads.files) == []
