@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncIterator, Sequence
 from datetime import UTC, datetime
 
 from quorepo.rpc.client import codecs
@@ -36,7 +36,7 @@ class Audit:
         kinds: Sequence[AuditKind] = (),
         page_size: int = 1000,
         token: str = "",
-    ) -> AsyncGenerator[AuditPage, None]:
+    ) -> AsyncIterator[AuditPage]:
         """The records of a path, for its admins. A page may be empty; its `nodes` say whose
         refusals and reads are missing.
 

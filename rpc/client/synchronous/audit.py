@@ -3,7 +3,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
 
 from quorepo.rpc.client import codecs
@@ -37,7 +37,7 @@ class Audit:
         kinds: Sequence[AuditKind] = (),
         page_size: int = 1000,
         token: str = "",
-    ) -> Generator[AuditPage, None, None]:
+    ) -> Iterator[AuditPage]:
         """The records of a path, for its admins. A page may be empty; its `nodes` say whose
         refusals and reads are missing.
 

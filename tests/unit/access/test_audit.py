@@ -155,7 +155,10 @@ def test_a_fork_is_a_read_of_its_source(api, team):
 def test_hidden_refs_stay_hidden_in_changes_and_in_refused_parts_of_a_batch(api, team, work):
     oid = work.commit("first")
     work.git("push", api.under_test.url(team), "main")
-    request = {"repository": team, "updates": [{"name": b"refs/secret/a", "new_oid": oid}]}
+    request = {
+        "repository": team,
+        "updates": [{"name": b"refs/secret/a", "new_oid": oid, "expected_old_oid": ""}],
+    }
     for _ in range(2):
         api.call(api.refs.BatchUpdateRefs, ref_pb2.BatchUpdateRefsRequest(requests=[request]))
     assert [r.kind for r in audit(api, team) if "refs/secret" in str(r)] == ["change", "refusal"]
