@@ -1,0 +1,1 @@
+"""A say for a forge: HTTP callbacks that decide on changes of refs, and on unknown callers."""
