@@ -36,10 +36,12 @@ lint:
     RPC_RESPONSE_STANDARD_NAME:
       - protos/quorepo/internal
       - protos/quorepo/v1/access.proto
+      - protos/quorepo/v1/callback.proto
       - protos/quorepo/v1/cluster.proto
       - protos/quorepo/v1/user.proto
     RPC_REQUEST_RESPONSE_UNIQUE:
       - protos/quorepo/internal
       - protos/quorepo/v1/access.proto
+      - protos/quorepo/v1/callback.proto
       - protos/quorepo/v1/cluster.proto
       - protos/quorepo/v1/user.proto

@@ -69,6 +69,7 @@ _USUAL = {
     "git": "hidden_refs serve_without_majority fsck",
     "push": "create_on_push",
     "imports": "allow_private",
+    "callbacks": "allow_private",
     "limits": "push_bytes_max object_bytes_max refs_per_push_max",
     "workers": "count queue_max",
     "storage": "reserve_bytes undelete_retention_s prune_grace_s",

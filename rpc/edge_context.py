@@ -18,6 +18,7 @@ from quorepo.rpc.access.guard import Guard
 from quorepo.rpc.access.refused_logins import RefusedLogins
 from quorepo.rpc.access.users_file import FileUsers
 from quorepo.rpc.access.visits import current_visit
+from quorepo.rpc.callbacks.sender import Sender
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.core.core_client import Core
@@ -128,6 +129,7 @@ class EdgeContext:
     upkeep_lock: asyncio.Lock = dataclasses.field(default_factory=asyncio.Lock)
     _running: set[asyncio.Task[Any]] = dataclasses.field(default_factory=set)
     guard: Guard = dataclasses.field(init=False)
+    callbacks: Sender = dataclasses.field(init=False)
     picture: ClusterPicture = dataclasses.field(init=False)
     readiness: Readiness = dataclasses.field(init=False)
     old_reads: OldReads = dataclasses.field(init=False)
@@ -138,6 +140,7 @@ class EdgeContext:
     def __post_init__(self) -> None:
         self.git = self.config.git
         self.guard = Guard(self)
+        self.callbacks = Sender(self)
         self.picture = ClusterPicture(self)
         self.readiness = Readiness(self)
         self.old_reads = OldReads(self)

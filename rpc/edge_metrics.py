@@ -33,6 +33,7 @@ class EdgeMetrics:
         self._cluster_id = ""
         self._declare_tls()
         self._declare_config()
+        self._declare_callbacks()
         self._declare_access()
         self._declare_ssh()
         self._declare_git()
@@ -162,6 +163,26 @@ class EdgeMetrics:
             ["method"],
             registry=self.registry,
         )
+
+    def _declare_callbacks(self) -> None:
+        self.callbacks = Counter(
+            "quorepo_callbacks",
+            "Questions to callbacks, by kind (push, login) and result: yes; no; failed: no usable"
+            " answer; busy: not asked, callbacks.concurrent_max.",
+            ["kind", "result"],
+            registry=self.registry,
+        )
+        self.callback_seconds = Histogram(
+            "quorepo_callback_seconds",
+            "Time from a request to a callback to its answer or its failure.",
+            ["kind"],
+            buckets=_LATENCY_BUCKETS,
+            registry=self.registry,
+        )
+        for kind in ("push", "login"):
+            self.callback_seconds.labels(kind)
+            for result in ("yes", "no", "failed", "busy"):
+                self.callbacks.labels(kind, result)
 
     def _declare_access(self) -> None:
         self.access_refusals = Counter(

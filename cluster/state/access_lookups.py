@@ -22,8 +22,10 @@ __all__ = [
     "groups_of",
     "issuer",
     "issuers",
+    "owner_of",
     "paths_of",
     "policies_on",
+    "policies_on_folders",
     "revocations",
     "signing_key",
     "usable_credentials",
@@ -76,6 +78,12 @@ def usable_credentials(connection: Connection, kind: str, start: bytes) -> list[
         (start, start.ljust(32, b"\xff"), kind),
     )
     return [CredentialRow._make(row) for row in rows]
+
+
+def owner_of(connection: Connection, digest: bytes) -> list[str]:
+    """The user that has this credential, usable or not."""
+    query = "SELECT user FROM credentials WHERE digest = ?"
+    return [name for (name,) in connection.execute(query, (digest,))]
 
 
 def credentials_of(connection: Connection, name: str) -> list[CredentialRow]:
@@ -148,6 +156,12 @@ def paths_of(connection: Connection, repository_id: str) -> list[str]:
     """The path that a repository has now."""
     query = "SELECT path FROM paths WHERE repository_id = ?"
     return [path for (path,) in connection.execute(query, (repository_id,))]
+
+
+def policies_on_folders(connection: Connection, kind: str) -> list[PolicyRow]:
+    """The policies of a kind, except those on single repositories."""
+    query = "SELECT scope, name, record FROM policies WHERE kind = ? AND scope LIKE '%/'"
+    return [PolicyRow._make(row) for row in connection.execute(query, (kind,))]
 
 
 def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> list[PolicyRow]:

@@ -49,7 +49,7 @@ _STATEMENTS = (
         kind    TEXT NOT NULL,          -- rule, callback
         scope   TEXT NOT NULL,
         name    TEXT NOT NULL,          -- a rule's ref pattern
-        record  BLOB NOT NULL,          -- a serialized quorepo.v1.Rule or Callback
+        record  BLOB NOT NULL,          -- a serialized quorepo.v1.Rule or SetCallbackRequest
         PRIMARY KEY (kind, scope, name)
     ) STRICT, WITHOUT ROWID""",
     """CREATE TABLE issuers (

@@ -30,7 +30,7 @@ from quorepo.cluster.state.machine_repositories import Repository
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["transact"]
+__all__ = ["first_head", "transact"]
 
 _ANSWER_BYTES_MAX = 64 * 1024
 _PREFERRED_HEADS = (b"refs/heads/main", b"refs/heads/master")
@@ -210,5 +210,9 @@ def _with_head(repository: Repository, changes: Sequence[RefChange]) -> Reposito
     ]
     if not branches:
         return repository
-    preferred = [name for name in _PREFERRED_HEADS if name in branches]
-    return dataclasses.replace(repository, head=(preferred or branches)[0], head_open=False)
+    return dataclasses.replace(repository, head=first_head(branches), head_open=False)
+
+
+def first_head(branches: Sequence[bytes]) -> bytes:
+    """Which of a repository's first branches HEAD points to."""
+    return next((name for name in _PREFERRED_HEADS if name in branches), branches[0])

@@ -28,6 +28,7 @@ from quorepo.rpc.access.rights import (
     normalize_scope,
 )
 from quorepo.rpc.access.visits import Visit, current_visit
+from quorepo.rpc.callbacks.previews import PreviewReader
 from quorepo.storage.errors import (
     NotFound,
     PermissionDenied,
@@ -69,6 +70,11 @@ class Guard:
             return  # a user of the file, who needs no directory
         path = "/" if path is None else normalize_path(path)
         directory = self.directory
+        if isinstance(identity.voucher, PreviewReader) and path == identity.voucher.preview.path:
+            preview_id = identity.voucher.preview.repository_id
+            self.require(identity, action, Place(path, preview_id))
+            visit.allowed[path] = {action: preview_id}  # so the real repository stays shut
+            return
         if not (identity.is_replicated or directory.is_in_use):
             raise self._refusal(identity, action, Place(path))
         if directory.is_due:

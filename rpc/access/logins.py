@@ -1,7 +1,8 @@
 """Who is calling: a token or an SSH key becomes an `Identity`, for every protocol.
 
 This node's file of users is asked first and needs no cluster. Then come the directory's users, and
-signed tokens. The token alone decides who the caller is. Must not know what a caller may do.
+signed tokens. Only a credential that is none of these goes to callbacks. Must not know what a
+caller may do.
 """
 
 from __future__ import annotations
@@ -11,12 +12,13 @@ import contextlib
 import dataclasses
 import functools
 import hashlib
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, NamedTuple
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.access.directory import Directory
-from quorepo.rpc.access.rights import Identity, Proof
+from quorepo.rpc.access.rights import Identity, Proof, Voucher
 from quorepo.rpc.access.signed_tokens import (
     OWN_ISSUER,
     Issued,
@@ -27,8 +29,11 @@ from quorepo.rpc.access.signed_tokens import (
     issuer_of,
 )
 from quorepo.rpc.access.users_file import FileUsers
+from quorepo.rpc.callbacks.guests import Credential, Guests
+from quorepo.rpc.callbacks.records import authenticating
 from quorepo.rpc.tokens import TOKEN_PREFIX, token_digest
-from quorepo.storage.errors import Unauthenticated, Unavailable
+from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
+from quorepo.storage.names import normalize_path
 from quorepo.v1 import access_pb2
 
 if TYPE_CHECKING:
@@ -66,27 +71,61 @@ class Logins:
         self._edge = edge
         self._directory = directory
         self.used: set[bytes] = set()  # digests whose use today is not yet in the directory
+        self.guests = Guests(edge)
+        self.preview_readers: dict[bytes, Voucher] = {}  # by the digest of their token
 
-    async def by_header(self, authorization: str | None) -> Identity:
-        """The caller behind an `Authorization` header, or the same value in gRPC's metadata."""
+    async def by_header(
+        self, authorization: str | None, repository: str | Callable[[], Awaitable[str]] = ""
+    ) -> Identity:
+        """The caller behind an `Authorization` header, or the same value in gRPC's metadata.
+
+        `repository` is the path that the request names: its callbacks may know the token.
+        """
         if not authorization:
             raise no_credential()
-        return await self._log_in(*_presented(authorization))
+        proofs, is_ours = _presented(authorization)
+        if self.preview_readers and (reader := self.preview_readers.get(proofs[-1].value)):
+            return reader.now()
+        try:
+            return await self._log_in(proofs, is_ours)
+        except Unauthenticated:
+            if is_ours or not self._may_be_guest(proofs):
+                raise
+            path = repository if isinstance(repository, str) else await repository()
+            token, *login = _tokens(authorization)
+            if not path.strip("/") or not (token or any(login)):
+                raise
+        credential = Credential(token, *login) if token else Credential(*login)
+        return await self.guests.identify(credential, normalize_path(path))
 
     async def by_key(self, key: bytes) -> Identity:
         """The owner of a public key, in the bytes that SSH sends."""
-        return await self._log_in((Proof("key", hashlib.sha256(key).digest()),), False)
+        proofs = (Proof("key", hashlib.sha256(key).digest()),)
+        try:
+            return await self._log_in(proofs, False)
+        except Unauthenticated:
+            if not self._may_be_guest(proofs):
+                raise
+        return await self.guests.identify(Credential.of_key(key), "")
+
+    def _may_be_guest(self, proofs: tuple[Proof, ...]) -> bool:
+        """A callback must not let in an expired credential, or that of a disabled user."""
+        directory = self._directory
+        if not (directory.is_in_use and authenticating(directory)):
+            return False
+        return not any(directory.rows(access_lookups.owner_of, proof.value) for proof in proofs)
 
     def again(self, identity: Identity) -> Identity:
         """The same caller by what this node knows now."""
         if identity.proof is None:
-            return identity
+            return identity if identity.voucher is None else identity.voucher.now()
         return self._edge.file_users.find(identity.proof) or self._replicated(identity.proof)
 
     def as_maker(self, identity: Identity) -> Minted:
         """The claims that a token inherits when this caller mints it."""
         proof = identity.proof
-        assert proof is not None
+        if proof is None:
+            raise PermissionDenied(f"{identity.user!r} is no user of this cluster, and cannot mint")
         maker: str | Issued = identity.account
         maker_id = proof.value[:ID_BYTES].hex()
         if proof.kind == "signed":

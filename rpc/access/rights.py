@@ -10,7 +10,7 @@ import dataclasses
 import functools
 import re
 from collections.abc import Iterable, Mapping
-from typing import Literal, NamedTuple, cast, get_args
+from typing import Literal, NamedTuple, Protocol, cast, get_args
 
 from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.storage.errors import InvalidArgument
@@ -30,6 +30,7 @@ __all__ = [
     "Proof",
     "RefLimit",
     "Role",
+    "Voucher",
     "checked_name",
     "deciding_grants",
     "highest",
@@ -97,6 +98,16 @@ class Proof(NamedTuple):
     value: bytes  # the SHA-256 of a token or an SSH key; a signed token itself
 
 
+class Voucher(Protocol):
+    """Vouches for a caller that has no `Proof` (`rpc/callbacks/`). Raises what `Logins` raises."""
+
+    def now(self) -> Identity:
+        """The caller by what is known, without waiting."""
+
+    async def renewed(self, path: str = "") -> Identity:
+        """The caller by a fresh answer; with a normalized `path`, for that repository."""
+
+
 @dataclasses.dataclass(frozen=True, slots=True)
 class Identity:
     """An authenticated caller."""
@@ -108,6 +119,7 @@ class Identity:
     expires_ms: int = 0  # 0: never
     is_replicated: bool = False  # the directory vouches for the caller, not this node's file
     proof: Proof | None = dataclasses.field(default=None, repr=False, compare=False)
+    voucher: Voucher | None = dataclasses.field(default=None, repr=False, compare=False)
 
 
 ANONYMOUS = Identity("", "none", limits=(Limit(frozenset({"read"}), frozenset({"/"})),))

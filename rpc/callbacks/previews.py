@@ -17,7 +17,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from quorepo.cluster.state.machine_refs import first_head
+from quorepo.cluster.state.machine_transactions import first_head
 from quorepo.cluster.state.rows import PackRow, PathRow, RefRow, RepositoryRow, RepositorySnapshot
 from quorepo.rpc.access.rights import ALLOWED, Identity, Limit
 from quorepo.rpc.reads.reads import GROUP_STORAGE
@@ -77,6 +77,7 @@ class Preview:
         await asyncio.to_thread(shutil.rmtree, self._folder)
 
     def _make(self) -> RepositoryView:
+        self._folder.mkdir(mode=0o700)
         target, reads = self._verified.target, self._edge.reads
         if target.view is None:
             group, now_ms = GROUP_STORAGE, self._edge.clock_ms()
@@ -108,7 +109,6 @@ class Preview:
         self, before: RepositorySnapshot, real: GroupLayout, own: GroupLayout
     ) -> list[PackRow]:
         real_id = before.repository.repository_id
-        self._folder.mkdir(mode=0o700)
         for name in ("pack", "info"):
             (own.repository(self.repository_id) / "objects" / name).mkdir(parents=True)
         packs = {pack.digest: pack for pack in before.packs}

@@ -20,6 +20,7 @@ from pydantic import BaseModel, Field, ValidationError, model_validator
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.callbacks_config import CallbacksSection
 from quorepo.rpc.config.cluster_config import ClusterSection, TlsSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
 from quorepo.rpc.config.config_types import (
@@ -147,6 +148,7 @@ class NodeConfig(Section):
     push: PushSection = Field(default_factory=lambda: PushSection())
     api: ApiSection = Field(default_factory=lambda: ApiSection())
     imports: ImportsSection = Field(default_factory=lambda: ImportsSection())
+    callbacks: CallbacksSection = Field(default_factory=lambda: CallbacksSection())
     limits: StorageLimits = Field(default_factory=lambda: StorageLimits())
     raft: RaftConfig = Field(default_factory=lambda: RaftConfig())
     proposals: ProposalsSection = Field(default_factory=lambda: ProposalsSection())

@@ -20,7 +20,7 @@ class FetchFiles:
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in (*self._folder.glob("fetch-*"), *self._folder.glob("read-*")):
             path.unlink(missing_ok=True)
-        for folder in self._folder.glob("merge-*"):
+        for folder in (*self._folder.glob("merge-*"), *self._folder.glob("preview-*")):
             shutil.rmtree(folder)
 
     def new(self) -> Path:

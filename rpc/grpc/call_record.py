@@ -15,6 +15,7 @@ from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.storage.logs import request_text
 from quorepo.v1 import (
     access_pb2,
+    callback_pb2,
     cluster_pb2,
     import_pb2,
     operation_pb2,
@@ -59,7 +60,7 @@ CHANGES: Mapping[str, str] = {
     "/quorepo.v1.AccessService/MintToken": "MintToken",
     **{
         f"/{service.full_name}/{method.name}": method.name
-        for file in (access_pb2, user_pb2)
+        for file in (access_pb2, callback_pb2, user_pb2)
         for service in file.DESCRIPTOR.services_by_name.values()
         for method in service.methods
         if "request_id" in method.input_type.fields_by_name
@@ -95,6 +96,8 @@ def describe(change: Change, message: Any) -> None:
     for name, told in _TOLD.items():
         if name in has and (value := getattr(message, name)) not in ("", b"", 0):
             change.details[told] = value if isinstance(value, int) else _text(value)
+    if isinstance(message, callback_pb2.SetCallbackRequest):
+        change.path = message.callback.path
     if isinstance(message, import_pb2.CancelOperationRequest):
         change.details["operation"] = _text(message.name)
         change.details["request"] = _text(message.name.rpartition("/")[2])  # that it cancels

@@ -16,6 +16,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import shown_to
+from quorepo.rpc.callbacks.previews import PreviewReader
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
@@ -176,6 +177,8 @@ async def open_view(
         RevisionNotReached: the repository never had the revision of `at_least`.
     """
     path = normalize_path(path)
+    if isinstance(reader := caller().voucher, PreviewReader):
+        return shown_to(edge, caller(), await reader.view(path))
     level = consistency.WhichOneof("level")
     if level == "at_least":
         view = await edge.reads.find(path, consistency="local")

@@ -17,6 +17,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
+from quorepo.rpc.callbacks.service import CallbackService
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.access_service import AccessService
 from quorepo.rpc.grpc.blob_service import BlobService
@@ -39,6 +40,8 @@ from quorepo.v1 import (
     access_pb2_grpc,
     blob_pb2,
     blob_pb2_grpc,
+    callback_pb2,
+    callback_pb2_grpc,
     cluster_pb2,
     cluster_pb2_grpc,
     commit_pb2,
@@ -198,6 +201,7 @@ class GrpcServer:
         import_pb2_grpc.add_ImportServiceServicer_to_server(self._imports, server)
         transfer_pb2_grpc.add_TransferServiceServicer_to_server(self._transfers, server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self._cluster, server)
+        callback_pb2_grpc.add_CallbackServiceServicer_to_server(CallbackService(edge), server)
         user_pb2_grpc.add_UserServiceServicer_to_server(UserService(edge), server)
         access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(edge), server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
@@ -214,6 +218,7 @@ class GrpcServer:
                 (transfer_pb2, "TransferService"),
                 (import_pb2, "ImportService"),
                 (cluster_pb2, "ClusterService"),
+                (callback_pb2, "CallbackService"),
                 (user_pb2, "UserService"),
                 (access_pb2, "AccessService"),
                 (health_pb2, "Health"),

@@ -24,6 +24,7 @@ from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.call_record import CHANGES, WRITING_METHODS, address_of, answered, describe
 from quorepo.rpc.grpc.error_status import Context, abort
+from quorepo.rpc.grpc.named_repository import Requests, named_repository
 from quorepo.rpc.record import Change
 from quorepo.storage.errors import (
     FatalError,
@@ -112,8 +113,10 @@ class Methods(grpc.GenericRpcHandler):
 
         async def call(request: Any, context: Context) -> Any:
             change = self._begin(action, request, context)
+            if received is _all_decoded:
+                request = Requests(request)
             try:
-                with await self._admit(context, writes, change):
+                with await self._admit(request, context, writes, change):
                     response = await behaviour(received(request, change), context)
                 if change is not None:
                     answered(change, response)
@@ -135,8 +138,10 @@ class Methods(grpc.GenericRpcHandler):
 
         async def call(request: Any, context: Context) -> None:
             change = self._begin(action, request, context)
+            if received is _all_decoded:
+                request = Requests(request)
             try:
-                with await self._admit(context, writes, change):
+                with await self._admit(request, context, writes, change):
                     answers = behaviour(received(request, change), context)
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
@@ -163,13 +168,17 @@ class Methods(grpc.GenericRpcHandler):
         work_for(change)  # this task ends with the call
         return change
 
-    async def _admit(self, context: Context, writes: bool, change: Change | None) -> Visit:
+    async def _admit(
+        self, request: Any, context: Context, writes: bool, change: Change | None
+    ) -> Visit:
         if self._edge.stopping:
             raise Unavailable("this node is stopping", next_step="use another node")
         authorization = dict(context.invocation_metadata() or ()).get("authorization")
         text = authorization if isinstance(authorization, str) else None
         try:
-            identity = await self._edge.guard.logins.by_header(text)
+            identity = await self._edge.guard.logins.by_header(
+                text, lambda: named_repository(request)
+            )
         except Unauthenticated:
             why = "wrong credential" if text else "no credential"
             self._edge.refused_logins.tell("grpc", address_of(context.peer()), why=why)

@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from quorepo.rpc.access.visible_refs import shown_to
+from quorepo.rpc.callbacks.previews import PreviewReader
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import confirm, open_view
 from quorepo.rpc.grpc.error_status import Context
@@ -36,7 +37,8 @@ async def open_page(
 ) -> RepositoryView:
     """`open_view` for a page; `token` is what `decoded_page` gave."""
     seen = None if token is None else token.get("seen")
-    if seen and consistency.WhichOneof("level") in (None, "linearizable"):
+    is_preview = isinstance(caller().voucher, PreviewReader)
+    if seen and not is_preview and consistency.WhichOneof("level") in (None, "linearizable"):
         view = await edge.reads.find(normalize_path(path), consistency="local")
         if view is not None and [view.row.incarnation, view.row.counter] >= seen:
             return shown_to(edge, caller(), view)

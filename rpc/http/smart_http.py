@@ -254,7 +254,7 @@ class SmartHttp:
         try:
             # Without a credential git may fetch what is public.
             is_anonymous = not header and service == UPLOAD_PACK and guard.directory.is_in_use
-            identity = ANONYMOUS if is_anonymous else await guard.logins.by_header(header)
+            identity = ANONYMOUS if is_anonymous else await guard.logins.by_header(header, asked)
             if change is not None:
                 change.identity, change.path = identity, asked
             with Visit(guard, identity):

@@ -17,7 +17,7 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.connectionpool import HTTPConnectionPool, HTTPSConnectionPool
 from urllib3.exceptions import HTTPError
 
-__all__ = ["AddressRefused", "is_public", "pool_manager"]
+__all__ = ["AddressRefused", "allowed_addresses", "is_public", "pool_manager"]
 
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 _IPV4_BYTES = 4
@@ -43,6 +43,16 @@ def is_public(text: str) -> bool:
     return address.is_global and not address.is_multicast and not address.is_reserved
 
 
+def allowed_addresses(host: str, port: int, allow_private: bool) -> list[Any]:
+    """What `getaddrinfo` finds for a host. Blocks. Raises AddressRefused, OSError."""
+    found = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    if not allow_private:
+        for *_, address in found:
+            if not is_public(str(address[0])):
+                raise AddressRefused(f"{host} has the address {address[0]}")
+    return list(found)
+
+
 class _Checked:
     """Connects to addresses that were judged; mixed into urllib3's connections."""
 
@@ -53,11 +63,7 @@ class _Checked:
     socket_options: Any
 
     def _new_conn(self) -> socket.socket:
-        found = socket.getaddrinfo(self.host, self.port, type=socket.SOCK_STREAM)
-        if not self.allow_private:
-            for *_, address in found:
-                if not is_public(str(address[0])):
-                    raise AddressRefused(f"{self.host} has the address {address[0]}")
+        found = allowed_addresses(self.host, self.port, self.allow_private)
         failed = OSError(f"{self.host} has no address")
         for family, kind, protocol, _name, address in found:
             made = socket.socket(family, kind, protocol)

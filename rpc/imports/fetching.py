@@ -28,7 +28,7 @@ from quorepo.storage.workers.job_frames import (
     encode_frame,
 )
 
-__all__ = ["Fetched", "Source", "SourceFailed", "SourceNotAllowed", "fetch"]
+__all__ = ["Fetched", "Source", "SourceFailed", "SourceNotAllowed", "check_url", "fetch"]
 
 log = logging.getLogger(__name__)
 
@@ -71,24 +71,8 @@ class Source:
     def check(self, config: ImportsSection) -> None:
         """Raises InvalidArgument or SourceNotAllowed for faults that show without a network
         request."""
-        if len(self.url) > _URL_CHARACTERS_MAX or not self.url.isascii():
-            raise InvalidArgument(f"url must be at most {_URL_CHARACTERS_MAX} ASCII characters")
-        try:
-            parts = urlsplit(self.url)
-            _port = parts.port
-        except ValueError:  # which may quote a password
-            raise InvalidArgument("url can't be read: its host or its port is wrong") from None
-        if not self.url.isprintable() or " " in self.url or "\\" in self.url:
-            raise InvalidArgument("url holds a character that belongs in none")
-        if parts.scheme not in ("https", "http") or not parts.hostname:
-            raise InvalidArgument("url must begin with https:// or http:// and a host")
-        if parts.username is not None or parts.password is not None:
-            raise InvalidArgument(
-                "url holds a user or a password", next_step="put them into `authorization`"
-            )
-        if parts.query or parts.fragment:
-            raise InvalidArgument("url must not have a query or a fragment")
-        if parts.scheme == "http" and not config.allow_http:
+        check_url(self.url, "put them into `authorization`")
+        if urlsplit(self.url).scheme == "http" and not config.allow_http:
             raise SourceNotAllowed(
                 "sources are asked over https only",
                 next_step="use https://, or ask the operator for imports.allow_http",
@@ -98,6 +82,25 @@ class Source:
             raise InvalidArgument("authorization is too long or not ASCII")
         if value and not value.isprintable():
             raise InvalidArgument("authorization holds a character that belongs in no header")
+
+
+def check_url(url: str, instead_of_password: str) -> None:
+    """Raises InvalidArgument unless this is an HTTP(S) URL without a place for a secret."""
+    if len(url) > _URL_CHARACTERS_MAX or not url.isascii():
+        raise InvalidArgument(f"url must be at most {_URL_CHARACTERS_MAX} ASCII characters")
+    try:
+        parts = urlsplit(url)
+        _port = parts.port
+    except ValueError:  # which may quote a password
+        raise InvalidArgument("url can't be read: its host or its port is wrong") from None
+    if not url.isprintable() or " " in url or "\\" in url:
+        raise InvalidArgument("url holds a character that belongs in none")
+    if parts.scheme not in ("https", "http") or not parts.hostname:
+        raise InvalidArgument("url must begin with https:// or http:// and a host")
+    if parts.username is not None or parts.password is not None:
+        raise InvalidArgument("url holds a user or a password", next_step=instead_of_password)
+    if parts.query or parts.fragment:
+        raise InvalidArgument("url must not have a query or a fragment")
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

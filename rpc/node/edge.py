@@ -102,6 +102,7 @@ async def open_edge(
     finally:
         await workers.close()
         await edge.picture.close()
+        edge.callbacks.close()
         reads.close()
         for reader in readers.values():
             reader.close()

@@ -46,6 +46,7 @@ _PEELED_MAX = 262_144  # entries, about 100 bytes each
 _VIEW_COST_MAX = 1_000_000  # refs and packs of all cached pictures together
 _HELD_OPEN = 4  # times limits.open_packs_max: packs that cached pictures hold open together
 _READER_THREADS = 4
+_APART_CACHE_BYTES_MAX = 8 * 1024 * 1024
 _RENEWED_AT_ONCE_MAX = 500  # refs, and packs: at most a millisecond, mostly a third of one
 
 _T = TypeVar("_T")
@@ -161,6 +162,18 @@ class Reads:
             self._tables[path_row.group],
             self._hidden,
         )
+
+    def snapshot(self, group: int, repository_id: str) -> RepositorySnapshot:
+        """A repository as this node has it now. Blocks. Raises NotFound."""
+        return self._readers[group].snapshot(repository_id)
+
+    def apart(
+        self, path: PathRow, snapshot: RepositorySnapshot, layout: GroupLayout
+    ) -> RepositoryView:
+        """A view of files outside the store, which shares no cache with other views."""
+        packs, peeled = PackCache(cache_bytes_max=_APART_CACHE_BYTES_MAX), PeeledCache(_PEELED_MAX)
+        tables = RefTables(self._readers[path.group], layout, packs, peeled)
+        return RepositoryView(path, snapshot, layout, packs, peeled, tables, self._hidden)
 
     def log_time_ms(self) -> int:
         """Everything that was acknowledged before is in this node's state; Unix ms. Blocks."""

@@ -23,8 +23,10 @@ from quorepo.rpc.listening import when_free
 from quorepo.rpc.record import Change
 from quorepo.rpc.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.ssh.ssh_session import GitCommand
+from quorepo.rpc.stateful import ARCHIVE, TRANSFERS, parse_command
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.storage.names import normalize_path
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # cryptography's, of DSA, which is not used here
@@ -237,6 +239,9 @@ class _Connection(asyncssh.SSHServer):
         agent = str(channel.get_extra_info("client_version", ""))[:80]
         try:
             version = channel.get_environment_bytes().get(b"GIT_PROTOCOL", b"")
+            if identity.voucher is not None:  # a guest's rights depend on the repository
+                _service, path = parse_command(asked, (*TRANSFERS, ARCHIVE))
+                identity = await identity.voucher.renewed(normalize_path(path))
             command = GitCommand(
                 edge,
                 identity,

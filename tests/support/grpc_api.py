@@ -17,6 +17,7 @@ from quorepo.rpc.grpc.grpc_server import GrpcServer
 from quorepo.v1 import (
     access_pb2_grpc,
     blob_pb2_grpc,
+    callback_pb2_grpc,
     cluster_pb2_grpc,
     commit_pb2_grpc,
     diff_pb2_grpc,
@@ -84,6 +85,7 @@ class Api:
         self.commits = commit_pb2_grpc.CommitServiceStub(self.channel)
         self.diffs = diff_pb2_grpc.DiffServiceStub(self.channel)
         self.blobs = blob_pb2_grpc.BlobServiceStub(self.channel)
+        self.callbacks = callback_pb2_grpc.CallbackServiceStub(self.channel)
         self.users = user_pb2_grpc.UserServiceStub(self.channel)
         self.access = access_pb2_grpc.AccessServiceStub(self.channel)
         self.cluster = cluster_pb2_grpc.ClusterServiceStub(self.channel)

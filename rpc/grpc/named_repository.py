@@ -1,0 +1,46 @@
+"""The repository that a call names, for a login that depends on it (`rpc/callbacks/guests.py`)."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterable
+from typing import Any, Self
+
+from quorepo.storage.errors import Unavailable
+
+__all__ = ["Requests", "named_repository"]
+
+_HEADER_TIMEOUT_S = 10.0
+
+
+class Requests:
+    """A stream of requests whose first message can be looked at before the service reads it."""
+
+    def __init__(self, requests: AsyncIterable[Any]) -> None:
+        self._requests = aiter(requests)
+        self._held: Any = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        held, self._held = self._held, None
+        return await anext(self._requests) if held is None else held
+
+    async def first(self) -> Any:
+        """None: the stream is empty. Raises Unavailable if nothing comes."""
+        try:
+            async with asyncio.timeout(_HEADER_TIMEOUT_S):
+                self._held = await anext(self, None)
+        except TimeoutError:
+            raise Unavailable(f"no request came within {_HEADER_TIMEOUT_S:g} s") from None
+        return self._held
+
+
+async def named_repository(request: Any) -> str:
+    """The path as the caller wrote it; of a batch, the first path. Empty: the call names none."""
+    if isinstance(request, Requests):
+        request = getattr(await request.first(), "header", None)
+    request = next(iter(getattr(request, "requests", ())), request)
+    path = getattr(request, "repository", getattr(request, "path", ""))
+    return path if isinstance(path, str) else ""
