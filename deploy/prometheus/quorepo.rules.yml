@@ -262,6 +262,13 @@ groups:
         annotations:
           summary: "{{ $value }} jobs wait for a worker at {{ $labels.instance }}; more than workers.queue_max are refused"
           action: "quorepo status shows the queue; raise workers.count if the machine has cores left, or send clients to other nodes"
+      - alert: QuorepoCallbacksFail
+        expr: sum by (job) (rate(quorepo_callbacks_total{result=~"failed|busy"}[2m])) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "a callback of {{ $labels.job }} gives no usable answers: its pushes and logins are refused, or pushes go unchecked"
+          action: "the log names the path and the reason (callback failed); quorepo access callback list. For result busy, raise callbacks.concurrent_max"
       - alert: QuorepoSshLoginsRefusedAsBusy
         expr: increase(quorepo_ssh_logins_total{result="busy"}[10m]) > 0
         labels: {severity: warning}

@@ -52,7 +52,7 @@ class Visit:
 
     __slots__ = (
         *("_close", "_guard", "_proposes", "_reset", "_task"),
-        *("allowed", "ended_by", "identity"),
+        *("allowed", "ended_by", "identity", "messages"),
     )
 
     def __init__(
@@ -64,6 +64,7 @@ class Visit:
         self._task: asyncio.Task[Any] | None = None
         self._proposes = False
         self.identity = identity
+        self.messages: tuple[str, ...] = ()  # of callbacks, for the caller's terminal
         # What grants or a signed token allowed: by path and action, the repository that was judged.
         self.allowed: dict[str, dict[Action, str]] = {}
         self.ended_by: QuorepoError | None = None

@@ -13,22 +13,23 @@ import dataclasses
 import os
 import secrets
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from quorepo.cluster.state.machine_transactions import first_head
 from quorepo.cluster.state.rows import PackRow, PathRow, RefRow, RepositoryRow, RepositorySnapshot
+from quorepo.internal.v1.log_pb2 import PackAddition
 from quorepo.rpc.access.rights import ALLOWED, Identity, Limit
 from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.tokens import TOKEN_PREFIX, token_digest
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path, new_repository_id
 from quorepo.storage.errors import RepositoryNotFound, Unauthenticated, Unavailable
+from quorepo.storage.objectformat import ObjectFormat
 
 if TYPE_CHECKING:
     from quorepo.rpc.edge_context import EdgeContext
-    from quorepo.rpc.writes.transactions import Verified
 
 __all__ = ["Preview", "PreviewReader"]
 
@@ -37,14 +38,24 @@ class Preview:
     """Lives in the edge's event loop; close it."""
 
     def __init__(
-        self, edge: EdgeContext, verified: Verified, refs: Mapping[bytes, bytes | None], head: bytes
+        self,
+        edge: EdgeContext,
+        path: str,
+        real: RepositoryView | None,
+        object_format: ObjectFormat,
+        refs: Mapping[bytes, bytes | None],
+        packs: Sequence[PackAddition] = (),
+        head: bytes = b"",
     ) -> None:
         """`refs`: the new values, None for a deletion. `head`: the new branch of HEAD, if any."""
         self._edge = edge
-        self._verified = verified
+        self._real = real
+        self._object_format = object_format
         self._refs = refs
+        self._packs = packs
         self._head = head
-        self.path = verified.target.path
+        self.path = path
+        self.creates = real is None
         self.repository_id = new_repository_id()
         self._folder = edge.config.node.data_dir / "tmp" / f"preview-{self.repository_id}"
         self._making: asyncio.Task[RepositoryView] | None = None
@@ -78,16 +89,16 @@ class Preview:
 
     def _make(self) -> RepositoryView:
         self._folder.mkdir(mode=0o700)
-        target, reads = self._verified.target, self._edge.reads
-        if target.view is None:
+        real, reads = self._real, self._edge.reads
+        if real is None:
             group, now_ms = GROUP_STORAGE, self._edge.clock_ms()
             row = RepositoryRow(
-                self.repository_id, 1, 0, target.object_format, b"", 0, b"", now_ms, None
+                self.repository_id, 1, 0, self._object_format, b"", 0, b"", now_ms, None
             )
             before = RepositorySnapshot(row, [], [], 0, 0)
-        else:  # the view of a write may lack the refs
-            group = target.view.group
-            before = reads.snapshot(group, target.view.repository_id)
+        else:  # read anew: a consolidation may have replaced the packs of the view
+            group = real.group
+            before = reads.snapshot(group, real.repository_id)
         layout = GroupLayout(self._folder, group)
         packs = self._link_packs(before, reads.layout(group), layout)
         refs = {**dict(before.refs), **self._refs}
@@ -112,8 +123,8 @@ class Preview:
         for name in ("pack", "info"):
             (own.repository(self.repository_id) / "objects" / name).mkdir(parents=True)
         packs = {pack.digest: pack for pack in before.packs}
-        inline = {new.digest: (new.pack, new.index) for new in self._verified.packs if new.pack}
-        for new in self._verified.packs:
+        inline = {new.digest: (new.pack, new.index) for new in self._packs if new.pack}
+        for new in self._packs:
             sizes = new.pack_bytes, new.index_bytes, new.object_count
             thin = new.thin_bytes, new.thin_object_count
             packs.setdefault(new.digest, PackRow(new.digest, new.index_digest, *sizes, *thin, 0))

@@ -53,7 +53,7 @@ def record_of(callback: callback_pb2.Callback, secret: str) -> bytes:
 
 def callbacks_on(directory: Directory, scopes: tuple[str, ...]) -> list[Callback]:
     """The callbacks on exactly these scopes, in their order."""
-    return directory.remembered(_on, directory, scopes)
+    return directory.remembered(_on, directory, scopes) if directory.is_in_use else []
 
 
 def authenticating(directory: Directory) -> list[Callback]:

@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from quorepo.rpc.cli.access_callback import callback
 from quorepo.rpc.cli.access_issuer import issuer
 from quorepo.rpc.cli.access_shared import (
     ROLE,
@@ -42,6 +43,7 @@ def command() -> None:
     """
 
 
+command.add_command(callback)
 command.add_command(issuer)
 
 

@@ -15,6 +15,7 @@ __all__ = [
     "AccessChange",
     "AccessCheck",
     "AddedIssuer",
+    "Callback",
     "Credential",
     "Grant",
     "Issuer",
@@ -30,6 +31,18 @@ class AccessChange:
     """A change is committed, and all nodes have it except `nodes_behind`."""
 
     nodes_behind: tuple[str, ...]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Callback:
+    """A server that is asked about a path; see `client.callbacks.set`."""
+
+    path: str
+    url: str
+    timeout_s: float
+    fail_open: bool
+    authenticates: bool
+    remember_s: float
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -1,8 +1,9 @@
 """The gate that every transaction passes between its verification and its proposal.
 
-It asks for the *terms*: the caller's credential and right, and the rules. If there is anything to
-examine, it pins old values, examines the changes, and asks for the terms again, until they are the
-terms that it examined by. So nothing slow lies between the last question and the proposal.
+It asks for the *terms*: the caller's credential and right, the rules and the callbacks. If there is
+anything to examine, it pins old values, examines the changes, and asks for the terms again, until
+they are the terms that it examined by. So nothing slow lies between the last question and the
+proposal.
 """
 
 from __future__ import annotations
@@ -16,6 +17,9 @@ from quorepo.cluster.state import access_lookups
 from quorepo.rpc.access.ref_rules import RefRule, rules_for
 from quorepo.rpc.access.rights import Place
 from quorepo.rpc.access.visits import Visit
+from quorepo.rpc.callbacks.previews import Preview
+from quorepo.rpc.callbacks.records import Callback, callbacks_on
+from quorepo.rpc.callbacks.ref_changes import RefQuestion, refusal_by
 from quorepo.rpc.core.rejections import Reverify
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
@@ -54,10 +58,11 @@ class Terms:
 
     place: Place
     rules: tuple[RefRule, ...]
+    callbacks: Sequence[Callback]
 
     def concern(self, name: bytes) -> bool:
         """Whether a change of this ref must be examined."""
-        return any(rule.matches(name) for rule in self.rules)
+        return bool(self.callbacks) or any(rule.matches(name) for rule in self.rules)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -89,7 +94,9 @@ class Gate:
             return Verdict(changes, {})
         terms = await self._terms(visit, proposal)
         for _round in range(_ROUNDS_MAX):
-            if not terms.rules or not any(terms.concern(change.name) for change in changes):
+            if not (terms.rules or terms.callbacks) or not any(
+                terms.concern(c.name) for c in changes
+            ):
                 return Verdict(changes, {})
             # The view comes first, so that a request is never judged against its own effect.
             view = await self._view(proposal, terms)
@@ -97,6 +104,9 @@ class Gate:
                 return Verdict(changes, {change.name: REFUSED_BEFORE for change in changes})
             pinned, examined = _pin(proposal, terms, view)
             refused = await self._examine(proposal, terms, view, examined)
+            left = [change for change in examined if change.name not in refused]
+            if terms.callbacks and left and (len(left) == len(changes) or not proposal.atomic):
+                refused |= await self._ask_callbacks(proposal, terms, view, left)
             before, terms = terms, await self._terms(visit, proposal)
             if terms == before:
                 if refused and proposal.atomic:
@@ -108,6 +118,8 @@ class Gate:
         """Raises unless the caller has the right, now and on the repository's present path."""
         guard, reservation = self._edge.guard, proposal.reservation
         directory, paths = guard.directory, []
+        if visit.identity.voucher is not None:
+            await visit.identity.voucher.renewed()
         if directory.is_in_use:
             if directory.is_due:
                 await directory.confirm()
@@ -125,7 +137,8 @@ class Gate:
                 visit.require("write", place)
             except RepositoryNotFound:  # the caller must not learn a new path
                 raise RepositoryNotFound(reservation.path) from None
-        return Terms(place, rules_for(guard, visit.identity, place))
+        callbacks = callbacks_on(directory, place.scopes)
+        return Terms(place, rules_for(guard, visit.identity, place), callbacks)
 
     async def _view(self, proposal: Proposal, terms: Terms) -> RepositoryView | None:
         """The repository as it is now, with all refs; None if the proposal creates it."""
@@ -163,6 +176,30 @@ class Gate:
         )
         async with self._walks:
             return await checks.with_objects(view, target.object_format, new)
+
+    async def _ask_callbacks(
+        self,
+        proposal: Proposal,
+        terms: Terms,
+        view: RepositoryView | None,
+        changes: Sequence[Change],
+    ) -> dict[bytes, str]:
+        """A no refuses all of these changes."""
+        verified, new = proposal.verified, {change.name: change.new for change in changes}
+        packs = () if proposal.is_begun else verified.packs
+        question = RefQuestion(
+            proposal.origin,
+            proposal.reservation.repository_id,
+            Preview(self._edge, terms.place.path, view, verified.target.object_format, new, packs),
+            [(change.name, _hex(change.expected), _hex(change.new)) for change in changes],
+            proposal.push_options,
+        )
+        reason = await refusal_by(self._edge, terms.callbacks, question)
+        return dict.fromkeys(new, reason) if reason else {}
+
+
+def _hex(oid: bytes | None) -> str | None:
+    return oid.hex() if oid else None
 
 
 def _pin(

@@ -170,6 +170,8 @@ class _Push:
                 return
             self._record.asked(self._changes)
             await self._handle(target, problem)
+            for message in self._origin.visit.messages if self._origin.visit else ():
+                self._outcome.explanation += f"{message}\n"
             self._tell_record()
             result = self._outcome.in_a_word(self._error)
             await self._finish(self._outcome.report(self._changes, self._capabilities))

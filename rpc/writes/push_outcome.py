@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
+from quorepo.rpc.callbacks.sender import CallbackFailed
 from quorepo.rpc.edge_context import TakesNothing
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.storage.errors import DamagedPack, QuorepoError, StorageFull, Unavailable
@@ -26,7 +27,7 @@ __all__ = ["Outcome", "is_fault"]
 
 def is_fault(error: QuorepoError) -> bool:
     """Whether a node or the cluster is to blame, and not the push: it breaks no rule."""
-    is_wished = isinstance(error, TakesNothing)
+    is_wished = isinstance(error, TakesNothing | CallbackFailed)  # the latter has its own alert
     return isinstance(error, Unavailable | StorageFull | DamagedPack) and not is_wished
 
 

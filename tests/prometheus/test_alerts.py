@@ -56,6 +56,13 @@ def test_pushes_that_fail_again_and_again_are_told(tmp_path):
     check_alerts(tmp_path, series, {"QuorepoPushesFail": (3 * MINUTE + 15, None)})
 
 
+def test_a_callback_that_keeps_failing_is_told_and_its_refusals_are_not(tmp_path):
+    name = 'quorepo_callbacks_total{instance="n1",job="quorepo",kind="push",result="%s"}'
+    fires = {"QuorepoCallbacksFail": (3 * MINUTE + 15, None)}
+    check_alerts(tmp_path, {**node("n1"), name % "failed": "0+1x100"}, fires)
+    check_alerts(tmp_path, {**node("n1"), name % "no": "0+1x100"}, {})
+
+
 def test_pushes_that_fail_once_or_break_a_rule_are_not(tmp_path):
     series = {
         **node("n1"),

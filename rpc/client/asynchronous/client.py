@@ -8,6 +8,7 @@ from typing import Self
 
 from quorepo.rpc.client.asynchronous.access import Access
 from quorepo.rpc.client.asynchronous.blobs import Blobs
+from quorepo.rpc.client.asynchronous.callbacks import Callbacks
 from quorepo.rpc.client.asynchronous.cluster import Cluster
 from quorepo.rpc.client.asynchronous.commits import Commits
 from quorepo.rpc.client.asynchronous.diffs import Diffs
@@ -32,7 +33,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, cluster: the calls.
+        users, access, callbacks, cluster: the calls.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class Client:
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
         self.users = Users(self._transport, session)
+        self.callbacks = Callbacks(self._transport, session)
         self.access = Access(self._transport, session)
         self.cluster = Cluster(self._transport)
 

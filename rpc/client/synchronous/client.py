@@ -12,6 +12,7 @@ from quorepo.rpc.client.options import make_options
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.access import Access
 from quorepo.rpc.client.synchronous.blobs import Blobs
+from quorepo.rpc.client.synchronous.callbacks import Callbacks
 from quorepo.rpc.client.synchronous.cluster import Cluster
 from quorepo.rpc.client.synchronous.commits import Commits
 from quorepo.rpc.client.synchronous.diffs import Diffs
@@ -33,7 +34,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, cluster: the calls.
+        users, access, callbacks, cluster: the calls.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Client:
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
         self.users = Users(self._transport, session)
+        self.callbacks = Callbacks(self._transport, session)
         self.access = Access(self._transport, session)
         self.cluster = Cluster(self._transport)
 

@@ -1,0 +1,92 @@
+"""Asks callbacks whether refs may change, and words their refusal.
+
+The caller must make apply compare the old values that were asked about (`rpc/writes/gate.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import uuid
+from collections.abc import Sequence
+
+from quorepo.rpc.callbacks.previews import Preview
+from quorepo.rpc.callbacks.records import Callback
+from quorepo.rpc.callbacks.sender import Answer, CallbackFailed
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.writes.origin import Origin
+
+__all__ = ["RefQuestion", "refusal_by"]
+
+_REASON_CHARACTERS_MAX = 300  # each refused ref repeats it
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RefQuestion:
+    """A change that waits for its callbacks."""
+
+    origin: Origin
+    repository_id: str
+    preview: Preview
+    refs: Sequence[tuple[bytes, str | None, str | None]]  # name, old, new
+    push_options: Sequence[str] = ()
+
+
+async def refusal_by(
+    edge: EdgeContext, callbacks: Sequence[Callback], question: RefQuestion
+) -> str:
+    """Asks all callbacks at once and closes the preview. Returns the first no; empty: all agree.
+
+    Raises:
+        Unavailable: no callback said no, and a callback could not tell.
+    """
+    with contextlib.closing(question.preview):
+        asking = [_ask(edge, callback, question) for callback in callbacks]
+        results = await asyncio.gather(*asking, return_exceptions=True)
+    for result in results:
+        if result and isinstance(result, str):
+            return result
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return ""
+
+
+async def _ask(edge: EdgeContext, callback: Callback, question: RefQuestion) -> str:
+    origin, preview = question.origin, question.preview
+    path = callback.path(preview.path)
+    # Hidden refs are for admins of `/`, and only these two kinds of callback must be theirs.
+    hidden = () if path == "/" or callback.authenticates else edge.config.git.hidden_prefixes
+    refs = [
+        {"name": name.decode("utf-8", "backslashreplace"), "old": old, "new": new}
+        for name, old, new in question.refs
+        if not is_hidden(name, hidden)
+    ]
+    if not refs:
+        return ""
+    with preview.token(f"callback of {path}") as token:
+        told = {
+            "repository_id": question.repository_id,
+            "creates": preview.creates,
+            "user": origin.actor,
+            "refs": refs,
+            "push_options": list(question.push_options),
+            "request_id": str(uuid.UUID(bytes=origin.asked_as or origin.request_id)),
+            "token": token,
+            "endpoint": edge.config.advertise.grpc_address,
+        }
+        try:
+            answer = await edge.callbacks.ask(callback, "push", preview.path, told, Answer)
+        except CallbackFailed as error:
+            if not callback.fail_open:
+                raise
+            answer = Answer(allow=True, message=f"warning: {error.message}; going on without it")
+    message, visit = answer.message or "", origin.visit
+    if message and visit is not None and message not in visit.messages:
+        visit.messages += (message,)
+    if answer.allow:
+        return ""
+    why = " ".join(message.split())[:_REASON_CHARACTERS_MAX]
+    return f"declined by the callback of {path!r}" + (f": {why}" if why else "")

@@ -1,0 +1,83 @@
+"""`client.callbacks`: the HTTP callbacks of paths (docs/forge.md)."""
+
+from __future__ import annotations
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.access_types import AccessChange, Callback
+from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
+from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.session import Session
+from quorepo.v1 import access_pb2
+from quorepo.v1 import callback_pb2 as pb
+
+__all__ = ["Callbacks"]
+
+
+class Callbacks:
+    """Calls of CallbackService, for admins of the path. All raise `quorepo.errors.ApiError`."""
+
+    def __init__(self, transport: Transport, session: Session) -> None:
+        self._transport = transport
+        self._session = session
+
+    async def set(
+        self,
+        path: str,
+        url: str,
+        *,
+        secret: str,
+        timeout_s: float | None = None,
+        fail_open: bool = False,
+        authenticates: bool = False,
+        remember_s: float | None = None,
+        request_id: str | None = None,
+    ) -> AccessChange:
+        """Sets the callback of `team/app`, `team/` or `/`, in place of its former callback.
+
+        Args:
+            secret: signs the requests. The cluster never shows it.
+            timeout_s: how long a node waits for the callback's answer. None: 5 s.
+            fail_open: a change of refs goes on when the callback fails.
+            authenticates: it also decides on unknown tokens and keys. Needs an admin of `/`.
+            remember_s: how long such a decision counts. None: 5 s.
+        """
+        callback = pb.Callback(
+            path=path,
+            url=url,
+            timeout_s=timeout_s or 0,
+            fail_open=fail_open,
+            authenticates=authenticates,
+            remember_s=remember_s or 0,
+        )
+        request = pb.SetCallbackRequest(
+            request_id=codecs.request_uuid(request_id), callback=callback, secret=secret
+        )
+        answer = await self._transport.unary(
+            access_pb2.AccessChange, "CallbackService/SetCallback", request
+        )
+        return taken(AccessChange, answer)
+
+    async def remove(self, path: str, *, request_id: str | None = None) -> AccessChange:
+        """Removes the callback of exactly this path.
+
+        Raises:
+            NotFound: it has none.
+        """
+        request = pb.RemoveCallbackRequest(request_id=codecs.request_uuid(request_id), path=path)
+        answer = await self._transport.unary(
+            access_pb2.AccessChange, "CallbackService/RemoveCallback", request
+        )
+        return taken(AccessChange, answer)
+
+    def list(self, path: str = "/", *, page_size: int = 1000) -> Listing[Callback]:
+        """The callbacks on a path and below it."""
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListCallbacksResponse,
+            "CallbackService/ListCallbacks",
+            lambda: pb.ListCallbacksRequest(path=path, page_size=page_size),
+            lambda answer: (taken(Callback, callback) for callback in answer.callbacks),
+        )
+        return Listing(call)

@@ -1,0 +1,263 @@
+"""Callbacks decide on changes of refs, and read the repository as it would be."""
+
+import gzip
+import random
+import socket
+import ssl
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.access import add_user, mint, outcome, reading, revoke
+from support.callbacks import NO, SECRET, YES, raw, serving_hook
+from support.git import git, refs_of
+from support.peer_certificates import authority, now
+from support.waiting import eventually
+
+import quorepo
+from quorepo import errors
+from quorepo.cluster.peer.certificates import issue_certificate
+from quorepo.types import FileAction, RefTransaction, RefUpdate, Signature
+
+MAIN = "refs/heads/main"
+ANN = Signature("Ann", "ann@example.org")
+
+
+def test_a_callback_is_told_the_push_and_its_text_reaches_the_terminal(
+    hook, admin, work, push, team, app
+):
+    hook.answer = lambda asked: {"allow": True, "message": "well done"}
+    assert "remote: well done" in push("main").stderr
+    old, new = work.head(), work.commit("second")
+    hook.answer = lambda asked: {"allow": False, "message": "nö\x1b[2J\u202e\x9b\rsee the wiki"}
+    told = push("--quiet", "-o", "ci.skip", "main", check=False).stderr
+    assert "remote: nö?[2J??" in told
+    assert "remote: see the wiki" in told
+    assert f"[remote rejected] main -> main (declined by the callback of '{team}': nö" in told
+    assert admin.commits.get(app).oid == old
+    first, second = hook.asked
+    assert (first["creates"], first["refs"][0]["old"], second["creates"]) == (True, None, False)
+    assert first["repository_id"] == second["repository_id"]
+    assert second["refs"] == [{"name": MAIN, "old": old, "new": new}]
+    assert (second["user"], second["repository"], second["path"]) == ("admin", app, team)
+    assert second["push_options"] == ["ci.skip"]
+
+
+@pytest.mark.parametrize("size", [10, 500_000], ids=["inline", "file"])
+@pytest.mark.parametrize("creates", [True, False])
+def test_only_the_token_shows_the_push(api, edge, hook, admin, work, push, app, size, creates):
+    if not creates:
+        push("main", "main:gone")
+    old, content = work.head(), random.Random(size).randbytes(size)
+    new = work.commit("second", {"new.bin": content, "new.txt": "needle\n"})
+    work.git("tag", "-am", "release", "v1")
+    tree = work.git("rev-parse", "HEAD^{tree}").stdout.strip()
+    reads = [
+        lambda c: c.commits.get(app, new).message == b"second\n",
+        lambda c: [each.oid for each in c.commits.list(app, new, page_size=1)] == [new, old],
+        lambda c: len(list(c.commits.tree(app, tree))) == 3,
+        lambda c: len(list(c.diffs.patches(app, old, new))) == 2,
+        lambda c: c.blobs.file(app, "new.bin", "v1").content == content,
+        lambda c: len(c.commits.search(app, "ne+dle", new, regular_expression=True).matches) == 1,
+    ]
+
+    def others_see_nothing():
+        for read in reads:
+            with pytest.raises(errors.NotFound):
+                read(admin)
+
+    def answer(asked):
+        with quorepo.Client(asked["endpoint"], token=asked["token"]) as client:
+            assert [read(client) for read in reads] == [True] * len(reads)
+            assert client.commits.get(app).oid == new
+            names = [ref.name for ref in client.refs.list(app, page_size=1)]
+            assert names == [MAIN.encode(), b"refs/tags/v1"]
+        others_see_nothing()
+        return NO
+
+    hook.answer = answer
+    assert "declined" in push("main", "v1", *[] if creates else [":gone"], check=False).stderr
+    others_see_nothing()
+    assert reading(api, app, hook.asked[-1]["token"]) == "UNAUTHENTICATED"
+    folder = edge.config.node.data_dir / "tmp"
+    eventually(lambda: not list(folder.glob("preview-*")))
+
+
+def test_the_token_opens_nothing_else(api, hook, admin, client_of, push, team, app):
+    push("main")
+    admin.repositories.create(f"{team}other")
+
+    def answer(asked):
+        token = asked["token"]
+        assert reading(api, app, token) == "OK"
+        assert reading(api, f"{team}other", token) == "NOT_FOUND"
+        assert outcome(mint, api, app, token) == "NOT_FOUND"
+        assert git("ls-remote", api.under_test.url(app, token), check=False).returncode
+        with client_of(token) as client:
+            with pytest.raises(errors.PermissionDenied):
+                client.operations.create_branch(app, "mine", "main")
+            with pytest.raises(errors.PermissionDenied):
+                client.repositories.fork(app, f"{team}copy")
+        return YES
+
+    hook.answer = answer
+    push("main:next")
+
+
+def test_every_way_to_change_a_ref_asks(api, hook, admin, work, push, team, app, tmp_path):
+    push("main")
+    oid = work.commit("second")
+    push("main:next")
+    work.git("bundle", "create", str(tmp_path / "bundle"), "main")
+    before, calls = refs_of(api.under_test.url(app)), admin.operations
+    update, files = [RefUpdate(MAIN, oid, expected_oid=None)], [FileAction("create", "a", b"a")]
+    hook.answer = lambda asked: {"allow": False, "message": "frozen"}
+    for change in (
+        lambda: admin.refs.update(app, update),
+        lambda: admin.refs.delete(app, ["refs/heads/next"]),
+        lambda: admin.refs.set_head(app, oid=oid),
+        lambda: admin.refs.set_default_branch(app, "next"),
+        lambda: calls.commit_files(app, "main", files, message="m", author=ANN),
+        lambda: calls.create_branch(app, "new", "main"),
+        lambda: calls.delete_branch(app, "next"),
+        lambda: calls.create_tag(app, "v1", "main", message="m", tagger=ANN),
+        lambda: calls.merge(app, "main", "next", author=ANN),
+        lambda: admin.imports.from_bundle(f"{team}imported", tmp_path / "bundle"),
+    ):
+        with pytest.raises(errors.PermissionDenied, match="frozen"):
+            change()
+    assert "frozen" in str(admin.refs.update_many([RefTransaction(app, update)])[0].error)
+    assert refs_of(api.under_test.url(app)) == before
+    hook.answer = lambda asked: YES
+    admin.refs.set_default_branch(app, "next")
+    head = {"name": "HEAD", "old": f"ref: {MAIN}", "new": "ref: refs/heads/next"}
+    assert hook.asked[-1]["refs"] == [head]
+
+
+def test_a_callback_below_does_not_overrule_a_callback_above(hook, admin, push, app):
+    push("main")
+    with serving_hook() as own:
+        admin.callbacks.set(app, own.url, secret=SECRET, timeout_s=60)
+        for above, below in ((NO, YES), (YES, NO), (YES, YES)):
+            hook.answer, own.answer = lambda _, a=above: a, lambda _, b=below: b
+            assert (push("main:next", check=False).returncode == 0) == (above == below)
+
+
+def test_a_yes_counts_only_for_the_old_value_that_was_told(hook, admin, work, push, app):
+    first, second, third = work.head(), work.commit("second"), work.commit("third")
+    push(f"{first}:{MAIN}", "main:all")
+
+    def answer(asked):
+        [ref] = asked["refs"]
+        if (ref["old"], ref["new"]) == (first, third):
+            admin.refs.update(app, [RefUpdate(MAIN, second, expected_oid=first)])
+        return {"allow": ref["old"] == first}
+
+    hook.answer = answer
+    with pytest.raises(errors.PermissionDenied):
+        admin.refs.update(app, [RefUpdate(MAIN, third, expected_oid=None)])
+    assert admin.commits.get(app).oid == second
+
+
+def test_a_yes_does_not_outlast_the_grant(api, hook, admin, push, team, app):
+    push("main")
+    user = add_user(api, "write", team)
+    hook.answer = lambda asked: revoke(api, user.user, team) or YES
+    assert push("main:next", token=user.token, check=False).returncode
+    assert not admin.refs.exists(app, "refs/heads/next")
+
+
+def test_a_callback_that_any_admin_could_set_learns_no_hidden_ref(hook, admin, work, push, app):
+    push("main")
+    names = ("refs/keep/1", "refs/heads/next")
+    admin.refs.update(app, [RefUpdate(name, work.head(), expected_oid=None) for name in names])
+    assert [ref["name"] for ref in hook.asked[-1]["refs"]] == ["refs/heads/next"]
+
+
+def hangs(hook):
+    hook.ended.wait()
+    return []
+
+
+def drips(hook):
+    yield b"HTTP/1.1 200 OK\r\n\r\n"
+    while not hook.ended.wait(0.02):
+        yield b" "
+
+
+ALLOW = b'{"allow": true}'
+FAULTS = {
+    "hangs": (hangs, "did not answer within"),
+    "drips": (drips, "did not answer within"),
+    "500": (lambda hook: raw(ALLOW, 500), "status 500"),
+    "redirect": (lambda hook: raw(ALLOW, 307, f"Location: {hook.url}"), "status 307"),
+    "10 MB": (lambda hook: raw(ALLOW + b" " * 10_000_000), "more than 65536 bytes"),
+    "gzip": (lambda hook: raw(gzip.compress(ALLOW), 200, "Content-Encoding: gzip"), "no JSON"),
+    "html": (lambda hook: raw(b"<p>intranet</p>"), "no JSON"),
+    "deep": (lambda hook: raw(b"[" * 60_000), "no JSON"),
+    "no bool": (lambda hook: {"allow": "true"}, "field 'allow'"),
+    "no HTTP": (lambda hook: [b"intranet\r\n\r\n"], "no whole HTTP answer"),
+}
+
+
+@pytest.mark.parametrize("fault", FAULTS)
+def test_a_failure_refuses_unless_the_callback_fails_open(edge, hook, admin, push, app, fault):
+    answer, words = FAULTS[fault]
+    timeout_s = 0.2 if answer in (hangs, drips) else 60
+    failed = edge.metrics.callbacks.labels("push", "failed")._value
+    before, hook.answer = failed.get(), lambda asked: answer(hook)
+    hook.set(timeout_s)
+    told = push("main", check=False).stderr
+    assert words in told
+    assert "intranet" not in told
+    assert not admin.repositories.exists(app)
+    hook.set(timeout_s, fail_open=True)
+    assert words in push("main").stderr
+    assert failed.get() == before + 2
+    assert edge.metrics.pushes.labels("failed")._value.get() == 0
+
+
+def test_a_full_queue_does_not_fail_open(edge, hook, push, monkeypatch):
+    monkeypatch.setitem(edge.config.callbacks.__dict__, "concurrent_max", 1)
+    go_on = threading.Event()
+    hook.answer = lambda asked: go_on.wait(60) and YES
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(push, "main")
+        eventually(lambda: hook.asked)
+        hook.set(0.1, fail_open=True)
+        second = push("main:next", check=False)
+        go_on.set()
+        first.result()
+    assert second.returncode
+    assert "callbacks.concurrent_max" in second.stderr
+
+
+@pytest.mark.parametrize("key", ["allow_private", "allow_http"])
+def test_the_asking_node_judges_the_address(edge, hook, push, monkeypatch, key):
+    monkeypatch.setitem(edge.config.callbacks.__dict__, key, False)
+    assert f"callbacks.{key}" in push("main", check=False).stderr
+    assert not hook.asked
+
+
+def test_a_name_is_resolved_once_and_must_be_in_the_certificate(
+    edge, admin, push, team, monkeypatch, tmp_path
+):
+    issued = issue_certificate(authority(), "localhost", now())
+    (tmp_path / "ca.pem").write_bytes(authority().certificate_pem)
+    (tmp_path / "own.pem").write_bytes(issued.certificate_pem + issued.key_pem)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "own.pem")
+    monkeypatch.setitem(edge.config.callbacks.__dict__, "ca_file", tmp_path / "ca.pem")
+    resolve, resolved = socket.getaddrinfo, []
+
+    def to_loopback(host, *arguments, **named):
+        resolved.append(host)
+        return resolve("127.0.0.1", *arguments, **named)
+
+    with serving_hook(tls) as hook:
+        monkeypatch.setattr(socket, "getaddrinfo", to_loopback)
+        for name, words in (("other.test", "not trusted"), ("localhost", "[new branch]")):
+            url = hook.url.replace("http://127.0.0.1", f"https://{name}")
+            admin.callbacks.set(team, url, secret=SECRET, timeout_s=60)
+            assert words in push("main", check=False).stderr
+            assert resolved.count(name) == 1
