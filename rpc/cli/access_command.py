@@ -8,6 +8,7 @@ import click
 
 from quorepo.rpc.cli.access_callback import callback
 from quorepo.rpc.cli.access_issuer import issuer
+from quorepo.rpc.cli.access_rule import rule
 from quorepo.rpc.cli.access_shared import (
     ROLE,
     emit_change,
@@ -45,6 +46,7 @@ def command() -> None:
 
 command.add_command(callback)
 command.add_command(issuer)
+command.add_command(rule)
 
 
 @command.command("grant")

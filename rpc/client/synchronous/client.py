@@ -21,6 +21,7 @@ from quorepo.rpc.client.synchronous.imports import Imports
 from quorepo.rpc.client.synchronous.operations import Operations
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
+from quorepo.rpc.client.synchronous.rules import Rules
 from quorepo.rpc.client.synchronous.tags import Tags
 from quorepo.rpc.client.synchronous.transfers import Transfers
 from quorepo.rpc.client.synchronous.transport import Transport
@@ -34,7 +35,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, callbacks, cluster: the calls.
+        users, access, rules, callbacks, cluster: the calls.
     """
 
     def __init__(
@@ -79,6 +80,7 @@ class Client:
         self.imports = Imports(self._transport, session)
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
+        self.rules = Rules(self._transport, session)
         self.users = Users(self._transport, session)
         self.callbacks = Callbacks(self._transport, session)
         self.access = Access(self._transport, session)
