@@ -121,6 +121,11 @@ class Identity:
     proof: Proof | None = dataclasses.field(default=None, repr=False, compare=False)
     voucher: Voucher | None = dataclasses.field(default=None, repr=False, compare=False)
 
+    @property
+    def reads_all(self) -> bool:
+        """Whether no grant can hide a repository from the caller: a user of the file."""
+        return not self.limits and self.role != "none"
+
 
 ANONYMOUS = Identity("", "none", limits=(Limit(frozenset({"read"}), frozenset({"/"})),))
 

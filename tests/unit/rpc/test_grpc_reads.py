@@ -15,11 +15,13 @@ from typing import Any
 
 import pytest
 from grpc_channelz.v1 import channelz_pb2, channelz_pb2_grpc
+from support.access import add_user
 from support.edge import TOKEN
 from support.git import ENVIRONMENT, WorkTree
 from support.grpc_api import Api, Refused, serving_api
 from support.waiting import eventually
 
+from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.workers.jobs import Job
 from quorepo.v1 import (
     blob_pb2,
@@ -478,6 +480,9 @@ def test_channelz_is_served_when_configured_to_those_who_are_known(api: Api, tig
         assert refused.code == code
     stub = channelz_pb2_grpc.ChannelzStub(tight.channel)
     assert tight.call(stub.GetServers, channelz_pb2.GetServersRequest()).server
+    of_a_team = add_user(tight, "admin", "team/").token
+    refused = tight.refused(stub.GetServers, channelz_pb2.GetServersRequest(), of_a_team)
+    assert refused.code == "PERMISSION_DENIED"
 
 
 def test_a_diff_above_its_limits_is_cut_and_marked(tight: Api) -> None:
@@ -495,6 +500,8 @@ def test_a_worker_answers_what_is_too_much_for_the_edge(
     api: Api, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("quorepo.rpc.reads.history._BUDGET", 0)
+    for question in Question.__subclasses__():
+        monkeypatch.setattr(question, "starts_in", "worker")
     monkeypatch.setattr("quorepo.rpc.reads.history._STREAMED_HERE_BYTES_MAX", 0)
     asked: list[str] = []
     run = api.under_test.edge.workers.run
