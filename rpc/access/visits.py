@@ -12,6 +12,7 @@ import contextvars
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self
 
+from quorepo.cluster.state import access_lookups
 from quorepo.rpc.access.rights import ANYONE, Action, Identity, Place
 from quorepo.storage.errors import QuorepoError
 
@@ -55,7 +56,7 @@ class Visit:
 
     __slots__ = (
         *("_close", "_guard", "_proposes", "_reset", "_task"),
-        *("allowed", "ended_by", "identity", "lacked", "used"),
+        *("allowed", "ended_by", "identity", "lacked", "messages", "used"),
     )
 
     def __init__(
@@ -67,6 +68,7 @@ class Visit:
         self._task: asyncio.Task[Any] | None = None
         self._proposes = False
         self.identity = identity
+        self.messages: tuple[str, ...] = ()  # of callbacks, for the caller's terminal
         # What grants or a signed token allowed: by path and action, the repository that was judged.
         self.allowed: dict[str, dict[Action, str]] = {}
         self.ended_by: QuorepoError | None = None
@@ -92,6 +94,11 @@ class Visit:
         """Judges credential and right anew. Raises what `Guard.require` and `Logins` raise."""
         self.identity = self._guard.logins.again(self.identity)
         self._guard.require(self.identity, action, place)
+
+    def has_moved(self, path: str, repository_id: str) -> bool:
+        """Whether the repository has another path now, at which other grants or rules may hold."""
+        paths = self._guard.directory.rows(access_lookups.paths_of, repository_id)
+        return bool(paths) and path not in paths
 
     def about_to_propose(self) -> None:
         """From now on the visit is not interrupted: a refusal would claim that nothing happened.

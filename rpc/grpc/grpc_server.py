@@ -17,6 +17,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
+from quorepo.rpc.callbacks.service import CallbackService
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.access_service import AccessService
 from quorepo.rpc.grpc.audit_service import AuditService
@@ -30,6 +31,7 @@ from quorepo.rpc.grpc.interceptor import Methods
 from quorepo.rpc.grpc.operation_service import OperationService
 from quorepo.rpc.grpc.ref_service import RefService
 from quorepo.rpc.grpc.repository_service import RepositoryService
+from quorepo.rpc.grpc.rule_service import RuleService
 from quorepo.rpc.grpc.transfer_service import TransferService
 from quorepo.rpc.grpc.user_service import UserService
 from quorepo.rpc.reads.history import HistoryReads
@@ -42,6 +44,8 @@ from quorepo.v1 import (
     audit_pb2_grpc,
     blob_pb2,
     blob_pb2_grpc,
+    callback_pb2,
+    callback_pb2_grpc,
     cluster_pb2,
     cluster_pb2_grpc,
     commit_pb2,
@@ -58,6 +62,8 @@ from quorepo.v1 import (
     ref_pb2_grpc,
     repository_pb2,
     repository_pb2_grpc,
+    rule_pb2,
+    rule_pb2_grpc,
     transfer_pb2,
     transfer_pb2_grpc,
     user_pb2,
@@ -207,6 +213,8 @@ class GrpcServer:
         import_pb2_grpc.add_ImportServiceServicer_to_server(self._imports, server)
         transfer_pb2_grpc.add_TransferServiceServicer_to_server(self._transfers, server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self._cluster, server)
+        callback_pb2_grpc.add_CallbackServiceServicer_to_server(CallbackService(edge), server)
+        rule_pb2_grpc.add_RuleServiceServicer_to_server(RuleService(edge), server)
         user_pb2_grpc.add_UserServiceServicer_to_server(UserService(edge), server)
         access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(edge), server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
@@ -224,6 +232,8 @@ class GrpcServer:
                 (transfer_pb2, "TransferService"),
                 (import_pb2, "ImportService"),
                 (cluster_pb2, "ClusterService"),
+                (callback_pb2, "CallbackService"),
+                (rule_pb2, "RuleService"),
                 (user_pb2, "UserService"),
                 (access_pb2, "AccessService"),
                 (health_pb2, "Health"),

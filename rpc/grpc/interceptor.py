@@ -25,6 +25,7 @@ from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.call_record import CHANGES, WRITING_METHODS, address_of, answered, describe
 from quorepo.rpc.grpc.error_status import Context, abort
+from quorepo.rpc.grpc.named_repository import Requests, named_repository
 from quorepo.rpc.record import Change
 from quorepo.storage.errors import (
     FatalError,
@@ -74,7 +75,7 @@ class Methods(grpc.GenericRpcHandler):
     def __init__(self, edge: EdgeContext) -> None:
         self._edge = edge
         self._handlers: dict[str, Any] = {}
-        self._calls = _Calls(edge.config.api.calls_max)
+        self._calls = Shares(edge.config.api.calls_max)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         """What a call is handled by."""
@@ -99,6 +100,8 @@ class Methods(grpc.GenericRpcHandler):
         received = _all_decoded if handler.request_streaming else _decoded
         unary = handler.unary_unary or handler.stream_unary
         if unary is not None:
+            if not method.startswith("/quorepo."):
+                unary = self._for_readers_of_all(unary)
             make: Any = (
                 grpc.stream_unary_rpc_method_handler
                 if handler.request_streaming
@@ -113,13 +116,27 @@ class Methods(grpc.GenericRpcHandler):
         stream = handler.unary_stream or handler.stream_stream
         return make(self._stream(stream, received, writes, method), *serializers)
 
+    def _for_readers_of_all(self, behaviour: Any) -> Any:
+        """For channelz, which is not our code and so checks no right."""
+
+        async def call(request: Any, context: Context) -> Any:
+            await self._edge.guard.authorize("read")
+            return await behaviour(request, context)
+
+        return call
+
     def _unary(self, behaviour: Any, received: Any, writes: bool, method: str) -> Any:
         name, action = method.rpartition("/")[2], CHANGES.get(method)
 
         async def call(request: Any, context: Context) -> Any:
             change = self._begin(action, request, context)
+            if received is _all_decoded:
+                request = Requests(request)
             try:
-                with await self._admit(context, name, writes, change), self._calls:
+                with (
+                    await self._admit(request, context, name, writes, change),
+                    _CallPlace(self._calls),
+                ):
                     response = await behaviour(received(request, change), context)
                 if change is not None:
                     answered(change, response)
@@ -141,8 +158,13 @@ class Methods(grpc.GenericRpcHandler):
 
         async def call(request: Any, context: Context) -> None:
             change = self._begin(action, request, context)
+            if received is _all_decoded:
+                request = Requests(request)
             try:
-                with await self._admit(context, name, writes, change) as visit, self._calls:
+                with (
+                    await self._admit(request, context, name, writes, change) as visit,
+                    _CallPlace(self._calls),
+                ):
                     answers = behaviour(received(request, change), context)
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
@@ -171,14 +193,16 @@ class Methods(grpc.GenericRpcHandler):
         return change
 
     async def _admit(
-        self, context: Context, name: str, writes: bool, change: Change | None
+        self, request: Any, context: Context, name: str, writes: bool, change: Change | None
     ) -> AuditedVisit:
         if self._edge.stopping:
             raise Unavailable("this node is stopping", next_step="use another node")
         authorization = dict(context.invocation_metadata() or ()).get("authorization")
         text = authorization if isinstance(authorization, str) else None
         try:
-            identity = await self._edge.guard.logins.by_header(text)
+            identity = await self._edge.guard.logins.by_header(
+                text, lambda: named_repository(request)
+            )
         except Unauthenticated:
             why = "wrong credential" if text else "no credential"
             self._edge.refused_logins.tell("grpc", address_of(context.peer()), why=why)
@@ -206,8 +230,8 @@ class Methods(grpc.GenericRpcHandler):
         if not isinstance(error, QuorepoError):
             log.exception("call failed", exc_info=error)
             error = QuorepoError("internal error; the node's log has the details")
-        error = await judged(self._edge, error)
         if change is not None:
+            error = await judged(self._edge, error, change.identity, change.request)
             change.failed(error)
         self._edge.metrics.errors.labels(error.reason).inc()
         if isinstance(error, _TooManyCalls):  # as gRPC's own refusal, which clients try again
@@ -219,15 +243,20 @@ class _TooManyCalls(Unavailable):
     """The caller has used up its share of api.calls_max."""
 
 
-class _Calls(Shares):
-    """As a context manager inside a visit, it holds the place of one call."""
+class _CallPlace:
+    """Holds the place of the current visit's call. A class is cheaper than `contextmanager`."""
+
+    def __init__(self, calls: Shares) -> None:
+        self._calls, self._user = calls, user_served()
 
     def __enter__(self) -> None:
-        if not self.take(user_served()):
-            raise _TooManyCalls(f"this node is busy: it serves {self.taken} calls (api.calls_max)")
+        if not self._calls.take(self._user):
+            raise _TooManyCalls(
+                f"this node is busy: it serves {self._calls.taken} calls (api.calls_max)"
+            )
 
     def __exit__(self, *_exception: object) -> None:
-        self.give_back(user_served())
+        self._calls.give_back(self._user)
 
 
 class _Undecodable:

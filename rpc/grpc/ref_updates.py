@@ -29,6 +29,7 @@ from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.record import Change, current_change
 from quorepo.rpc.shared_rounds import Rounds
+from quorepo.rpc.writes.gate import REFUSED_BEFORE
 from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.rpc.writes.ref_parts import Room
 from quorepo.rpc.writes.transactions import Target, Transactions, Verified
@@ -73,10 +74,10 @@ class _Request:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Ready:
-    """What it asks for was looked at: every object is there."""
+    """What it asks for was looked at."""
 
     view: RepositoryView
-    changes: list[RefChange]
+    changes: list[RefChange] | QuorepoError  # the error tells of the repository's objects
 
 
 class RefUpdates:
@@ -112,7 +113,7 @@ class RefUpdates:
             raise
         for number, outcome in enumerate(outcomes):
             if isinstance(outcome.answer, QuorepoError):
-                error = await judged(self._edge, outcome.answer)
+                error = await judged(self._edge, outcome.answer, identity, request.requests[number])
                 outcomes[number] = Outcome(outcome.request_id, error)
                 self._edge.metrics.errors.labels(error.reason).inc()
                 parts[number].failed(error)
@@ -212,10 +213,10 @@ class RefUpdates:
     ) -> _Request | Outcome:
         request_id = ""
         try:
-            await self._edge.guard.authorize("write", message.repository)
             made = request_uuid(message.request_id)
             request_id = str(made)
             with telling_request_id(made):
+                await self._edge.guard.authorize("write", message.repository)
                 self._check_size(message)
                 check_not_hidden(self._edge, identity, [update.name for update in message.updates])
                 return _Request(message, made, normalize_path(message.repository), record)
@@ -261,6 +262,8 @@ class RefUpdates:
     ) -> ref_pb2.UpdateRefsResponse:
         view, changes = ready.view, ready.changes
         opened(view.path, view.repository_id)
+        if isinstance(changes, QuorepoError):
+            raise changes
 
         async def verify(target: Target) -> Verified:
             """Again, because objects were pruned meanwhile."""
@@ -289,6 +292,7 @@ class RefUpdates:
         if response.ByteSize() > ANSWER_BYTES_MAX:
             for told in response.results:
                 told.ClearField("conflicting_name")
+                told.ClearField("refusal")
         return response
 
 
@@ -306,7 +310,7 @@ def _checked(request: _Request, view: RepositoryView | None) -> _Ready | Quorepo
         _refuse_repeated(changes)
         _check_objects(view, changes)
     except QuorepoError as error:
-        return error
+        return _Ready(view, error)
     return _Ready(view, changes)
 
 
@@ -380,15 +384,18 @@ _STATUSES = {
     log_pb2.REF_STATUS_OK: ref_pb2.REF_UPDATE_STATUS_OK,
     log_pb2.REF_STATUS_STALE: ref_pb2.REF_UPDATE_STATUS_STALE,
     log_pb2.REF_STATUS_NAME_CONFLICT: ref_pb2.REF_UPDATE_STATUS_NAME_CONFLICT,
+    log_pb2.REF_STATUS_REFUSED: ref_pb2.REF_UPDATE_STATUS_REFUSED,
 }
 
 
 def _result_message(result: log_pb2.RefResult) -> ref_pb2.RefUpdateResult:
+    is_refused = result.status == log_pb2.REF_STATUS_REFUSED
     return ref_pb2.RefUpdateResult(
         name=result.name,
         status=_STATUSES.get(result.status, ref_pb2.REF_UPDATE_STATUS_UNSPECIFIED),
         actual_old_oid=result.actual_old_oid.hex(),
         conflicting_name=result.conflicting_name,
+        refusal=(result.refusal or REFUSED_BEFORE) if is_refused else "",
     )
 
 

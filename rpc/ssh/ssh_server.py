@@ -24,8 +24,10 @@ from quorepo.rpc.listening import when_free
 from quorepo.rpc.record import Change
 from quorepo.rpc.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.ssh.ssh_session import GitCommand
+from quorepo.rpc.stateful import ARCHIVE, TRANSFERS, parse_command
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.storage.names import normalize_path
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # cryptography's, of DSA, which is not used here
@@ -175,7 +177,11 @@ class _Connection(asyncssh.SSHServer):
 
     async def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
         """The key alone decides who it is: git's users all log in as `git`. Called for each key
-        that a client offers, and again right before its signature is checked."""
+        that a client offers, and again right before its signature is checked.
+
+        asyncssh goes from the return through that check to `auth_completed` without suspending.
+        So nothing here may wait after `_offered` is set, or another key could take its place.
+        """
         try:
             self._offered = await self._server.edge.guard.logins.by_key(key.public_data)
         except Unauthenticated:
@@ -238,6 +244,9 @@ class _Connection(asyncssh.SSHServer):
         agent = str(channel.get_extra_info("client_version", ""))[:80]
         try:
             version = channel.get_environment_bytes().get(b"GIT_PROTOCOL", b"")
+            if identity.voucher is not None:  # a guest's rights depend on the repository
+                _service, path = parse_command(asked, (*TRANSFERS, ARCHIVE))
+                identity = await identity.voucher.renewed(normalize_path(path))
             command = GitCommand(
                 edge,
                 identity,

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from datetime import UTC, datetime
+from typing import cast
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.audit_types import AuditKind, AuditNode, AuditPage, AuditRecord, AuditRef
@@ -14,12 +15,12 @@ from quorepo.v1 import audit_pb2 as pb
 
 __all__ = ["Audit"]
 
-_KINDS: dict[AuditKind, pb.AuditRecord.Kind.ValueType] = {
+_KINDS = {
     "change": pb.AuditRecord.KIND_CHANGE,
     "refusal": pb.AuditRecord.KIND_REFUSAL,
     "read": pb.AuditRecord.KIND_READ,
 }
-_WORDS = {number: word for word, number in _KINDS.items()}
+_WORDS = {number: cast(AuditKind, word) for word, number in _KINDS.items()}
 
 
 class Audit:
