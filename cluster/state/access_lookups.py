@@ -24,10 +24,10 @@ __all__ = [
     "issuers",
     "owner_of",
     "paths_of",
+    "policies_around",
     "policies_on",
     "policies_on_folders",
     "revocations",
-    "rules_around",
     "signing_key",
     "usable_credentials",
     "user",
@@ -186,18 +186,23 @@ def issuers(connection: Connection) -> list[bytes]:
     return [record for (record,) in connection.execute("SELECT record FROM issuers ORDER BY name")]
 
 
-def rules_around(
-    connection: Connection, path: str, scopes: tuple[str, ...], after: tuple[str, str], limit: int
+def policies_around(
+    connection: Connection,
+    kind: str,
+    path: str,
+    scopes: tuple[str, ...],
+    after: tuple[str, str],
+    limit: int,
 ) -> list[tuple[str, str, bytes]]:
-    """A page of the rules on `scopes` and below `path`, as (path, pattern, record)."""
+    """A page of the policies on `scopes` and below `path`, as (path, name, record)."""
     start = path.removeprefix("/") if path.endswith("/") else None
     return connection.execute(
         "SELECT coalesce(path, scope) AS shown, name, record"
         " FROM policies LEFT JOIN paths ON repository_id = scope"
-        " WHERE kind = 'rule' AND (path IS NOT NULL OR scope LIKE '%/') AND (shown, name) > (?, ?)"
+        " WHERE kind = ? AND (path IS NOT NULL OR scope LIKE '%/') AND (shown, name) > (?, ?)"
         " AND (scope IN (SELECT value FROM json_each(?)) OR substr(shown, 1, length(?)) = ?)"
         " ORDER BY shown, name LIMIT ?",
-        (*after, json.dumps(scopes), start, start, limit),
+        (kind, *after, json.dumps(scopes), start, start, limit),
     ).fetchall()
 
 

@@ -28,10 +28,11 @@ class RefQuestion:
     """A change that waits for its callbacks."""
 
     origin: Origin
-    repository_id: str
+    repository_id: str | None
     preview: Preview
     refs: Sequence[tuple[bytes, str | None, str | None]]  # name, old, new
     push_options: Sequence[str] = ()
+    source: str | None = None  # of a fork or a rename
 
 
 async def refusal_by(
@@ -69,7 +70,8 @@ async def _ask(edge: EdgeContext, callback: Callback, question: RefQuestion) -> 
     with preview.token(f"callback of {path}") as token:
         told = {
             "repository_id": question.repository_id,
-            "creates": preview.creates,
+            "creates": preview.creates or bool(question.source),
+            "source": question.source,
             "user": origin.actor,
             "refs": refs,
             "push_options": list(question.push_options),

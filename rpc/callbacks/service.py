@@ -65,21 +65,26 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
     async def ListCallbacks(
         self, request: callback_pb2.ListCallbacksRequest, context: Context
     ) -> callback_pb2.ListCallbacksResponse:
-        """A page in the order of the scopes."""
+        """A page in the order of the paths."""
         place = await self._guard.administered(caller(), request.path or "/")
         key = PageKey("callbacks", place.path)
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         rows = await self._guard.directory.many_rows(
-            access_lookups.policies_below, KIND, place.path, (after, ""), size + 1
+            access_lookups.policies_around,
+            KIND,
+            place.path,
+            place.scopes[:1],
+            (after, ""),
+            size + 1,
         )
         answer = callback_pb2.ListCallbacksResponse()
-        for row, path in rows[:size]:
-            callback = callback_pb2.SetCallbackRequest.FromString(row.record).callback
+        for path, _name, record in rows[:size]:
+            callback = callback_pb2.SetCallbackRequest.FromString(record).callback
             callback.path = path
             answer.callbacks.append(callback)
         if len(rows) > size:
-            answer.next_page_token = key.token(rows[size - 1][0].scope.encode())
+            answer.next_page_token = key.token(rows[size - 1][0].encode())
         return answer
 
 

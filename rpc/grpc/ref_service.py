@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import check_not_hidden
+from quorepo.rpc.callbacks.beside_the_gate import ask_about_head
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Reverify, check_result
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import (
@@ -325,6 +326,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
                 )
                 head = await self._head(view, request)
                 try:
+                    await ask_about_head(self._edge, origin, view, head)
                     check_head(self._edge, view, head)
                 except RefsRefused:
                     reads = self._edge.reads

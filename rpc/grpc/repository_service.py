@@ -206,7 +206,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 identity, "admin", Place(path, view.repository_id)
             ):
                 raise RepositoryNotFound(path)
-            await repository_rules.check_rename(self._edge, view, new_path)
+            await repository_rules.check_rename(self._edge, origin, view, new_path)
             try:
                 result = await self._edge.repositories.reservations.rename(
                     Reservation(path, view.repository_id, view.group),
@@ -235,7 +235,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             new_path = normalize_path(request.new_path)
             view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
             minting = await self._minting(request, new_path)
-            check_id = await repository_rules.check_fork(self._edge, view, new_path)
+            check_id = await repository_rules.check_fork(self._edge, origin, view, new_path)
 
             def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
                 check_id(repository_id)

@@ -75,7 +75,12 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         path, _, pattern = key.key(request.page_token).decode(errors="replace").partition("\0")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         rows = await self._guard.directory.many_rows(
-            access_lookups.rules_around, place.path, place.scopes, (path, pattern), size + 1
+            access_lookups.policies_around,
+            RULE,
+            place.path,
+            place.scopes,
+            (path, pattern),
+            size + 1,
         )
         rules = []
         for path, pattern, record in rows[:size]:

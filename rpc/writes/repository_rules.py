@@ -14,8 +14,10 @@ from quorepo.rpc.access.ref_rules import RULE, RefRule, rules_for
 from quorepo.rpc.access.rights import Place
 from quorepo.rpc.access.visible_refs import shown_to
 from quorepo.rpc.access.visits import Visit, current_visit
+from quorepo.rpc.callbacks.beside_the_gate import ask_about_arrival, callbacks_at_arrival
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.rule_checks import RefsRefused, RuleChecks, own_bytes
 from quorepo.storage.errors import PermissionDenied, Unavailable
@@ -65,15 +67,17 @@ def check_undeletion(edge: EdgeContext, path: str, new_path: str) -> None:
     _check_crossing(edge, crossed, f"restore {path!r} as {new_path!r}")
 
 
-async def check_rename(edge: EdgeContext, view: RepositoryView, new_path: str) -> None:
+async def check_rename(
+    edge: EdgeContext, origin: Origin, view: RepositoryView, new_path: str
+) -> None:
     """Raises PermissionDenied, and what `Visit.require` and workers raise."""
-    await _check_arrival(edge, view, new_path, is_fork=False)
+    await _check_arrival(edge, origin, view, new_path, is_fork=False)
     left = set(Place(view.path).scopes) - set(Place(new_path).scopes)
     _check_crossing(edge, left, f"move {view.path!r} out of it")
 
 
 async def check_fork(
-    edge: EdgeContext, view: RepositoryView, new_path: str
+    edge: EdgeContext, origin: Origin, view: RepositoryView, new_path: str
 ) -> Callable[[str], None]:
     """Raises as `check_rename`. Returns a last check, for the id that the fork's command names.
 
@@ -81,7 +85,7 @@ async def check_fork(
     waits, and spares that one id: apply makes no fork with an id that exists.
     """
     try:
-        await _check_arrival(edge, view, new_path, is_fork=True)
+        await _check_arrival(edge, origin, view, new_path, is_fork=True)
         return lambda _repository_id: None
     except RefsRefused as error:
         refusal = error
@@ -97,9 +101,10 @@ async def check_fork(
 
 
 async def _check_arrival(
-    edge: EdgeContext, view: RepositoryView, new_path: str, *, is_fork: bool
+    edge: EdgeContext, origin: Origin, view: RepositoryView, new_path: str, *, is_fork: bool
 ) -> None:
-    """Judges all refs as if they were pushed, by the rules that are new to them."""
+    """Judges all refs as if they were pushed, by the rules that are new to them and by
+    callbacks."""
     visit, source = _visit(), Place(view.path, view.repository_id)
 
     def new_rules() -> list[RefRule]:
@@ -108,17 +113,20 @@ async def _check_arrival(
 
     rules = new_rules()
     for _round in range(_ROUNDS_MAX):
-        if not rules:
+        callbacks = callbacks_at_arrival(edge, source, new_path, is_fork)
+        if not (rules or callbacks):
             return
         await _examine(edge, rules, shown_to(edge, visit.identity, view), is_fork)
-        examined = rules, view.row.counter
+        await ask_about_arrival(edge, callbacks, origin, view, new_path)
+        examined = rules, callbacks, view.row.counter
         view = await edge.reads.open(source.path)
         if view.repository_id != source.repository_id:
             break
         visit.require("read" if is_fork else "admin", source)
         visit.require("create", Place(new_path))
         rules = new_rules()
-        if (rules, view.row.counter) == examined:
+        callbacks = callbacks_at_arrival(edge, source, new_path, is_fork)
+        if (rules, callbacks, view.row.counter) == examined:
             return
     raise Unavailable(
         f"{source.path!r} changes faster than the rules of {new_path!r} are checked",

@@ -6,6 +6,7 @@ import socket
 import ssl
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 from support.access import add_user, mint, outcome, reading, revoke
@@ -16,7 +17,8 @@ from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.peer.certificates import issue_certificate
+from quorepo.cluster.peer.authority import issue_listener_certificate
+from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import FileAction, RefTransaction, RefUpdate, Signature
 
 MAIN = "refs/heads/main"
@@ -57,7 +59,7 @@ def test_only_the_token_shows_the_push(api, edge, hook, admin, work, push, app, 
         lambda c: [each.oid for each in c.commits.list(app, new, page_size=1)] == [new, old],
         lambda c: len(list(c.commits.tree(app, tree))) == 3,
         lambda c: len(list(c.diffs.patches(app, old, new))) == 2,
-        lambda c: c.blobs.file(app, "new.bin", "v1").content == content,
+        lambda c: c.blobs.file(app, "new.bin", "v1").data == content,
         lambda c: len(c.commits.search(app, "ne+dle", new, regular_expression=True).matches) == 1,
     ]
 
@@ -109,6 +111,7 @@ def test_every_way_to_change_a_ref_asks(api, hook, admin, work, push, team, app,
     oid = work.commit("second")
     push("main:next")
     work.git("bundle", "create", str(tmp_path / "bundle"), "main")
+    admin.repositories.fork(app, f"outside-{app}")
     before, calls = refs_of(api.under_test.url(app)), admin.operations
     update, files = [RefUpdate(MAIN, oid, expected_oid=None)], [FileAction("create", "a", b"a")]
     hook.answer = lambda asked: {"allow": False, "message": "frozen"}
@@ -122,6 +125,8 @@ def test_every_way_to_change_a_ref_asks(api, hook, admin, work, push, team, app,
         lambda: calls.delete_branch(app, "next"),
         lambda: calls.create_tag(app, "v1", "main", message="m", tagger=ANN),
         lambda: calls.merge(app, "main", "next", author=ANN),
+        lambda: admin.repositories.fork(app, f"{team}fork"),
+        lambda: admin.repositories.rename(f"outside-{app}", f"{team}moved"),
         lambda: admin.imports.from_bundle(f"{team}imported", tmp_path / "bundle"),
     ):
         with pytest.raises(errors.PermissionDenied, match="frozen"):
@@ -132,6 +137,26 @@ def test_every_way_to_change_a_ref_asks(api, hook, admin, work, push, team, app,
     admin.refs.set_default_branch(app, "next")
     head = {"name": "HEAD", "old": f"ref: {MAIN}", "new": "ref: refs/heads/next"}
     assert hook.asked[-1]["refs"] == [head]
+
+
+def test_a_fork_and_a_commit_of_the_api_can_be_read_too(hook, admin, client_of, push, team, app):
+    push("main")
+    seen = []
+
+    def answer(asked):
+        with client_of(asked["token"]) as client:
+            seen.append((asked["source"], client.blobs.file(f"{team}fork", "README").data))
+        return YES
+
+    hook.answer, request_id = answer, str(new_request_uuid())
+    admin.repositories.fork(app, f"{team}fork")
+    files = [FileAction("update", "README", b"new")]
+    for _repeat in range(2):
+        admin.operations.commit_files(
+            f"{team}fork", "main", files, message="m", author=ANN, request_id=request_id
+        )
+    assert seen == [(app, b"hello\n"), (None, b"new")]
+    assert hook.asked[-1]["request_id"] == request_id
 
 
 def test_a_callback_below_does_not_overrule_a_callback_above(hook, admin, push, app):
@@ -242,7 +267,7 @@ def test_the_asking_node_judges_the_address(edge, hook, push, monkeypatch, key):
 def test_a_name_is_resolved_once_and_must_be_in_the_certificate(
     edge, admin, push, team, monkeypatch, tmp_path
 ):
-    issued = issue_certificate(authority(), "localhost", now())
+    issued = issue_listener_certificate(authority(), ["localhost"], now(), timedelta(days=1))
     (tmp_path / "ca.pem").write_bytes(authority().certificate_pem)
     (tmp_path / "own.pem").write_bytes(issued.certificate_pem + issued.key_pem)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

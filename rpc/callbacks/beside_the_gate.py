@@ -1,18 +1,18 @@
-"""Asks callbacks about a change of HEAD, which is no transaction and does not pass the gate."""
+"""Asks callbacks about the changes that are no transactions: of HEAD, forks and renames."""
 
 from __future__ import annotations
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.rights import Place
 from quorepo.rpc.callbacks.previews import Preview
-from quorepo.rpc.callbacks.records import callbacks_on
+from quorepo.rpc.callbacks.records import Callback, callbacks_on
 from quorepo.rpc.callbacks.ref_changes import RefQuestion, refusal_by
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.rule_checks import RefsRefused
 
-__all__ = ["ask_about_head"]
+__all__ = ["ask_about_arrival", "ask_about_head", "callbacks_at_arrival"]
 
 
 async def ask_about_head(
@@ -20,7 +20,7 @@ async def ask_about_head(
 ) -> None:
     """Makes `change` expect the HEAD that the callbacks were told of.
 
-    Raises: RefsRefused, Unavailable, and what `Visit.require` raises.
+    Raises: RefsRefused, Unavailable.
     """
     place = Place(view.path, view.repository_id)
     callbacks = callbacks_on(edge.guard.directory, place.scopes)
@@ -28,7 +28,7 @@ async def ask_about_head(
         return
     if change.any_old:
         change.any_old = False
-        change.expected_branch = view.row.head
+        change.expected_branch = b"" if view.row.detached_head else view.row.head
         change.expected_detached_oid = view.row.detached_head or b""
     old = _value(change.expected_branch, change.expected_detached_oid)
     new = _value(change.branch, change.detached_oid)
@@ -37,8 +37,29 @@ async def ask_about_head(
     question = RefQuestion(origin, view.repository_id, preview, [(b"HEAD", old, new)])
     if reason := await refusal_by(edge, callbacks, question):
         raise RefsRefused({b"HEAD": reason})
-    assert origin.visit is not None
-    origin.visit.require("write", place)
+
+
+def callbacks_at_arrival(
+    edge: EdgeContext, source: Place, new_path: str, is_fork: bool
+) -> list[Callback]:
+    """A fork's refs are new to all callbacks of its path; after a rename, only to some."""
+    found = callbacks_on(edge.guard.directory, Place(new_path).scopes)
+    return [callback for callback in found if is_fork or callback.scope not in source.scopes]
+
+
+async def ask_about_arrival(
+    edge: EdgeContext, callbacks: list[Callback], origin: Origin, view: RepositoryView, path: str
+) -> None:
+    """Asks as if a push of all refs of `view` created `path`. Raises RefsRefused, Unavailable."""
+    if not callbacks:
+        return
+    refs = await edge.reads.in_thread(lambda: [(n, None, o.hex()) for n, o in view.refs.items()])
+    if view.row.detached_head:
+        refs.append((b"HEAD", None, view.row.detached_head.hex()))
+    preview = Preview(edge, path, view, view.object_format, {})
+    question = RefQuestion(origin, None, preview, refs, source=view.path)
+    if reason := await refusal_by(edge, callbacks, question):
+        raise RefsRefused({b"refs/*": reason})
 
 
 def _value(branch: bytes, detached: bytes) -> str:
