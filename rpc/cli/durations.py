@@ -7,7 +7,7 @@ import re
 
 import click
 
-__all__ = ["Duration"]
+__all__ = ["Duration", "parse_seconds"]
 
 _DAY_S = 86_400
 _UNITS = {
@@ -42,13 +42,14 @@ class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in olde
         text = str(value).strip()
         if self._or_never and text.lower() == "never":
             return math.inf
-        if length_s := _seconds(text):
+        if length_s := parse_seconds(text):
             return length_s
         examples = "90s, 15m, 1h30m, 7d or 1y" + (", or never" if self._or_never else "")
         raise click.BadParameter(f"{text!r} is no time above 0; write it as in {examples}")
 
 
-def _seconds(text: str) -> float | None:
+def parse_seconds(text: str) -> float | None:
+    """None: the text is no length of time."""
     if re.fullmatch(_NUMBER, text):
         return float(text)
     if not re.fullmatch(f"(?:{_PART})+", text):

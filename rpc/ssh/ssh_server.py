@@ -263,6 +263,8 @@ class _Connection(asyncssh.SSHServer):
             with change or contextlib.nullcontext(), visit:
                 result = await command.run(_Streams(stdin, stdout))
         except QuorepoError as error:
+            if command is None and isinstance(error, Unauthenticated):  # a guest, at this path
+                edge.refused_logins.tell("ssh", self._peer)
             result = error.reason
             edge.metrics.errors.labels(result).inc()
             stderr.write(f"quorepo: {error}\n".encode())

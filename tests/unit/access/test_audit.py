@@ -8,6 +8,7 @@ from datetime import UTC, datetime
 import pytest
 from support.access import add_user, create, grant, mint, reading, revoke
 from support.api_methods import ask, good, reads
+from support.callbacks import NO, SECRET, serving_hook
 from support.cli import runner
 from support.edge import TOKEN
 from support.git import refs_of
@@ -24,7 +25,11 @@ from quorepo.v1 import event_pb2, ref_pb2
 @pytest.fixture(scope="module")
 def api(tmp_path_factory):
     folder = tmp_path_factory.mktemp("node") / "data"
-    with serving_api(folder, git={"hidden_refs": ["refs/secret"]}) as api:
+    with serving_api(
+        folder,
+        git={"hidden_refs": ["refs/secret"]},
+        callbacks={"allow_http": True, "allow_private": True},
+    ) as api:
         add_user(api)
         yield api
 
@@ -77,6 +82,24 @@ def test_git_leaves_changes_reads_and_refusals_but_no_secret(api, team, work, ca
     for file in (api.under_test.edge.config.node.data_dir / "audit").iterdir():
         assert not any(token in file.read_text() for token in tokens)
         assert file.stat().st_mode & 0o077 == file.parent.stat().st_mode & 0o077 == 0
+
+
+def test_refusals_of_a_rule_and_of_a_callback_name_the_ref_and_say_why(api, team, work):
+    url = api.under_test.url(team)
+    work.commit("first")
+    work.git("push", url, "main", "main:kept")
+    with connect(api) as client, serving_hook() as hook:
+        client.rules.set(team, "refs/heads/kept", no_delete=True)
+        work.git("push", url, ":kept", "main:allowed", check=False)
+        client.callbacks.set(team, hook.url, secret=SECRET)
+        hook.answer = lambda _asked: {**NO, "message": "not today"}
+        work.git("push", url, "main:new", check=False)
+    eventually(lambda: len(audit(api, team, kinds=["refusal"])) == 2)
+    why = {ref.name: r.detail for r in audit(api, team, kinds=["refusal"]) for ref in r.refs}
+    assert set(why) == {"refs/heads/kept", "refs/heads/new"}
+    assert "rule" in why["refs/heads/kept"]
+    assert "not today" in why["refs/heads/new"]
+    assert SECRET not in str(audit(api, team))
 
 
 def test_ssh_is_recorded_and_a_node_that_stops_writes_the_rest(tmp_path, work):

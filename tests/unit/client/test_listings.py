@@ -64,7 +64,8 @@ def test_no_listing_is_missing_here(client: quorepo.Client) -> None:
         if "page_size" in inspect.signature(method).parameters
     }
     paged -= {"access.list", "users.list", "users.groups"}  # in test_client_access.py
-    assert paged == {*LISTINGS, "imports.pages"}  # that is in test_client_imports.py
+    # Those two are in test_client_imports.py and tests/unit/access/test_audit.py.
+    assert paged == {*LISTINGS, "imports.pages", "audit.pages"}
 
 
 @pytest.mark.parametrize("name", LISTINGS)

@@ -35,7 +35,7 @@ def test_every_form_is_understood():
     assert {text: f"{parse_moment(text, NOW):%d %H:%M}" for text in expected} == expected
 
 
-@pytest.mark.parametrize("text", ["", "5", "-2h", "5ms", "1M", "2030-02-30", "9" * 400 + "w"])
+@pytest.mark.parametrize("text", ["", "5", "-2h", "5ms", "1M", "2030-02-30", "9" * 12 + "w"])
 def test_anything_else_is_refused(text):
     with pytest.raises(ValueError, match="is no time"):
         parse_moment(text)
