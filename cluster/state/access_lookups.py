@@ -15,6 +15,7 @@ __all__ = [
     "GrantRow",
     "PolicyRow",
     "UserRow",
+    "changes_of_request",
     "credentials_of",
     "grants_below",
     "grants_on",
@@ -85,6 +86,12 @@ def owner_of(connection: Connection, digest: bytes) -> list[str]:
     """The user that has this credential, usable or not."""
     query = "SELECT user FROM credentials WHERE digest = ?"
     return [name for (name,) in connection.execute(query, (digest,))]
+
+
+def changes_of_request(connection: Connection, request_id: bytes) -> list[int]:
+    """The log indexes of the changes that a request made. Reads the whole history."""
+    query = "SELECT log_index FROM access_history WHERE request_id = ?"
+    return [index for (index,) in connection.execute(query, (request_id,))]
 
 
 def credentials_of(connection: Connection, name: str) -> list[CredentialRow]:
