@@ -73,6 +73,14 @@ FIELDS: dict[str, Callable[[Demo, str], dict[str, Any]]] = {
         "ref_pattern": _made(demo, path, "RuleService/SetRule")["rule"]["ref_pattern"],
         "path": path,
     },
+    "CallbackService/SetCallback": lambda demo, path: {
+        # No repository lies below this path, so the callback is never asked.
+        "callback": {"path": f"{path}/", "url": demo.nodes["n1"].http.replace("http:", "https:")},
+        "secret": unique("a-long-secret"),
+    },
+    "CallbackService/RemoveCallback": lambda demo, path: {
+        "path": _made(demo, path, "CallbackService/SetCallback")["callback"]["path"]
+    },
     "AccessService/AddIssuer": lambda _, path: {
         "issuer": {
             "name": unique("issuer"),

@@ -15,8 +15,10 @@ import time
 import grpc
 import pytest
 from support.api_calls import call_at, invoke
+from support.callbacks import SECRET, serving_hook
 from support.demo import Demo
 from support.demo_access import PATH, bundle_url, download, git_status, new_user, push_app
+from support.git import WorkTree
 from support.membership import lead, restart_log, wipe
 from support.once import ACCESS, request_of
 from support.ssh import make_key, needs_openssh, ssh_command
@@ -36,6 +38,7 @@ pytestmark = pytest.mark.system
 SETTINGS = (
     *("--set", "raft.replayed_entries_max=1"),  # an empty disk gets a snapshot
     *("--set", "git.serve_without_majority=true"),
+    *("--set", "callbacks.allow_http=true", "--set", "callbacks.allow_private=true"),
 )
 
 
@@ -102,6 +105,27 @@ def frozen(demo, *names):
     finally:
         for pid in cores:
             os.kill(pid, signal.SIGCONT)
+
+
+def test_each_node_asks_a_callback_and_shows_it_the_push(demo, tmp_path):
+    work, read = WorkTree(tmp_path / "work"), {}
+
+    def answer(asked):
+        if asked["kind"] == "push":
+            with quorepo.Client(asked["endpoint"], token=asked["token"]) as client:
+                read[asked["endpoint"]] = client.blobs.file("forge/app", "file").data
+        return {"allow": True, "user": "ann", "operations": ["write", "create"]}
+
+    with serving_hook() as hook:
+        hook.answer = answer
+        callback = {"path": "forge/", "url": hook.url, "timeout_s": 60, "authenticates": True}
+        call_at(demo, "n1", "CallbackService/SetCallback", callback=callback, secret=SECRET)
+        for name, size in zip(demo.nodes, (500_000, 10, 500_000), strict=True):
+            call_at(demo, name, "CallbackService/ListCallbacks")  # a slow node has it after this
+            work.commit(name, {"file": (content := os.urandom(size))})
+            work.git("push", demo.url(name, "forge/app").replace(demo.token, "anns"), "main")
+            assert read[demo.nodes[name].grpc] == content
+        call_at(demo, "n1", "CallbackService/RemoveCallback", path="forge/")
 
 
 def test_a_change_holds_on_every_node_that_its_answer_does_not_name(demo):

@@ -310,7 +310,7 @@ def test_a_call_that_changes_something_has_one_line(cluster: Cluster, name: str)
         line = cluster.record(lambda line: line["request"] == wanted)  # noqa: B023
         told = by("admin", "admin", "grpc", outcome="applied")
         told["action"] = CHANGES[f"/quorepo.v1.{call.method}"]
-        has_path = hasattr(getattr(first, "rule", first), "path")
+        has_path = any(hasattr(first, field) for field in ("path", "rule", "callback"))
         if name.startswith("ClusterService") or (name in ACCESS and not has_path):
             told["path"] = ""
         assert fields_of(line, told) == told
