@@ -159,8 +159,8 @@ def login_refused(edge: EdgeContext, via: str, client: str, path: str, why: str)
 
 
 def bundle_read(edge: EdgeContext, client: str, path: str) -> None:
-    """Counts the download of a bundle, whose signed URL names no user."""
-    path, repository_id = _place(edge, path.rstrip("/"))
+    """Counts the download of a bundle whose signed URL names no user."""
+    path, repository_id = _place(edge, path)
     edge.trail.public_reads.count(
         Entry(action="bundle", path=path, repository_id=repository_id, via="http", client=client)
     )
