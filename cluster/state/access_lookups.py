@@ -23,10 +23,12 @@ __all__ = [
     "groups_of",
     "issuer",
     "issuers",
+    "owner_of",
     "paths_of",
+    "policies_around",
     "policies_on",
+    "policies_on_folders",
     "revocations",
-    "rules_around",
     "signing_key",
     "usable_credentials",
     "user",
@@ -78,6 +80,12 @@ def usable_credentials(connection: Connection, kind: str, start: bytes) -> list[
         (start, start.ljust(32, b"\xff"), kind),
     )
     return [CredentialRow._make(row) for row in rows]
+
+
+def owner_of(connection: Connection, digest: bytes) -> list[str]:
+    """The user that has this credential, usable or not."""
+    query = "SELECT user FROM credentials WHERE digest = ?"
+    return [name for (name,) in connection.execute(query, (digest,))]
 
 
 def changes_of_request(connection: Connection, request_id: bytes) -> list[int]:
@@ -158,6 +166,12 @@ def paths_of(connection: Connection, repository_id: str) -> list[str]:
     return [path for (path,) in connection.execute(query, (repository_id,))]
 
 
+def policies_on_folders(connection: Connection, kind: str) -> list[PolicyRow]:
+    """The policies of a kind, except those on single repositories."""
+    query = "SELECT scope, name, record FROM policies WHERE kind = ? AND scope LIKE '%/'"
+    return [PolicyRow._make(row) for row in connection.execute(query, (kind,))]
+
+
 def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> list[PolicyRow]:
     """The rules or callbacks on exactly these scopes."""
     rows = connection.execute(
@@ -179,18 +193,23 @@ def issuers(connection: Connection) -> list[bytes]:
     return [record for (record,) in connection.execute("SELECT record FROM issuers ORDER BY name")]
 
 
-def rules_around(
-    connection: Connection, path: str, scopes: tuple[str, ...], after: tuple[str, str], limit: int
+def policies_around(
+    connection: Connection,
+    kind: str,
+    path: str,
+    scopes: tuple[str, ...],
+    after: tuple[str, str],
+    limit: int,
 ) -> list[tuple[str, str, bytes]]:
-    """A page of the rules on `scopes` and below `path`, as (path, pattern, record)."""
+    """A page of the policies on `scopes` and below `path`, as (path, name, record)."""
     start = path.removeprefix("/") if path.endswith("/") else None
     return connection.execute(
         "SELECT coalesce(path, scope) AS shown, name, record"
         " FROM policies LEFT JOIN paths ON repository_id = scope"
-        " WHERE kind = 'rule' AND (path IS NOT NULL OR scope LIKE '%/') AND (shown, name) > (?, ?)"
+        " WHERE kind = ? AND (path IS NOT NULL OR scope LIKE '%/') AND (shown, name) > (?, ?)"
         " AND (scope IN (SELECT value FROM json_each(?)) OR substr(shown, 1, length(?)) = ?)"
         " ORDER BY shown, name LIMIT ?",
-        (*after, json.dumps(scopes), start, start, limit),
+        (kind, *after, json.dumps(scopes), start, start, limit),
     ).fetchall()
 
 

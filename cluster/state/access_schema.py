@@ -56,7 +56,7 @@ _STATEMENTS = (
         kind    TEXT NOT NULL,          -- rule, callback
         scope   TEXT NOT NULL,
         name    TEXT NOT NULL,          -- a rule's ref pattern
-        record  BLOB NOT NULL,          -- a serialized quorepo.v1.Rule or Callback
+        record  BLOB NOT NULL,          -- a serialized quorepo.v1.Rule or SetCallbackRequest
         PRIMARY KEY (kind, scope, name)
     ) STRICT, WITHOUT ROWID""",
     """CREATE TABLE issuers (
@@ -84,6 +84,7 @@ _STATEMENTS = (
         path        TEXT NOT NULL,      -- the scope as people named it then
         detail      TEXT NOT NULL
     ) STRICT""",
+    "CREATE INDEX access_history_by_scope ON access_history (scope, log_index)",
     f"PRAGMA user_version={ACCESS_FORMAT}",
 )
 

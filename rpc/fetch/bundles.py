@@ -17,7 +17,8 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from urllib.parse import urlencode
 
-from quorepo.rpc.access.visits import Visit
+from quorepo.rpc.access.visits import opened
+from quorepo.rpc.audit.witness import AuditedVisit, bundle_read
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.bundle_urls import NEXT_STEP, checked_holder, signed_query
 from quorepo.rpc.reads.repository_view import RepositoryView
@@ -83,9 +84,9 @@ async def bundle_uri(edge: EdgeContext, view: RepositoryView) -> str | None:
 
 @contextlib.asynccontextmanager
 async def open_bundle(
-    edge: EdgeContext, path: str, name: str, query: Mapping[str, str]
+    edge: EdgeContext, path: str, name: str, query: Mapping[str, str], client: str
 ) -> AsyncIterator[BundleFile]:
-    """The file behind a URL.
+    """The file behind a URL. `client` is the address that asks.
 
     Raises:
         PermissionDenied: this cluster did not give the URL, its time is over, or its holder lost
@@ -98,6 +99,7 @@ async def open_bundle(
     # A path without a repository gets the same answer as a wrong signature.
     holder = checked_holder(edge, "" if view is None else view.repository_id, digest, query)
     if holder is None:
+        bundle_read(edge, client, path)
         yield await _still_offered(edge, view, digest)
         return
     guard = edge.guard
@@ -105,8 +107,10 @@ async def open_bundle(
     if guard.directory.is_due and not is_file_user:
         await guard.directory.confirm()
     try:
-        with Visit(guard, guard.logins.again(holder)):
+        with AuditedVisit(edge, guard.logins.again(holder), "bundle", "http", client, None):
             await guard.authorize("read", path)
+            if view is not None:
+                opened(path, view.repository_id)
             yield await _still_offered(edge, view, digest)
     except (Unauthenticated, RepositoryNotFound) as error:  # a 401 would make git ask its user
         raise PermissionDenied(

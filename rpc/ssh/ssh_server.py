@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.access.rights import Identity
 from quorepo.rpc.access.visits import Visit
+from quorepo.rpc.audit.witness import AuditedVisit
 from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import RECEIVE_PACK
@@ -23,8 +24,10 @@ from quorepo.rpc.listening import when_free
 from quorepo.rpc.record import Change
 from quorepo.rpc.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.ssh.ssh_session import GitCommand
+from quorepo.rpc.stateful import ARCHIVE, TRANSFERS, parse_command
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.storage.names import normalize_path
 
 with warnings.catch_warnings():
     warnings.simplefilter("ignore")  # cryptography's, of DSA, which is not used here
@@ -241,6 +244,9 @@ class _Connection(asyncssh.SSHServer):
         agent = str(channel.get_extra_info("client_version", ""))[:80]
         try:
             version = channel.get_environment_bytes().get(b"GIT_PROTOCOL", b"")
+            if identity.voucher is not None:  # a guest's rights depend on the repository
+                _service, path = parse_command(asked, (*TRANSFERS, ARCHIVE))
+                identity = await identity.voucher.renewed(normalize_path(path))
             command = GitCommand(
                 edge,
                 identity,
@@ -253,9 +259,12 @@ class _Connection(asyncssh.SSHServer):
                 change = Change("push", "ssh", self._peer, agent)
                 change.identity, change.path = identity, command.path
             identity = edge.guard.logins.again(identity)  # the connection may be days old
-            with change or contextlib.nullcontext(), Visit(edge.guard, identity):
+            visit = AuditedVisit(edge, identity, command.service, "ssh", self._peer, change)
+            with change or contextlib.nullcontext(), visit:
                 result = await command.run(_Streams(stdin, stdout))
         except QuorepoError as error:
+            if command is None and isinstance(error, Unauthenticated):  # a guest, at this path
+                edge.refused_logins.tell("ssh", self._peer)
             result = error.reason
             edge.metrics.errors.labels(result).inc()
             stderr.write(f"quorepo: {error}\n".encode())

@@ -52,11 +52,12 @@ WITHOUT_REQUEST_ID = {
 READS = {
     *(f"UserService/{name}" for name in ("GetUser", "ListUsers", "ListGroups")),
     "RuleService/ListRules",
+    "CallbackService/ListCallbacks",
     *(f"AccessService/{name}" for name in ("ListGrants", "CheckAccess", "ListIssuers")),
     *(f"ClusterService/{name}" for name in ("GetStatus", "ListNodes", "GetNode", "ListJoinTokens")),
     *("ClusterService/GetMembershipChange", "ClusterService/ListMembershipChanges"),
     *(f"ImportService/{name}Operation" for name in ("Get", "Wait")),
-    *("ImportService/ListOperations", "EventService/Watch"),
+    *("ImportService/ListOperations", "EventService/Watch", "AuditService/ListAuditRecords"),
     "TransferService/UploadPack",  # its header is that of a push; a request id is refused
 }
 

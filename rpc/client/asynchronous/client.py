@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from typing import Self
 
 from quorepo.rpc.client.asynchronous.access import Access
+from quorepo.rpc.client.asynchronous.audit import Audit
 from quorepo.rpc.client.asynchronous.blobs import Blobs
+from quorepo.rpc.client.asynchronous.callbacks import Callbacks
 from quorepo.rpc.client.asynchronous.cluster import Cluster
 from quorepo.rpc.client.asynchronous.commits import Commits
 from quorepo.rpc.client.asynchronous.diffs import Diffs
@@ -33,7 +35,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, rules, cluster: the calls.
+        users, access, rules, callbacks, audit, cluster: the calls.
     """
 
     def __init__(
@@ -80,7 +82,9 @@ class Client:
         self.events = Events(self._transport, session)
         self.rules = Rules(self._transport, session)
         self.users = Users(self._transport, session)
+        self.callbacks = Callbacks(self._transport, session)
         self.access = Access(self._transport, session)
+        self.audit = Audit(self._transport)
         self.cluster = Cluster(self._transport)
 
     async def close(self) -> None:

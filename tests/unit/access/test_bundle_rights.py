@@ -8,7 +8,9 @@ from support.access import add_user, grant, mint, revoke
 from support.edge import TOKEN, edge_config, running_edge
 from support.git import WorkTree
 from support.raw_http import FETCH_TYPE, packet, request
+from support.waiting import eventually
 
+import quorepo
 from quorepo.rpc.fetch import bundle_urls
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.v1 import access_pb2
@@ -52,6 +54,17 @@ def test_a_url_ends_with_the_grant(api, holder):
     assert (download(api, url), download(api, of_admin)) == (403, 200)
     other_holder = of_admin.partition("&signature")[0] + url[url.index("&signature") :]
     assert download(api, other_holder) == 403
+
+
+def test_the_audit_names_the_holder_of_a_url(api):
+    user = add_user(api, "read", PATH)
+    assert download(api, url_for(api, user.token)) == 200
+    with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
+
+        def actions():
+            return [r.action for r in next(client.audit.pages(PATH, user=user.user)).records]
+
+        eventually(lambda: actions() == ["fetch", "bundle"])
 
 
 def test_a_url_ends_with_the_key(api):

@@ -1,0 +1,33 @@
+"""A moment as people write it on a command line: ISO 8601, a date, or a time ago."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime, timedelta
+
+from quorepo.rpc.cli.durations import parse_seconds
+
+__all__ = ["parse_moment"]
+
+_DAYS_BACK = {"today": 0, "yesterday": 1}
+
+
+def parse_moment(text: str, now: datetime | None = None) -> datetime:
+    """The moment in UTC. A text without a zone is in local time.
+
+    Raises:
+        ValueError: the text is no time; the message says how to write a time.
+    """
+    now, words = now or datetime.now(UTC), text.strip()
+    try:
+        if words == "now":
+            return now
+        if words in _DAYS_BACK:
+            words = str(now.astimezone().date() - timedelta(days=_DAYS_BACK[words]))
+        # A number without a unit may be a date, such as 20300131.
+        if words[-1:].isalpha() and (seconds := parse_seconds(words.removesuffix(" ago"))):
+            return now - timedelta(seconds=seconds)
+        return datetime.fromisoformat(words).astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise ValueError(
+            f"{text!r} is no time; write 2h, '10m ago', yesterday, 2030-01-31 or 2030-01-31T14:00Z"
+        ) from None
