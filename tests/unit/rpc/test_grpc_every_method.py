@@ -35,6 +35,8 @@ BAD_REVISIONS = [UNKNOWN_OID.encode(), b"\x00", b"refs/heads/\xff", b"main^{nons
 OIDS = ("oid", "new_oid", "expected_old_oid", "expected_oid")
 BAD_OIDS = ["zz", "1" * 39, "é" * 40, "x" * 100_000]
 PEOPLE = ("author", "committer", "tagger")
+# Their calls concern no revision of a repository, and have tests of their own.
+OF_NONE = {f"{name}Service" for name in ("Cluster", "User", "Access", "Rule", "Callback", "Audit")}
 NOTHING_IS_CHANGED = ("MergeCheck", "UploadPack")
 
 
@@ -93,7 +95,7 @@ def world(api: Api) -> list[Any]:
 
 
 def test_every_method_that_changes_something_is_among_these() -> None:
-    known = {name for name in METHODS if METHODS[name].containing_service.name != "ClusterService"}
+    known = {name for name in METHODS if METHODS[name].containing_service.name not in OF_NONE}
     others = {"Watch", "GetOperation", "ListOperations", "WaitOperation", "CancelOperation"}
     assert known == set(WRITES) | set(READS) | others
 
@@ -229,8 +231,8 @@ def test_values_that_no_enumeration_has(api: Api, name: str, request_: Any) -> N
 @pytest.mark.parametrize("name", sorted(set(METHODS) - {"Watch", "ListRepositories"}))
 def test_an_empty_request_is_answered_or_refused_with_a_reason(api: Api, name: str) -> None:
     method = METHODS[name]
-    if method.containing_service.name == "ClusterService":
-        return  # tests/system/test_membership_refusals.py
+    if method.containing_service.name in OF_NONE:
+        return  # tests/system/test_membership_refusals.py, tests/unit/access/
     if method.client_streaming:
         assert refused(api, name, b"").code == "INVALID_ARGUMENT"
     elif method.name not in ("ListDeletedRepositories", "ListOperations", "CreateRepository"):
@@ -283,13 +285,12 @@ OF_MANY = {  # each of what they list has its own
     "ListOperations": "operations",
     "ListRepositories": "repositories",
 }
-OF_NONE = "ClusterService"  # nodes and groups are no repository's
 
 
 def test_every_answer_carries_the_revision_and_every_read_takes_a_consistency() -> None:
     """By the descriptors, so a new method can't do without."""
     for name, method in METHODS.items():
-        if method.containing_service.name == OF_NONE:
+        if method.containing_service.name in OF_NONE:
             assert not carries_revision(method.output_type), name
             continue
         answer: Any = method.output_type

@@ -69,6 +69,7 @@ def test_one_batch_gives_the_same_state_and_the_export_has_every_table(directory
     old = set(directory.connection.execute(tables))
     for change in EVERY_KIND:
         assert result_of(directory.apply(change)).HasField("access"), change
+    directory.apply(log_pb2.ReleasePath(path="team/app", repository_id="r1"))  # ends a grant
     with Machine(0) as other:
         other.connection.execute("BEGIN")
         apply_entries(other.connection, directory.log.entries)
