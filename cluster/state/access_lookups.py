@@ -15,6 +15,7 @@ __all__ = [
     "GrantRow",
     "PolicyRow",
     "UserRow",
+    "changes_of_request",
     "credentials_of",
     "grants_below",
     "grants_on",
@@ -22,8 +23,11 @@ __all__ = [
     "groups_of",
     "issuer",
     "issuers",
+    "owner_of",
     "paths_of",
+    "policies_around",
     "policies_on",
+    "policies_on_folders",
     "revocations",
     "signing_key",
     "usable_credentials",
@@ -76,6 +80,18 @@ def usable_credentials(connection: Connection, kind: str, start: bytes) -> list[
         (start, start.ljust(32, b"\xff"), kind),
     )
     return [CredentialRow._make(row) for row in rows]
+
+
+def owner_of(connection: Connection, digest: bytes) -> list[str]:
+    """The user that has this credential, usable or not."""
+    query = "SELECT user FROM credentials WHERE digest = ?"
+    return [name for (name,) in connection.execute(query, (digest,))]
+
+
+def changes_of_request(connection: Connection, request_id: bytes) -> list[int]:
+    """The log indexes of the changes that a request made. Reads the whole history."""
+    query = "SELECT log_index FROM access_history WHERE request_id = ?"
+    return [index for (index,) in connection.execute(query, (request_id,))]
 
 
 def credentials_of(connection: Connection, name: str) -> list[CredentialRow]:
@@ -150,6 +166,12 @@ def paths_of(connection: Connection, repository_id: str) -> list[str]:
     return [path for (path,) in connection.execute(query, (repository_id,))]
 
 
+def policies_on_folders(connection: Connection, kind: str) -> list[PolicyRow]:
+    """The policies of a kind, except those on single repositories."""
+    query = "SELECT scope, name, record FROM policies WHERE kind = ? AND scope LIKE '%/'"
+    return [PolicyRow._make(row) for row in connection.execute(query, (kind,))]
+
+
 def policies_on(connection: Connection, kind: str, scopes: tuple[str, ...]) -> list[PolicyRow]:
     """The rules or callbacks on exactly these scopes."""
     rows = connection.execute(
@@ -169,6 +191,26 @@ def issuer(connection: Connection, name: str) -> list[bytes]:
 def issuers(connection: Connection) -> list[bytes]:
     """The records of all issuers, by name."""
     return [record for (record,) in connection.execute("SELECT record FROM issuers ORDER BY name")]
+
+
+def policies_around(
+    connection: Connection,
+    kind: str,
+    path: str,
+    scopes: tuple[str, ...],
+    after: tuple[str, str],
+    limit: int,
+) -> list[tuple[str, str, bytes]]:
+    """A page of the policies on `scopes` and below `path`, as (path, name, record)."""
+    start = path.removeprefix("/") if path.endswith("/") else None
+    return connection.execute(
+        "SELECT coalesce(path, scope) AS shown, name, record"
+        " FROM policies LEFT JOIN paths ON repository_id = scope"
+        " WHERE kind = ? AND (path IS NOT NULL OR scope LIKE '%/') AND (shown, name) > (?, ?)"
+        " AND (scope IN (SELECT value FROM json_each(?)) OR substr(shown, 1, length(?)) = ?)"
+        " ORDER BY shown, name LIMIT ?",
+        (kind, *after, json.dumps(scopes), start, start, limit),
+    ).fetchall()
 
 
 def revocations(connection: Connection, name: str, sub: str) -> list[int]:

@@ -222,6 +222,26 @@ groups:
 
       # ---- certificates and tokens
 
+      - alert: QuorepoUsersFileWrong
+        expr: quorepo_users_file_unusable == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "auth.tokens_file of {{ $labels.instance }} is not usable: its former users stay in force, and the node would not start"
+          action: "quorepo config validate --config FILE there says why"
+      - alert: QuorepoUsersFilesDiffer
+        expr: max by (job) (quorepo_health_problems{kind="users_files_differ"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "auth.tokens_file differs between the nodes of {{ $labels.job }}: a token may work on some nodes only"
+          action: "quorepo cluster health names the nodes; copy the right file to every node"
+      - alert: QuorepoAccessOutdated
+        expr: quorepo_access_age_seconds > 300
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} has heard no majority for {{ humanizeDuration $value }}: it misses revocations, and after auth.stale_max_s it lets in only the users of auth.tokens_file"
+          action: "quorepo cluster health on it, with a token of that file, says which nodes it does not reach"
       - alert: QuorepoCertificateExpires
         expr: quorepo_peer_certificate_expiry_seconds < 30 * 86400
         labels: {severity: warning}
@@ -262,6 +282,13 @@ groups:
         annotations:
           summary: "{{ $value }} jobs wait for a worker at {{ $labels.instance }}; more than workers.queue_max are refused"
           action: "quorepo status shows the queue; raise workers.count if the machine has cores left, or send clients to other nodes"
+      - alert: QuorepoCallbacksFail
+        expr: sum by (job) (rate(quorepo_callbacks_total{result=~"failed|busy"}[2m])) > 0
+        for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "a callback of {{ $labels.job }} gives no usable answers: its pushes and logins are refused, or pushes go unchecked"
+          action: "the log names the path and the reason (callback failed); quorepo access callback list. For result busy, raise callbacks.concurrent_max"
       - alert: QuorepoSshLoginsRefusedAsBusy
         expr: increase(quorepo_ssh_logins_total{result="busy"}[10m]) > 0
         labels: {severity: warning}

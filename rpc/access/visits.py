@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self
 
 from quorepo.cluster.state import access_lookups
-from quorepo.rpc.access.rights import Action, Identity, Place
+from quorepo.rpc.access.rights import ANYONE, Action, Identity, Place
 from quorepo.storage.errors import QuorepoError
 
 if TYPE_CHECKING:
@@ -30,9 +30,9 @@ def current_visit() -> Visit | None:
 
 
 def user_served() -> str:
-    """The actor of the current visit; empty if there is none."""
+    """The user whose share of the node the running task uses; empty for the node's own work."""
     visit = _current.get()
-    return "" if visit is None else visit.identity.user
+    return "" if visit is None else visit.identity.minted_by or visit.identity.user or ANYONE
 
 
 def opened(path: str, repository_id: str) -> None:
@@ -41,7 +41,10 @@ def opened(path: str, repository_id: str) -> None:
     A rename may have put another repository at the path since the caller was authorized.
     """
     visit = _current.get()
-    if visit is not None and path in visit.allowed:
+    if visit is None:
+        return
+    visit.used[path] = repository_id
+    if path in visit.allowed:
         for action, judged_id in visit.allowed[path].items():
             if judged_id != repository_id:
                 visit.require(action, Place(path, repository_id))
@@ -53,7 +56,7 @@ class Visit:
 
     __slots__ = (
         *("_close", "_guard", "_proposes", "_reset", "_task"),
-        *("allowed", "ended_by", "identity"),
+        *("allowed", "ended_by", "identity", "lacked", "messages", "used"),
     )
 
     def __init__(
@@ -65,9 +68,13 @@ class Visit:
         self._task: asyncio.Task[Any] | None = None
         self._proposes = False
         self.identity = identity
+        self.messages: tuple[str, ...] = ()  # of callbacks, for the caller's terminal
         # What grants or a signed token allowed: by path and action, the repository that was judged.
         self.allowed: dict[str, dict[Action, str]] = {}
         self.ended_by: QuorepoError | None = None
+        # For the audit, by path: the ids of the opened repositories, and the missing rights.
+        self.used: dict[str, str] = {}
+        self.lacked: dict[str, Action] = {}
 
     def __enter__(self) -> Self:
         self._task = asyncio.current_task()

@@ -20,6 +20,8 @@ from pydantic import BaseModel, Field, ValidationError, model_validator
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.audit_config import AuditSection
+from quorepo.rpc.config.callbacks_config import CallbacksSection
 from quorepo.rpc.config.cluster_config import ClusterSection, TlsSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
 from quorepo.rpc.config.config_types import (
@@ -90,7 +92,7 @@ class AuthSection(Section):
         description="TOML file, outside data_dir, mode 0600, of lines `user = { role = "
         '"read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with `ssh_keys = '
         '["ssh-ed25519 …"]` beside the digest or in its place, or `user = "token"` for an admin '
-        "whose token may be stored in plain text."
+        "whose token may be stored in plain text. A change is in force within a second."
     )
     stale_max_s: float = Field(
         default=900.0,
@@ -124,7 +126,11 @@ class WorkersSection(Section):
         "occupies all of them. History queries that would wait long may start two more.",
     )
     queue_max: int = Field(
-        64, ge=1, le=65536, description="Jobs waiting for a worker before new ones are refused."
+        64,
+        ge=1,
+        le=65536,
+        description="Jobs waiting for a worker before new ones are refused. Also the most pushes, "
+        "and fetches, at a time, plus a quarter for users that have few.",
     )
 
 
@@ -147,12 +153,14 @@ class NodeConfig(Section):
     push: PushSection = Field(default_factory=lambda: PushSection())
     api: ApiSection = Field(default_factory=lambda: ApiSection())
     imports: ImportsSection = Field(default_factory=lambda: ImportsSection())
+    callbacks: CallbacksSection = Field(default_factory=lambda: CallbacksSection())
     limits: StorageLimits = Field(default_factory=lambda: StorageLimits())
     raft: RaftConfig = Field(default_factory=lambda: RaftConfig())
     proposals: ProposalsSection = Field(default_factory=lambda: ProposalsSection())
     workers: WorkersSection = Field(default_factory=lambda: WorkersSection())
     storage: StorageSection = Field(default_factory=lambda: StorageSection())
     log: LogSection = Field(default_factory=lambda: LogSection())
+    audit: AuditSection = Field(default_factory=lambda: AuditSection())
 
     @model_validator(mode="after")
     def _parts_fit(self) -> NodeConfig:

@@ -19,11 +19,13 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from quorepo.rpc.access.rights import Identity
-from quorepo.rpc.access.visits import Visit, current_visit
+from quorepo.rpc.access.visits import current_visit, user_served
+from quorepo.rpc.audit.witness import AuditedVisit
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.call_record import CHANGES, WRITING_METHODS, address_of, answered, describe
 from quorepo.rpc.grpc.error_status import Context, abort
+from quorepo.rpc.grpc.named_repository import Requests, named_repository
 from quorepo.rpc.record import Change
 from quorepo.storage.errors import (
     FatalError,
@@ -33,6 +35,8 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.logs import work_for
+from quorepo.storage.workers.shares import Shares
+from quorepo.v1 import cluster_pb2
 
 __all__ = ["WRITING_METHODS", "Methods", "caller", "end_after_answer"]
 
@@ -45,8 +49,10 @@ _OPEN_SERVICES = frozenset(
         "grpc.reflection.v1alpha.ServerReflection",
     }
 )
-
-
+# Monitoring polls the cluster, and an audit that recorded its own pages might never end.
+_UNAUDITED_READS = frozenset(
+    {"ListAuditRecords", *cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].methods_by_name}
+)
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
 
 
@@ -69,6 +75,7 @@ class Methods(grpc.GenericRpcHandler):
     def __init__(self, edge: EdgeContext) -> None:
         self._edge = edge
         self._handlers: dict[str, Any] = {}
+        self._calls = Shares(edge.config.api.calls_max)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         """What a call is handled by."""
@@ -123,8 +130,13 @@ class Methods(grpc.GenericRpcHandler):
 
         async def call(request: Any, context: Context) -> Any:
             change = self._begin(action, request, context)
+            if received is _all_decoded:
+                request = Requests(request)
             try:
-                with await self._admit(context, writes, change):
+                with (
+                    await self._admit(request, context, name, writes, change),
+                    _CallPlace(self._calls),
+                ):
                     response = await behaviour(received(request, change), context)
                 if change is not None:
                     answered(change, response)
@@ -146,11 +158,17 @@ class Methods(grpc.GenericRpcHandler):
 
         async def call(request: Any, context: Context) -> None:
             change = self._begin(action, request, context)
+            if received is _all_decoded:
+                request = Requests(request)
             try:
-                with await self._admit(context, writes, change):
+                with (
+                    await self._admit(request, context, name, writes, change) as visit,
+                    _CallPlace(self._calls),
+                ):
                     answers = behaviour(received(request, change), context)
                     async with contextlib.aclosing(answers) as responses:
                         async for response in responses:
+                            visit.note_read()
                             await _write(context, response)
             except grpc.aio.AbortError:
                 raise
@@ -174,13 +192,17 @@ class Methods(grpc.GenericRpcHandler):
         work_for(change)  # this task ends with the call
         return change
 
-    async def _admit(self, context: Context, writes: bool, change: Change | None) -> Visit:
+    async def _admit(
+        self, request: Any, context: Context, name: str, writes: bool, change: Change | None
+    ) -> AuditedVisit:
         if self._edge.stopping:
             raise Unavailable("this node is stopping", next_step="use another node")
         authorization = dict(context.invocation_metadata() or ()).get("authorization")
         text = authorization if isinstance(authorization, str) else None
         try:
-            identity = await self._edge.guard.logins.by_header(text)
+            identity = await self._edge.guard.logins.by_header(
+                text, lambda: named_repository(request)
+            )
         except Unauthenticated:
             why = "wrong credential" if text else "no credential"
             self._edge.refused_logins.tell("grpc", address_of(context.peer()), why=why)
@@ -189,7 +211,10 @@ class Methods(grpc.GenericRpcHandler):
             change.identity = identity
         if writes:
             self._edge.push_slots.check_open()
-        return Visit(self._edge.guard, identity)
+        visit = AuditedVisit(self._edge, identity, name, "grpc", address_of(context.peer()), change)
+        if name in _UNAUDITED_READS:
+            visit.is_read_due = False
+        return visit
 
     def _cancelled(self, name: str, change: Change | None, error: asyncio.CancelledError) -> None:
         self._edge.metrics.cancelled_calls.labels(name).inc()
@@ -209,7 +234,29 @@ class Methods(grpc.GenericRpcHandler):
             error = await judged(self._edge, error, change.identity, change.request)
             change.failed(error)
         self._edge.metrics.errors.labels(error.reason).inc()
+        if isinstance(error, _TooManyCalls):  # as gRPC's own refusal, which clients try again
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, error.message)
         await abort(context, error, self._edge.config)
+
+
+class _TooManyCalls(Unavailable):
+    """The caller has used up its share of api.calls_max."""
+
+
+class _CallPlace:
+    """Holds the place of the current visit's call. A class is cheaper than `contextmanager`."""
+
+    def __init__(self, calls: Shares) -> None:
+        self._calls, self._user = calls, user_served()
+
+    def __enter__(self) -> None:
+        if not self._calls.take(self._user):
+            raise _TooManyCalls(
+                f"this node is busy: it serves {self._calls.taken} calls (api.calls_max)"
+            )
+
+    def __exit__(self, *_exception: object) -> None:
+        self._calls.give_back(self._user)
 
 
 class _Undecodable:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import check_not_hidden
+from quorepo.rpc.callbacks.beside_the_gate import ask_about_head
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Reverify, check_result
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import (
@@ -46,6 +47,8 @@ from quorepo.rpc.reads.objects import parse_oid
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.ref_parts import Room
+from quorepo.rpc.writes.repository_rules import check_head
+from quorepo.rpc.writes.rule_checks import RefsRefused
 from quorepo.rpc.writes.transactions import Target, Transactions, Verified
 from quorepo.storage.errors import (
     InvalidArgument,
@@ -72,9 +75,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
         self._edge = edge
         self._history = history
-        self._transactions = Transactions(
-            edge.core, edge.reads, edge.repositories, Room.of(edge.config)
-        )
+        self._transactions = Transactions(edge)
         self._updates = RefUpdates(edge, self._transactions)
 
     async def ListRefs(
@@ -323,8 +324,19 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
                 view = await open_view(
                     self._edge, context, request.repository, common_pb2.Consistency()
                 )
+                head = await self._head(view, request)
+                try:
+                    await ask_about_head(self._edge, origin, view, head)
+                    check_head(self._edge, view, head)
+                except RefsRefused:
+                    reads = self._edge.reads
+                    kept = await reads.kept(view.group, origin.request_id, view.repository_id)
+                    if kept is None:
+                        raise
+                    first = check_result(kept).repository
+                    return ref_pb2.SetHeadResponse(revision=revision_of(first.revision))
                 command = origin.command()
-                command.set_head.CopyFrom(await self._head(view, request))
+                command.set_head.CopyFrom(head)
                 timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
                 try:
                     result = check_result(

@@ -102,6 +102,7 @@ async def open_edge(
     finally:
         await workers.close()
         await edge.picture.close()
+        edge.callbacks.close()
         reads.close()
         for reader in readers.values():
             reader.close()
@@ -111,7 +112,7 @@ async def open_edge(
 
 @contextlib.asynccontextmanager
 async def _guarding(edge: EdgeContext) -> AsyncIterator[None]:
-    """An edge that no longer notices revocations must not serve."""
+    """An edge that no longer notices revocations, or keeps its audit trail, must not serve."""
 
     def ended(task: asyncio.Task[None]) -> None:
         if not task.cancelled():
@@ -119,8 +120,10 @@ async def _guarding(edge: EdgeContext) -> AsyncIterator[None]:
             edge.on_fatal(error if isinstance(error, FatalError) else FatalError(f"{task}"))
 
     guard = edge.guard
+    edge.metrics.users_file_unusable.set_function(lambda: bool(edge.users_file_problem))
     edge.metrics.access_age.set_function(lambda: guard.directory.age_ms / 1000)
     tasks = [asyncio.create_task(watch) for watch in (guard.watch(), guard.directory.watch())]
+    tasks.append(asyncio.create_task(edge.trail.keep_writing()))
     for task in tasks:
         task.add_done_callback(ended)
     try:

@@ -7,7 +7,9 @@ from collections.abc import Sequence
 from typing import Self
 
 from quorepo.rpc.client.asynchronous.access import Access
+from quorepo.rpc.client.asynchronous.audit import Audit
 from quorepo.rpc.client.asynchronous.blobs import Blobs
+from quorepo.rpc.client.asynchronous.callbacks import Callbacks
 from quorepo.rpc.client.asynchronous.cluster import Cluster
 from quorepo.rpc.client.asynchronous.commits import Commits
 from quorepo.rpc.client.asynchronous.diffs import Diffs
@@ -16,6 +18,7 @@ from quorepo.rpc.client.asynchronous.imports import Imports
 from quorepo.rpc.client.asynchronous.operations import Operations
 from quorepo.rpc.client.asynchronous.refs import Refs
 from quorepo.rpc.client.asynchronous.repositories import Repositories
+from quorepo.rpc.client.asynchronous.rules import Rules
 from quorepo.rpc.client.asynchronous.tags import Tags
 from quorepo.rpc.client.asynchronous.transfers import Transfers
 from quorepo.rpc.client.asynchronous.transport import Transport
@@ -32,7 +35,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, cluster: the calls.
+        users, access, rules, callbacks, audit, cluster: the calls.
     """
 
     def __init__(
@@ -77,8 +80,11 @@ class Client:
         self.imports = Imports(self._transport, session)
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
+        self.rules = Rules(self._transport, session)
         self.users = Users(self._transport, session)
+        self.callbacks = Callbacks(self._transport, session)
         self.access = Access(self._transport, session)
+        self.audit = Audit(self._transport)
         self.cluster = Cluster(self._transport)
 
     async def close(self) -> None:

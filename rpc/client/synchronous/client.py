@@ -11,7 +11,9 @@ from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.options import make_options
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.access import Access
+from quorepo.rpc.client.synchronous.audit import Audit
 from quorepo.rpc.client.synchronous.blobs import Blobs
+from quorepo.rpc.client.synchronous.callbacks import Callbacks
 from quorepo.rpc.client.synchronous.cluster import Cluster
 from quorepo.rpc.client.synchronous.commits import Commits
 from quorepo.rpc.client.synchronous.diffs import Diffs
@@ -20,6 +22,7 @@ from quorepo.rpc.client.synchronous.imports import Imports
 from quorepo.rpc.client.synchronous.operations import Operations
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
+from quorepo.rpc.client.synchronous.rules import Rules
 from quorepo.rpc.client.synchronous.tags import Tags
 from quorepo.rpc.client.synchronous.transfers import Transfers
 from quorepo.rpc.client.synchronous.transport import Transport
@@ -33,7 +36,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, cluster: the calls.
+        users, access, rules, callbacks, audit, cluster: the calls.
     """
 
     def __init__(
@@ -78,8 +81,11 @@ class Client:
         self.imports = Imports(self._transport, session)
         self.transfers = Transfers(self._transport, session)
         self.events = Events(self._transport, session)
+        self.rules = Rules(self._transport, session)
         self.users = Users(self._transport, session)
+        self.callbacks = Callbacks(self._transport, session)
         self.access = Access(self._transport, session)
+        self.audit = Audit(self._transport)
         self.cluster = Cluster(self._transport)
 
     def close(self) -> None:

@@ -25,6 +25,8 @@ CLASSES = {
 MESSAGES = {
     "AccessCheck": "CheckAccessResponse",
     "AddedIssuer": "AddIssuerResponse",
+    "AuditPage": "ListAuditRecordsResponse",
+    "AuditRef": "AuditRecord.Ref",
     "BatchBlob": "BatchGetBlobsResponse.Blob",
     "BlameHunk": "BlameResponse.Hunk",
     "Blob": "GetBlobResponse",
@@ -66,6 +68,8 @@ MESSAGES = {
 }
 # Fields of the message, and the field of the class that tells the same.
 TOLD_AS = {
+    "AuditPage": {"next_page_token": "next_token"},
+    "AuditRecord": {"page_token": None},  # nodes merge their pages by it
     "BatchBlob": {"index": "asked", "path": "asked", "missing": "oid", "content_left_out": "data"},
     "BlameHunk": {"commit_oid": "commit"},
     "BranchResult": {"commit_oid": "oid"},
