@@ -31,7 +31,7 @@ __all__ = ["DEFAULT_BASE_PORT", "NODES_MAX", "DemoLayout", "DemoNode", "prepare"
 
 DEFAULT_BASE_PORT = 7420
 NODES_MAX = 9
-_OVERRIDABLE = ("raft", "storage", "limits", "workers", "git")
+_OVERRIDABLE = ("raft", "storage", "limits", "workers", "git", "callbacks")
 _PORTS_PER_NODE = 10
 _LAST_PORT = 5  # of a node, counted from its first
 _SPARES = 2
