@@ -41,7 +41,7 @@ _REMOVED = "[removed]"
 _PATTERNS = (
     re.compile(r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.S),
     re.compile(r"quorepo-join-\d+:[A-Za-z0-9+/=_.-]+"),
-    re.compile(rf"{TOKEN_PREFIX}[0-9a-f]{{32,}}"),
+    re.compile(rf"{TOKEN_PREFIX}(preview_)?[0-9a-f]{{32,}}"),
     re.compile(r"\beyJ[\w-]+\.[\w-]+\.[\w-]+"),  # a signed token
     re.compile(r"(?<=signature=)[0-9a-f]{64}"),  # of a bundle URL
     re.compile(r"(?i)(?<=bearer )[A-Za-z0-9+/=_.~-]{8,}"),

@@ -36,7 +36,13 @@ _NEW_KEY_S = 3.0  # how long a clone waits for the cluster's first key
 
 
 async def signed_query(edge: EdgeContext, repository_id: str, digest: str) -> dict[str, str] | None:
-    """The query for the current caller; None if the cluster has no key and cannot make one now."""
+    """The query for the current caller; None if the cluster has no key and cannot make one now, or
+    if another node could not judge the caller again, as with a user that a callback let in."""
+    visit = current_visit()
+    assert visit is not None, "every protocol serves its requests inside a visit"
+    proof = visit.identity.proof
+    if visit.identity.user and proof is None:
+        return None
     query = {"expires": str(edge.clock_ms() // 1000 + int(edge.config.limits.bundle_url_s))}
     try:
         async with asyncio.timeout(_NEW_KEY_S):
@@ -47,9 +53,8 @@ async def signed_query(edge: EdgeContext, repository_id: str, digest: str) -> di
         log.info("no bundle is offered without a signing key", extra=fields(error=repr(error)))
         return None
     else:
-        key, visit = _derived(secret, _PURPOSE), current_visit()
-        assert visit is not None, "every protocol serves its requests inside a visit"
-        if (proof := visit.identity.proof) is not None:
+        key = _derived(secret, _PURPOSE)
+        if proof is not None:
             sealed = _cipher(secret).encrypt(proof.kind.encode() + b" " + proof.value)
             query["holder"] = sealed.decode()
     return {**query, "signature": _signature(key, repository_id, digest, query)}

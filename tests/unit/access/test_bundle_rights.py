@@ -1,6 +1,7 @@
 """A bundle URL ends with its holder's right and with the key; a clone needs no key."""
 
 import asyncio
+import http.client
 import re
 
 import pytest
@@ -9,7 +10,9 @@ from support.edge import TOKEN, edge_config, running_edge
 from support.git import WorkTree
 from support.raw_http import FETCH_TYPE, packet, request
 
-from quorepo.rpc.fetch import bundle_urls
+from quorepo.rpc.access.rights import Identity
+from quorepo.rpc.access.visits import Visit
+from quorepo.rpc.fetch import bundle_urls, bundles
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.v1 import access_pb2
 
@@ -52,6 +55,30 @@ def test_a_url_ends_with_the_grant(api, holder):
     assert (download(api, url), download(api, of_admin)) == (403, 200)
     other_holder = of_admin.partition("&signature")[0] + url[url.index("&signature") :]
     assert download(api, other_holder) == 403
+
+
+def test_a_running_download_ends_with_the_grant(api, monkeypatch):
+    user = add_user(api, "read", PATH)
+    url = url_for(api, user.token)
+
+    async def revoked_after_the_header(file):
+        yield file.header
+        await asyncio.to_thread(revoke, api, user.user, PATH)
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(bundles.BundleFile, "pieces", revoked_after_the_header)
+    with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
+        download(api, url)
+
+
+def test_a_caller_without_a_proof_gets_no_url(api):
+    edge = api.under_test.edge
+
+    async def query():
+        with Visit(edge.guard, Identity("forge:ada", "read")):
+            return await bundle_urls.signed_query(edge, "id", "digest")
+
+    assert api.under_test.do(query()) is None
 
 
 def test_a_url_ends_with_the_key(api):
