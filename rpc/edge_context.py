@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
 import logging
 import os
 import time
@@ -17,7 +18,10 @@ from typing import Any, TypeVar
 from quorepo.rpc.access.guard import Guard
 from quorepo.rpc.access.refused_logins import RefusedLogins
 from quorepo.rpc.access.users_file import FileUsers
-from quorepo.rpc.access.visits import current_visit
+from quorepo.rpc.access.visits import current_visit, user_served
+from quorepo.rpc.audit.trail import Trail
+from quorepo.rpc.audit.witness import login_refused
+from quorepo.rpc.callbacks.sender import Sender
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.core.core_client import Core
@@ -36,6 +40,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 from quorepo.storage.logs import Work, current_work, fields, work_for
 from quorepo.storage.packs.pack_set import PackCache
+from quorepo.storage.workers.shares import Shares
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 __all__ = ["EdgeContext", "Slots", "TakesNothing"]
@@ -63,8 +68,7 @@ class Slots:
 
     def __init__(self, kind: str, count_max: int) -> None:
         self._kind = kind
-        self._count_max = count_max
-        self._count = 0
+        self._shares = Shares(count_max)
         self.closed = False  # set when this process is about to stop
         self.drained = False  # an operator wants no more of them here
         self.problem = ""  # why this node can take none, for people; empty: it can
@@ -86,19 +90,19 @@ class Slots:
 
     @contextlib.contextmanager
     def take(self) -> Iterator[None]:
-        """Holds one slot. Raises Unavailable when none is free."""
+        """Holds one slot. Raises Unavailable when none is free for the current user."""
         self.check_open()
-        if self._count >= self._count_max:
+        user = user_served()
+        if not self._shares.take(user):
             raise Unavailable(
-                f"this node is busy: it serves {self._count} {self._kind} already "
+                f"this node is busy: it serves {self._shares.taken} {self._kind} already "
                 "(workers.queue_max)",
                 next_step="try again later, or try another node",
             )
-        self._count += 1
         try:
             yield
         finally:
-            self._count -= 1
+            self._shares.give_back(user)
 
 
 @dataclasses.dataclass(slots=True)
@@ -118,7 +122,8 @@ class EdgeContext:
     push_slots: Slots
     fetch_slots: Slots
     disk: DiskReserve
-    refused_logins: RefusedLogins = dataclasses.field(default_factory=RefusedLogins)
+    refused_logins: RefusedLogins = dataclasses.field(init=False)
+    trail: Trail = dataclasses.field(init=False)
     clock_ms: Callable[[], int] = _clock_ms  # Unix time, ms
     users_file_problem: str = ""  # why `file_users` is older than the file; empty: it is not
     packs_to_derive: int = 0  # that wait for their derived files, or are being given them
@@ -129,6 +134,7 @@ class EdgeContext:
     upkeep_lock: asyncio.Lock = dataclasses.field(default_factory=asyncio.Lock)
     _running: set[asyncio.Task[Any]] = dataclasses.field(default_factory=set)
     guard: Guard = dataclasses.field(init=False)
+    callbacks: Sender = dataclasses.field(init=False)
     picture: ClusterPicture = dataclasses.field(init=False)
     readiness: Readiness = dataclasses.field(init=False)
     old_reads: OldReads = dataclasses.field(init=False)
@@ -139,11 +145,15 @@ class EdgeContext:
     def __post_init__(self) -> None:
         self.git = self.config.git
         self.guard = Guard(self)
+        self.callbacks = Sender(self)
         self.picture = ClusterPicture(self)
         self.readiness = Readiness(self)
         self.old_reads = OldReads(self)
         count, queue_max = self.config.workers.count, self.config.workers.queue_max
         self.questions = QuestionWorkers(self.workers, count, queue_max, self.config.limits)
+        folder = self.config.node.data_dir / "audit"
+        self.trail = Trail(folder, self.config.audit.bytes_max, self.disk, self.clock_ms)
+        self.refused_logins = RefusedLogins(on_each=functools.partial(login_refused, self))
 
     def stop_taking(self) -> None:
         """New work is refused from now on; what runs goes on."""

@@ -6,6 +6,7 @@ at all. Must not know how a change is made.
 
 from __future__ import annotations
 
+import functools
 from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
@@ -15,11 +16,13 @@ from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.storage.logs import request_text
 from quorepo.v1 import (
     access_pb2,
+    callback_pb2,
     cluster_pb2,
     import_pb2,
     operation_pb2,
     ref_pb2,
     repository_pb2,
+    rule_pb2,
     user_pb2,
 )
 
@@ -59,7 +62,7 @@ CHANGES: Mapping[str, str] = {
     "/quorepo.v1.AccessService/MintToken": "MintToken",
     **{
         f"/{service.full_name}/{method.name}": method.name
-        for file in (access_pb2, user_pb2)
+        for file in (access_pb2, callback_pb2, rule_pb2, user_pb2)
         for service in file.DESCRIPTOR.services_by_name.values()
         for method in service.methods
         if "request_id" in method.input_type.fields_by_name
@@ -78,7 +81,7 @@ CHANGES: Mapping[str, str] = {
 # `node` is the one that writes the line.
 _TOLD = {
     **{name: name for name in ("new_path", "repository_id", "group", "change_id", "read_only")},
-    **dict.fromkeys(("user", "subject", "issuer_name"), "subject"),
+    **dict.fromkeys(("user", "subject", "issuer_name", "ref_pattern"), "subject"),
     "node": "member",
     "to_node": "to_member",
 }
@@ -89,12 +92,16 @@ TOKEN_ID_CHARACTERS = 16  # as the lines of a node that joins have it
 
 def describe(change: Change, message: Any) -> None:
     """Adds what a request, or the header of a stream, says of itself."""
+    if isinstance(message, rule_pb2.SetRuleRequest):
+        describe(change, message.rule)
     has = message.DESCRIPTOR.fields_by_name
     if not change.path:
         change.path = message.repository if "repository" in has else getattr(message, "path", "")
     for name, told in _TOLD.items():
         if name in has and (value := getattr(message, name)) not in ("", b"", 0):
             change.details[told] = value if isinstance(value, int) else _text(value)
+    if isinstance(message, callback_pb2.SetCallbackRequest):
+        change.path = message.callback.path
     if isinstance(message, import_pb2.CancelOperationRequest):
         change.details["operation"] = _text(message.name)
         change.details["request"] = _text(message.name.rpartition("/")[2])  # that it cancels
@@ -158,6 +165,7 @@ def answered(change: Change, response: Any) -> None:
             change.settle("not_applied", why="; ".join(problems))
 
 
+@functools.lru_cache(maxsize=4096)
 def address_of(peer: str) -> str:
     """The client's address in what gRPC calls a peer: `ipv4:127.0.0.1:4711`, `ipv6:%5B::1%5D:1`."""
     kind, _, place = peer.partition(":")

@@ -17,8 +17,10 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
+from quorepo.rpc.callbacks.service import CallbackService
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.access_service import AccessService
+from quorepo.rpc.grpc.audit_service import AuditService
 from quorepo.rpc.grpc.blob_service import BlobService
 from quorepo.rpc.grpc.cluster_service import ClusterService
 from quorepo.rpc.grpc.commit_service import CommitService
@@ -29,6 +31,7 @@ from quorepo.rpc.grpc.interceptor import Methods
 from quorepo.rpc.grpc.operation_service import OperationService
 from quorepo.rpc.grpc.ref_service import RefService
 from quorepo.rpc.grpc.repository_service import RepositoryService
+from quorepo.rpc.grpc.rule_service import RuleService
 from quorepo.rpc.grpc.transfer_service import TransferService
 from quorepo.rpc.grpc.user_service import UserService
 from quorepo.rpc.reads.history import HistoryReads
@@ -37,8 +40,12 @@ from quorepo.storage.logs import fields
 from quorepo.v1 import (
     access_pb2,
     access_pb2_grpc,
+    audit_pb2,
+    audit_pb2_grpc,
     blob_pb2,
     blob_pb2_grpc,
+    callback_pb2,
+    callback_pb2_grpc,
     cluster_pb2,
     cluster_pb2_grpc,
     commit_pb2,
@@ -55,6 +62,8 @@ from quorepo.v1 import (
     ref_pb2_grpc,
     repository_pb2,
     repository_pb2_grpc,
+    rule_pb2,
+    rule_pb2_grpc,
     transfer_pb2,
     transfer_pb2_grpc,
     user_pb2,
@@ -73,6 +82,7 @@ _READY_POLL_INTERVAL_S = 0.5
 # For pushes and fetches to end before the server closes: as long as HTTP's get
 # (http/http_server.py).
 _TRANSFER_GRACE_S = 10.0
+_UNJUDGED_CALLS = 16
 _BIND_WAIT_S = 5.0
 _BIND_POLL_INTERVAL_S = 0.1
 
@@ -102,12 +112,15 @@ class GrpcServer:
         self._repositories = RepositoryService(edge, history := HistoryReads(edge))
         self._operations = OperationService(edge, history)
         self._events = EventService(edge)
+        self._audit = AuditService(edge)
         self._transfers = TransferService(edge)
         self._imports = ImportService(edge)
         self._watcher: asyncio.Task[None] | None = None
         self._server = grpc.aio.server(
             options=_OPTIONS,
-            maximum_concurrent_rpcs=edge.config.api.calls_max,
+            # `Methods` shares api.calls_max between users. This bounds the calls that it has not
+            # judged yet, or is refusing.
+            maximum_concurrent_rpcs=2 * edge.config.api.calls_max + _UNJUDGED_CALLS,
         )
         self._add_services(history)
 
@@ -141,6 +154,7 @@ class GrpcServer:
         self._repositories.close()
         self._events.close()
         await self._imports.close()
+        await self._audit.close()
 
     async def _bind(self) -> None:
         """Waits a little for a predecessor whose end the kernel has not completed yet."""
@@ -195,9 +209,12 @@ class GrpcServer:
         diff_pb2_grpc.add_DiffServiceServicer_to_server(diffs, server)
         operation_pb2_grpc.add_OperationServiceServicer_to_server(self._operations, server)
         event_pb2_grpc.add_EventServiceServicer_to_server(self._events, server)
+        audit_pb2_grpc.add_AuditServiceServicer_to_server(self._audit, server)
         import_pb2_grpc.add_ImportServiceServicer_to_server(self._imports, server)
         transfer_pb2_grpc.add_TransferServiceServicer_to_server(self._transfers, server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self._cluster, server)
+        callback_pb2_grpc.add_CallbackServiceServicer_to_server(CallbackService(edge), server)
+        rule_pb2_grpc.add_RuleServiceServicer_to_server(RuleService(edge), server)
         user_pb2_grpc.add_UserServiceServicer_to_server(UserService(edge), server)
         access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(edge), server)
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
@@ -211,9 +228,12 @@ class GrpcServer:
                 (diff_pb2, "DiffService"),
                 (operation_pb2, "OperationService"),
                 (event_pb2, "EventService"),
+                (audit_pb2, "AuditService"),
                 (transfer_pb2, "TransferService"),
                 (import_pb2, "ImportService"),
                 (cluster_pb2, "ClusterService"),
+                (callback_pb2, "CallbackService"),
+                (rule_pb2, "RuleService"),
                 (user_pb2, "UserService"),
                 (access_pb2, "AccessService"),
                 (health_pb2, "Health"),

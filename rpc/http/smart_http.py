@@ -19,7 +19,7 @@ from typing import Any
 from aiohttp import HttpVersion11, StreamReader, web
 
 from quorepo.rpc.access.rights import ANONYMOUS, Action, Identity
-from quorepo.rpc.access.visits import Visit
+from quorepo.rpc.audit.witness import AuditedVisit
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import (
     RECEIVE_PACK,
@@ -163,7 +163,9 @@ class SmartHttp:
         name, response = request.match_info["name"], web.StreamResponse(headers=_NO_CACHE)
         try:
             with edge.metrics.in_flight.labels("bundle").track_inprogress():
-                async with open_bundle(edge, path, name, request.query) as file:
+                async with open_bundle(
+                    edge, path, name, request.query, request.remote or ""
+                ) as file:
                     response.content_type = "application/x-git-bundle"
                     response.content_length = file.size_bytes
                     await response.prepare(request)
@@ -253,10 +255,10 @@ class SmartHttp:
         try:
             # Without a credential git may fetch what is public.
             is_anonymous = not header and service == UPLOAD_PACK and guard.directory.is_in_use
-            identity = ANONYMOUS if is_anonymous else await guard.logins.by_header(header)
+            identity = ANONYMOUS if is_anonymous else await guard.logins.by_header(header, asked)
             if change is not None:
                 change.identity, change.path = identity, asked
-            with Visit(guard, identity):
+            with AuditedVisit(self._edge, identity, service, "http", request.remote or "", change):
                 path = normalize_path(asked)
                 await guard.authorize(_ACTIONS[service], path)
                 yield path, identity

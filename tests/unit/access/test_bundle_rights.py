@@ -9,7 +9,9 @@ from support.access import add_user, grant, mint, revoke
 from support.edge import TOKEN, edge_config, running_edge
 from support.git import WorkTree
 from support.raw_http import FETCH_TYPE, packet, request
+from support.waiting import eventually
 
+import quorepo
 from quorepo.rpc.access.rights import Identity
 from quorepo.rpc.access.visits import Visit
 from quorepo.rpc.fetch import bundle_urls, bundles
@@ -79,6 +81,17 @@ def test_a_caller_without_a_proof_gets_no_url(api):
             return await bundle_urls.signed_query(edge, "id", "digest")
 
     assert api.under_test.do(query()) is None
+
+
+def test_the_audit_names_the_holder_of_a_url(api):
+    user = add_user(api, "read", PATH)
+    assert download(api, url_for(api, user.token)) == 200
+    with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
+
+        def actions():
+            return [r.action for r in next(client.audit.pages(PATH, user=user.user)).records]
+
+        eventually(lambda: actions() == ["fetch", "bundle"])
 
 
 def test_a_url_ends_with_the_key(api):
