@@ -205,6 +205,8 @@ def test_the_day_of_the_last_use_reaches_the_other_nodes(demo):
 def test_secrets_lie_in_private_folders_and_are_shown_nowhere(demo, tmp_path):
     user, data_dir = new_user(demo), demo.nodes["n1"].data_dir
     call_at(demo, "n1", "AccessService/RotateSigningKey")
+    callback = {"path": "never-asked/", "url": demo.nodes["n1"].http}
+    call_at(demo, "n1", "CallbackService/SetCallback", callback=callback, secret=SECRET)
     minted = call_at(demo, "n1", "AccessService/MintToken", user.token, path=PATH).token
     url = bundle_url(demo, "n1", minted)
     assert download(demo, "n1", url) == 200
@@ -213,7 +215,7 @@ def test_secrets_lie_in_private_folders_and_are_shown_nowhere(demo, tmp_path):
     holders = set()
     for file in data_dir.rglob("*"):
         with contextlib.suppress(FileNotFoundError, IsADirectoryError):
-            if key in file.read_bytes():
+            if key in (content := file.read_bytes()) or SECRET.encode() in content:
                 holders.add(file.parent)
     assert {data_dir / "groups/0"} <= holders <= {data_dir / "groups/0", data_dir / "journal"}
     assert [folder for folder in holders if folder.stat().st_mode & 0o077] == []
@@ -225,7 +227,7 @@ def test_secrets_lie_in_private_folders_and_are_shown_nowhere(demo, tmp_path):
         shown += [part.read().decode() for part in map(archive.extractfile, archive) if part]
     text = "\n".join(shown)
     assert "RotateSigningKey" in text
-    secrets = [user.token, minted, url.rpartition("=")[2]]
+    secrets = [SECRET, user.token, minted, url.rpartition("=")[2]]
     for raw in (key, load_users(demo.directory / "secrets/tokens").digest):
         assert raw not in status(demo, "n1").SerializeToString()
         secrets += [raw.hex(), base64.b64encode(raw).decode(), repr(raw)[2:-1]]
