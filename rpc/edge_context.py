@@ -60,7 +60,7 @@ def _exit_at_once(error: FatalError) -> None:
 
 
 class TakesNothing(Unavailable):
-    """Somebody wished that this node takes nothing new: it is drained, or it is stopping."""
+    """This node was asked to take no new work: it is drained, or it is stopping."""
 
 
 class Slots:
@@ -139,7 +139,7 @@ class EdgeContext:
     readiness: Readiness = dataclasses.field(init=False)
     old_reads: OldReads = dataclasses.field(init=False)
     questions: QuestionWorkers = dataclasses.field(init=False)
-    # config.git as it was at the start, but for `fsck`, which is as the file says now.
+    # config.git as it was at the start, except that `fsck` follows the current file.
     git: GitSection = dataclasses.field(init=False)
 
     def __post_init__(self) -> None:
@@ -160,7 +160,7 @@ class EdgeContext:
         self.stopping = self.push_slots.closed = self.fetch_slots.closed = True
 
     def origin(self, actor: str, request_id: bytes | None = None) -> Origin:
-        """Names a request that has just arrived, in the lines about it too.
+        """Returns the origin of a request that has just arrived, and names it in log lines.
 
         Raises:
             InvalidArgument: a given request id is not 16 bytes long.
@@ -174,15 +174,14 @@ class EdgeContext:
         return origin
 
     def failed(self, log: logging.Logger, what: str, path: str, error: Exception) -> str:
-        """Logs and counts an error that nobody foresaw; gives what its client is told."""
+        """Logs and counts an unexpected error; returns the error for the client."""
         incident = os.urandom(4).hex()
         log.error(what, extra=fields(path=path, incident=incident), exc_info=error)
         self.metrics.errors.labels(QuorepoError.reason).inc()
         return f"internal error {incident} on node {self.config.node.name}, see its log"
 
     async def finish(self, work: Coroutine[Any, Any, _T], name: str) -> _T:
-        """The result of such work. When the client goes away, the record of its change waits for
-        the end."""
+        """Spawns work and awaits it. If the client leaves, the record waits for the work."""
         task = self.spawn(work, name)
         change = current_change()
         if change is not None:

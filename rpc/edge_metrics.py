@@ -137,7 +137,7 @@ class EdgeMetrics:
         )
 
     def judged(self, verdict: Verdict, kinds: Mapping[str, int], cluster_id: str) -> None:
-        """The cluster was judged: how many problems there are of each kind."""
+        """Records the number of problems of each kind in the cluster."""
         for name in get_args(Verdict):
             self.health.labels(name).set(name == verdict)
         for kind in KINDS:
@@ -414,7 +414,7 @@ class EdgeMetrics:
         return _timing(self.push_phase_seconds, phase)
 
     def operation_phase(self, phase: str) -> contextlib.AbstractContextManager[None]:
-        """The same of an operation."""
+        """Times one phase of an operation, also when it ends in an error."""
         return _timing(self.operation_phase_seconds, phase)
 
     def text(self) -> bytes:

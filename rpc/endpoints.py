@@ -16,14 +16,14 @@ DEFAULT_ENDPOINT = f"127.0.0.1:{_DEFAULT_PORT}"
 # gRPC's own forms, which it resolves by itself.
 _RESOLVED_BY_GRPC = ("unix:", "unix-abstract:", "dns:", "ipv4:", "ipv6:")
 _URL = re.compile(r"(?:https?|grpcs?|ssh)://(?:[^/@]*@)?([^/?#]*).*", re.IGNORECASE | re.DOTALL)
-# From the port that git was given, by the last digit, to that of the API: as `quorepo init` and
-# `quorepo demo` lay them out (HTTP +0, gRPC +1, metrics +2, SSH +5).
+# Maps a git port to the API's port by its last digit, as `quorepo init` and `quorepo demo` lay them
+# out (HTTP +0, gRPC +1, metrics +2, SSH +5).
 _TO_THE_API = {0: 1, 2: -1, 5: -4}
 _LAID_OUT_FROM = 1024
 
 
 def parse_endpoint(text: str) -> str:
-    """`HOST:PORT` of what somebody gave as an endpoint: a URL, a host without a port.
+    """`HOST:PORT` of an endpoint, which may be given as a URL or as a host without a port.
 
     Raises:
         ValueError: it names no host, or its port is none; says what is expected.
@@ -69,14 +69,14 @@ def _is_ipv6(host: str) -> bool:
 
 
 def is_refusal(details: str) -> bool:
-    """Whether gRPC's words for a failed connection say that nobody listens there, or that there is
-    no such host: waiting does not help."""
+    """Whether gRPC's connection error means a closed port or an unknown host, so that waiting does
+    not help."""
     return "Connection refused" in details or "Domain name not found" in details
 
 
 def wrong_port(endpoint: str, details: str) -> tuple[str, str] | None:
-    """What to say, and what to do, when gRPC's words for a failed connection tell that something
-    else than gRPC answers there: git over HTTP or SSH, mostly. None: they do not tell that."""
+    """A message and advice if gRPC's connection error shows that another protocol answers there,
+    usually git over HTTP or SSH. Otherwise None."""
     speaks_otherwise = (
         "Expected SETTINGS frame" in details
         or "http1.x server" in details

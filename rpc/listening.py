@@ -16,7 +16,7 @@ _T = TypeVar("_T")
 
 
 async def when_free(listen: Callable[[], Awaitable[_T]]) -> _T:
-    """What `listen` gives, once its address is free.
+    """Returns the result of `listen` once its address is free.
 
     Raises:
         OSError: it can't be listened at, or is still in use after a few seconds.

@@ -1,8 +1,8 @@
-"""The record of what was done: one line for each request that changes something, or is refused it.
+"""The record of changes: one line for each request that changes something or is refused.
 
-Who, from where, which refs from what to what, and how it ended. Every door (git over HTTP and SSH,
-gRPC) begins a `Change` when a request arrives and ends it with the answer; what is known only
-further in (the request id, the values that refs had) is added there, by whoever finds
+A line names the user, the address, the refs with their old and new values, and the outcome. Every
+protocol (git over HTTP and SSH, gRPC) begins a `Change` when a request arrives and ends it with the
+answer. Inner code adds what only it knows (the request id, the old values of refs) through
 `current_change()`. So no service writes a line of its own. Must not know any protocol.
 
 Part of it comes from clients and stays text (`storage/logs.py` quotes it). Secrets never get here:
@@ -52,13 +52,13 @@ _NOT_APPLIED = (Unavailable, StorageFull, DeadlineExceeded)  # the same request 
 class Refs(list[dict[str, Any]]):
     """Refs with their ids: objects in JSON, `NAME OLD..NEW, …` in text.
 
-    An empty id: the ref was, or is then, not there. None: that is not known.
+    An empty id means that the ref is absent on that side; None means unknown.
     """
 
     def add(
         self, name: bytes, old: bytes | None, new: bytes | None, *, refused: bool = False
     ) -> None:
-        """One more; the ids as they are in the log, empty where there is no ref."""
+        """Adds a ref. The ids are as in the log: empty where the ref is absent."""
         text = name[:_TEXT_CHARACTERS_MAX].decode("utf-8", "backslashreplace")
         ref: dict[str, Any] = {
             "name": text,
@@ -85,8 +85,8 @@ def _ref_text(ref: Mapping[str, Any]) -> str:
 class Change(Work):
     """One request that may change something, from its arrival to its line.
 
-    As a context manager it is what the code within finds as `current_change()`, it takes the
-    exception that leaves, and it ends with the block.
+    Inside its `with` block, `current_change()` returns it. It records an exception that leaves the
+    block, and ends with the block.
     """
 
     __slots__ = (
@@ -120,7 +120,7 @@ class Change(Work):
     )
 
     def __init__(self, action: str, via: str, client: str, agent: str = "") -> None:
-        """`via` is the door; `client` the address, without a port."""
+        """`via` is the protocol; `client` the address, without a port."""
         super().__init__()
         self.action, self.via, self.client, self.agent = action, via, client, agent
         self.identity: Identity | None = None
@@ -169,7 +169,7 @@ class Change(Work):
     # ---- what became of it
 
     def failed(self, error: BaseException) -> None:
-        """It ended with this error."""
+        """Records the error that ended the request."""
         if isinstance(error, asyncio.CancelledError | ConnectionError):
             outcome = "unknown" if self.is_proposed else "not_applied"
             self.settle(outcome, "CANCELLED", "the client went away")
@@ -190,7 +190,7 @@ class Change(Work):
         self.refs_count, self.refs_refused = len(changes), len(refused)
 
     def decided(self, changes: Sequence[RefChange], refused: Mapping[int, str]) -> None:
-        """What became of them: the reasons of those, by position, that were refused."""
+        """Records the reasons for the refused refs, by position."""
         self.asked(changes, refused)
         self._settle_by_refs()
         self.why = "; ".join(sorted(set(refused.values()))[:_REASONS_MAX])[:_WHY_CHARACTERS_MAX]
@@ -201,8 +201,8 @@ class Change(Work):
         results: Sequence[log_pb2.RefResult],
         former: Mapping[bytes, bytes | None] | None,
     ) -> None:
-        """What apply said to them. `former`: what those refs were of which nothing was expected;
-        None: that is not known."""
+        """Records apply's verdicts. `former` has the old values of the refs that had no expected
+        value; None if they are unknown."""
         self._changes, self._results, self._former = changes, results, former
         self.refs_count = len(changes)
         self.refs_refused = len(results) - [ref.status for ref in results].count(_OK)
@@ -210,7 +210,7 @@ class Change(Work):
 
     @property
     def knows_refs(self) -> bool:
-        """Whether somebody said which refs it is about."""
+        """Whether the request's refs have been recorded."""
         return self.refs_count > 0
 
     def _told_refs(self) -> Refs:
@@ -247,7 +247,7 @@ class Change(Work):
         self._held += 1
 
     def follow(self, task: asyncio.Task[Any]) -> None:
-        """Such work, whose end is that of the request where the client does not wait for it."""
+        """Holds the line until `task` ends, even if the client does not wait for it."""
         self.hold()
         task.add_done_callback(self._followed)
 
@@ -273,13 +273,13 @@ class Change(Work):
 
     @property
     def has_line(self) -> bool:
-        """Whether the way it ended is told here; refused_logins.py tells that of a login."""
+        """Whether this outcome is logged here; `rpc/access/refused_logins.py` logs logins."""
         if self.has_parts or self.reason == Unauthenticated.reason:
             return False
         return not (self.is_read and self.outcome in ("applied", "unchanged"))
 
     def line(self) -> dict[str, object]:
-        """The fields, those first that every line has."""
+        """The line's fields, beginning with those that every line has."""
         identity = self.identity
         told: dict[str, object] = {
             "action": self.action,
@@ -326,5 +326,5 @@ def outcome_of(error: QuorepoError) -> str:
 
 
 def _why(error: QuorepoError) -> str:
-    """Words about a credential may quote it."""
+    """A message about a credential may quote it."""
     return "" if isinstance(error, Unauthenticated) else error.message

@@ -25,8 +25,8 @@ class Reply(Protocol):
     """Where the bytes of an answer go. The first `write` begins the answer."""
 
     def announce(self, size: int) -> None:
-        """The whole answer has `size` bytes; of no effect once it has begun. Told that, some ways
-        to the client copy less."""
+        """Announces the answer's size, which lets some transports copy less. Has no effect once the
+        answer has begun."""
 
     async def write(self, data: Bytes) -> bool:
         """Sends bytes; waits while the client is slow. Raises ConnectionError when it is gone.
@@ -35,7 +35,7 @@ class Reply(Protocol):
         """
 
     async def write_last(self, data: Bytes) -> None:
-        """The same with the last bytes of a complete answer, so that its end goes with them."""
+        """Writes the last bytes of a complete answer, and sends its end with them."""
 
     def close_after(self) -> None:
         """The request was not read to its end: do not reuse the connection."""

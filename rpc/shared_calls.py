@@ -1,4 +1,4 @@
-"""One call for all who ask for the same thing at the same time.
+"""Simultaneous requests for the same thing share one call.
 
 Owns who waits for a running call and when it is cancelled. Must not know what is called.
 """
@@ -39,11 +39,10 @@ class SharedCalls(Generic[_T]):
         return key in self._running
 
     async def run(self, key: Hashable, call: Callable[[Tell], Awaitable[_T]], listener: Tell) -> _T:
-        """The result of the running call for `key`, or of `call`, which then is that.
+        """Returns the result of the running call for `key`; starts `call` if none runs.
 
-        `call` is given a function that tells progress to the listeners of all who wait. When one
-        of them is cancelled the call goes on for the others; when the last one is, it is cancelled
-        too. Raises what the call raises.
+        `call` gets a function that sends progress to all waiters. The call is cancelled only when
+        its last waiter is cancelled. Raises what the call raises.
         """
         running = self._running.get(key)
         if running is None:
@@ -56,10 +55,10 @@ class SharedCalls(Generic[_T]):
         finally:
             running.listeners.remove(listener)
             if not running.listeners and not running.task.done():
-                # Whoever comes now starts anew, and does not share the cancellation.
+                # A later caller starts a new call, and does not share the cancellation.
                 self._forget(key, running)
                 running.task.cancel()
-                # Its end belongs to this one: the files of a call are gone when this returns.
+                # The last waiter awaits the end, so the call's files are gone when this returns.
                 await asyncio.wait({running.task})
 
     async def _call(

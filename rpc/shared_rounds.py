@@ -1,9 +1,9 @@
-"""One question for all who have the same to ask at the same time.
+"""Callers that have the same question at the same time share one call.
 
-An answer is worth something only to those who came before the question was asked: a read index
-tells what was acknowledged until then. So whoever comes while one is under way waits for the next,
-and that one is shared by all who came meanwhile: under load an answer costs a share of a call,
-alone it costs what it did. Must not know what is asked.
+An answer is valid only for callers that arrived before the question was asked: a read index covers
+what was acknowledged until then. So all callers that arrive during a round share the next round.
+Under load an answer costs a share of a call, and a lone caller pays nothing extra. Must not know
+what is asked.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ class Rounds(Generic[_Item, _Answer]):
     async def _round(self, waiting: Sequence[tuple[float, _Item, asyncio.Future[_Answer]]]) -> None:
         loop = asyncio.get_running_loop()
         try:
-            # As long as the most patient one waits; the others give up by themselves.
+            # The round uses the latest deadline; the other waiters time out by themselves.
             patience_s = max(deadline for deadline, _, _ in waiting) - loop.time()
             answers = await self._ask([item for _, item, _ in waiting], max(0.001, patience_s))
             for (_, _, answered), answer in zip(waiting, answers, strict=True):

@@ -11,7 +11,7 @@ _PIECE_BYTES = 16 * 1024
 
 
 def common_start(one: bytes, other: bytes) -> int:
-    """With how many equal bytes both begin."""
+    """The length of the common prefix."""
     low, high = 0, min(len(one), len(other))
     while low < high:
         # By pieces that fit into the processor's cache, and then by halves.
@@ -24,7 +24,7 @@ def common_start(one: bytes, other: bytes) -> int:
 
 
 def common_end(one: bytes, other: bytes, at_most: int) -> int:
-    """With how many equal bytes both end."""
+    """The length of the common suffix."""
     low, high = 0, at_most
     while low < high:
         middle = min(low + _PIECE_BYTES, (low + high + 1) // 2)

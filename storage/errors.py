@@ -241,7 +241,7 @@ class FatalError(BaseException):
 
     @classmethod
     def exit_code_of(cls, error: BaseException) -> int:
-        """With what a process ends because of `error`, whatever raised it."""
+        """The exit code of a process that ends because of `error`, whatever raised it."""
         if isinstance(error, FatalError):
             return error.exit_code
         failed = isinstance(error, OSError) and error.errno in _DISK_FAILED

@@ -14,7 +14,7 @@ __all__ = ["Connection", "Poller", "Stoppable"]
 
 
 class Stoppable(Protocol):
-    """Told when the host ends."""
+    """The host notifies this object when it ends."""
 
     @property
     def done(self) -> bool:

@@ -80,7 +80,7 @@ class Recovered:
 
 @dataclasses.dataclass(slots=True)
 class _Tail:
-    """What is to be kept of the last segment."""
+    """The part of the last segment to keep."""
 
     data: bytes
     header: SegmentHeader

@@ -1,4 +1,4 @@
-"""The commands of the log as the machine takes them: decoding, and what is wrong in any state.
+"""Decodes the log's commands, and finds commands that are invalid in any state.
 
 A replica must not guess: bytes that do not parse, a version above the supported one, or a kind it
 does not know end the process (an older program in a cluster that has moved on, or a damaged log).
@@ -98,7 +98,7 @@ def command_kind(command: log_pb2.Command) -> CommandKind:
 
 
 def command_scope(command: log_pb2.Command) -> str:
-    """The repository whose request ids the command's one belongs to; "" for the directory."""
+    """The repository that scopes the command's request id; "" for the directory."""
     match command_kind(command):
         case "create_repository":
             return command.create_repository.repository_id

@@ -84,7 +84,7 @@ def fatal_from_os(error: OSError, doing: str) -> FatalError:
 
 
 def reader_error(error: sqlite3.Error, doing: str) -> FatalError | Unavailable:
-    """What a failed statement of a reader means: busy passes, anything else does not."""
+    """The error for a reader's failed statement. Only a busy database is temporary."""
     if _primary_code(error) in _BUSY_CODES:
         return Unavailable(f"{doing}: {error}", next_step="try again")
     return fatal_from_sqlite(error, doing)

@@ -1,4 +1,4 @@
-"""A look at a group's state that never waits: for the one thread that others wait for.
+"""Reads a group's state without ever waiting, for a thread that must not block.
 
 A reader (`reader.py`) takes a transaction per call, and may have to wait for SQLite or read much.
 This reads single rows by their keys, and small repositories whole, and tells cheaply whether
@@ -36,8 +36,8 @@ __all__ = ["Glance", "Moment"]
 
 _Row = TypeVar("_Row")
 
-# While it is the same, so is all that can be read: (how often a file was opened, SQLite's count of
-# the changes that this connection saw others make).
+# Equal moments mean equal content. A moment is (how often a file was opened, SQLite's count of the
+# changes that this connection saw others make).
 Moment = tuple[int, int]
 
 
@@ -58,13 +58,11 @@ class Glance:
             self._connection = None
 
     def moment(self) -> Moment | None:
-        """Of the state as it is now; None: cannot say. What is read while the moment is the same
-        as an earlier one is what could be read then.
-        """
+        """The state's current moment; None: cannot say. Reads at equal moments are equal."""
         if os.access(self._wrong_disk, os.F_OK):
             return None
         try:
-            # CURRENT is never written in place: the same file says the same.
+            # CURRENT is never written in place, so the same file has the same content.
             current = os.stat(self._layout.state_name)
             named = current.st_ino, current.st_mtime_ns
             if self._connection is None or named != self._named:
@@ -113,8 +111,8 @@ class Glance:
     def changed(
         self, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
-        """What the first refs that a request changed were before it, by name; None: cannot say.
-        Empty when another one made that revision."""
+        """The old values of the first refs that a request changed, by name; None: cannot say. Empty
+        if another request made that revision."""
         if self.moment() is None:
             return None
         return self.read(

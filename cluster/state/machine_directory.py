@@ -1,8 +1,8 @@
 """The machine's commands on the directory: which repository a path names, which nodes there are.
 
-Paths stand alone: `a` and `a/b` may both be repositories. What becomes of the path of a repository
-that is gone is decided by who has the newest revision of its tombstone (table `buried`).
-Pure, see machine.py.
+Paths stand alone: `a` and `a/b` may both be repositories. For the path of a repository that is
+gone, the command with the newest revision of its tombstone wins (table `buried`). Pure, see
+machine.py.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
             "INSERT OR REPLACE INTO buried (repository_id, tombstone) VALUES (?, ?)",
             (command.repository_id, command.tombstone),
         )
-        # What a deletion or an earlier attempt left: revived, it would have two paths.
+        # A deletion or an earlier attempt may have left a path; a revived repository would have
+        # two.
         context.connection.execute(
             "DELETE FROM paths WHERE repository_id = ?", (command.repository_id,)
         )

@@ -16,7 +16,7 @@ def level_reached(context: Context) -> int:
 
 
 def raise_level(context: Context, command: log_pb2.RaiseLevel) -> Applied:
-    """All members know it, says whoever leads. It never falls again."""
+    """Raises the level: the leader found that all members know it. A level never falls."""
     if command.level < 1:
         return Applied(
             rejection(log_pb2.REJECTION_REASON_INVALID, f"there is no level {command.level}")

@@ -12,7 +12,7 @@ CREATE TABLE position (
     configuration_index  INTEGER NOT NULL   -- its index, 0 while there is none
 ) STRICT;
 
--- Of this replica alone: never exported, never compared.
+-- This table belongs to this replica alone. It is never exported or compared.
 CREATE TABLE local (
     singleton  INTEGER PRIMARY KEY CHECK (singleton = 1),
     syncs      INTEGER NOT NULL             -- counted up so that a commit has something to write and sync
@@ -64,8 +64,8 @@ CREATE TABLE packs (
 -- One pack file may belong to several repositories of the group (the same push made twice).
 CREATE INDEX packs_by_digest ON packs (digest, repository_id);
 
--- Packs that ReplacePacks or Prune took out: what retention and reads at a point in time go by. A pack may
--- come back with a later push and be removed again.
+-- Packs that ReplacePacks or Prune took out. Retention and reads at a point in time use them. A pack may come
+-- back with a later push and be removed again.
 CREATE TABLE removed_packs (
     repository_id      TEXT NOT NULL,
     digest             BLOB NOT NULL,
@@ -98,11 +98,11 @@ CREATE TABLE transactions (
     PRIMARY KEY (repository_id, counter)
 ) STRICT, WITHOUT ROWID;
 
--- What is watched in log order. One entry makes at most one transaction.
+-- Watchers read transactions in log order. One entry makes at most one transaction.
 CREATE INDEX transactions_by_index ON transactions (log_index);
 
--- What each revision did to refs; kept for audit and for reads at a point in time. HEAD stands
--- here as far as it is detached.
+-- What each revision did to refs; kept for audit and for reads at a point in time. HEAD appears here only
+-- while it is detached.
 CREATE TABLE ref_changes (
     repository_id  TEXT NOT NULL,
     counter        INTEGER NOT NULL,
@@ -146,7 +146,7 @@ CREATE TABLE nodes (
     registered_ms  INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- With which a node may join, and who did.
+-- Join tokens, and the nodes that used them.
 CREATE TABLE join_tokens (
     token_digest  BLOB PRIMARY KEY,         -- SHA-256 of the certificate inside it; the token itself is nowhere
     node          TEXT NOT NULL,            -- the one name that may join with it; empty: any
@@ -160,7 +160,7 @@ CREATE TABLE join_tokens (
 
 CREATE INDEX join_tokens_by_replica ON join_tokens (used_by);
 
--- The changes of the members that were asked for. One of them runs at a time.
+-- Requested membership changes. Only one change runs at a time.
 CREATE TABLE membership_changes (
     change_id          BLOB PRIMARY KEY,    -- the request id of the command that began it
     kind               INTEGER NOT NULL,    -- quorepo.internal.v1.MembershipKind
@@ -188,7 +188,7 @@ CREATE TABLE node_marks (
     since_ms      INTEGER NOT NULL
 ) STRICT, WITHOUT ROWID;
 
--- Which commands may be proposed: what every member said that it knows. Never falls.
+-- The level that every member has reported. It decides which commands may be proposed, and never falls.
 CREATE TABLE cluster_level (
     singleton     INTEGER PRIMARY KEY CHECK (singleton = 1),
     level         INTEGER NOT NULL,
@@ -196,7 +196,7 @@ CREATE TABLE cluster_level (
     raised_ms     INTEGER NOT NULL
 ) STRICT;
 
--- The configurations of this group, as they came.
+-- The configurations of this group, in order.
 CREATE TABLE configurations (
     log_index      INTEGER PRIMARY KEY,
     time_ms        INTEGER NOT NULL,

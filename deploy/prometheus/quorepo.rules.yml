@@ -2,15 +2,15 @@
 # one Prometheus looks at several ("quorepo-berlin"), and it has the `metrics` address of every node
 # (docs/deployment.md shows one). The times below are made for scrapes every 15 seconds.
 #
-# The label `severity` has the words of `quorepo cluster health`. critical: clients are not served, or data
-# is at stake; somebody is needed now. warning: somebody is needed before the next failure. info: to know.
-# What a node judges is taken from it (quorepo_health_problems) and not judged here once more, so that an
-# alert and `quorepo cluster health` never say two things.
+# The label `severity` has the words of `quorepo cluster health`. critical: clients are not served, or data is
+# at stake; an operator must act now. warning: an operator must act before the next failure. info: no action
+# is needed. These rules reuse the nodes' judgement (quorepo_health_problems), so that an alert and `quorepo
+# cluster health` never disagree.
 groups:
   - name: quorepo
     rules:
 
-      # ---- nobody is served
+      # ---- no client is served
 
       - alert: QuorepoClusterDown
         expr: max by (job) (up{job=~"quorepo.*"}) == 0
@@ -29,7 +29,7 @@ groups:
         annotations:
           summary: "Prometheus knows no node of {{ or $labels.job \"quorepo\" }}: no other alert can fire"
           action: "look at its scrape configuration and service discovery; of a job that was removed on purpose this ends within six hours"
-      # One node that is cut off says the same while the others serve: QuorepoNodeDoesNotServe tells of it.
+      # A cut-off node reports the same while the others serve. QuorepoNodeDoesNotServe covers that case.
       - alert: QuorepoGroupWithoutLeader
         expr: >-
           max by (job, kind) (quorepo_health_problems{kind=~"no_majority|no_leader"}) > 0
@@ -264,7 +264,7 @@ groups:
         expr: increase(quorepo_join_tokens_total{outcome="refused"}[1h]) > 0
         labels: {severity: warning}
         annotations:
-          summary: "somebody tried to join at {{ $labels.instance }} with a token that is used, over or for another name"
+          summary: "a node tried to join at {{ $labels.instance }} with a token that is used, expired or for another name"
           action: "its log has the name and the token (join refused); was it you?"
 
       # ---- clients

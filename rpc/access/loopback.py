@@ -21,7 +21,7 @@ def is_loopback(host: str) -> bool:
 
 
 def stays_here(endpoint: str) -> bool:
-    """The same of `HOST:PORT`, `[V6]:PORT`, a host alone, or `unix:PATH`."""
+    """Is `HOST:PORT`, `[V6]:PORT`, a bare host or `unix:PATH` on this machine?"""
     if endpoint.startswith("unix:"):
         return True
     return is_loopback(endpoint.rpartition(":")[0].strip("[]") or endpoint)

@@ -1,8 +1,8 @@
 """Refused logins: a line for each, until one address has too many of them.
 
-Owns how many lines an address gets in a while, and the count of those that were left out: anybody
-can be refused, as often as he likes, and must not fill a disk with that. Must not know how a login
-works.
+Owns how many lines an address gets in a while, and the count of those that were left out: any
+client can cause any number of refusals, and must not fill a disk that way. Must not know how a
+login works.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _PATH_CHARACTERS_MAX: Final = 200
 
 
 class RefusedLogins:
-    """Of one edge; lives in its event loop."""
+    """Each edge has one instance, which lives in its event loop."""
 
     def __init__(
         self,
@@ -66,7 +66,7 @@ class RefusedLogins:
 
 
 def _place(client: str) -> str:
-    """What has a window of its own: an address, or a network of IPv6."""
+    """The key that refusals are counted under: an address, or an IPv6 network."""
     if ":" not in client:
         return client
     try:

@@ -1,9 +1,9 @@
-"""TLS of the listeners of clients: which certificate is shown, and when another one.
+"""TLS for client listeners: which certificate they present, and when it is replaced.
 
-Owns reading, checking and issuing a listener's certificate, and noticing that files changed. A
-change that can't be used is told and the certificate before stays. Must not know what is served.
+Owns reading, checking and issuing a listener's certificate, and noticing that files changed. An
+unusable change is logged, and the previous certificate stays. Must not know what is served.
 
-A new certificate is for new connections; those that stand keep theirs.
+New connections get a new certificate; open connections keep the old certificate.
 """
 
 from __future__ import annotations
@@ -70,7 +70,8 @@ class ListenerCertificate:
         metrics: EdgeMetrics,
         now: Callable[[], datetime.datetime] = _now,
     ) -> None:
-        """Loads it. `name` is http, grpc or metrics; `hosts` stand in one that the CA signs.
+        """Loads the certificate. `name` is http, grpc or metrics; `hosts` go into a certificate
+        that the CA signs.
 
         Raises:
             ConfigError: a file is missing or wrong, or there is no CA key to sign with.
@@ -121,13 +122,13 @@ class ListenerCertificate:
     # ---- changes
 
     async def watch(self, interval_s: float = CHECK_INTERVAL_S) -> None:
-        """Runs for ever: takes files that changed, issues in time, tells of an end that is near."""
+        """Runs for ever: reloads changed files, renews in time, and warns before expiry."""
         while True:
             self.refresh()
             await asyncio.sleep(interval_s)
 
     def refresh(self) -> None:
-        """One look at the files and the clock."""
+        """Checks the files and the clock once."""
         self._tell_of_the_end()
         if not self._is_due():
             return
@@ -256,7 +257,7 @@ def listener_certificates(
             continue
         hosts = [_host(advertised[name]), *tls.names, config.node.name, machine_host()]
         listened, _port = split_address(getattr(config.listen, name))
-        # Whoever is on the machine calls the listener by where it listens.
+        # Local clients reach the listener by its listening address.
         hosts += ["localhost", "127.0.0.1", "::1"] if is_wildcard(listened) else [listened]
         certificates[name] = ListenerCertificate(name, tls, config.cluster.tls, hosts, metrics)
     return certificates
@@ -270,7 +271,7 @@ def _host(location: str) -> str:
 
 
 def trusted_by(tls: ListenerTls, cluster: TlsSection) -> bytes | None:
-    """The CAs by which this node knows the same listener of another node; None: the system's."""
+    """The CAs that verify the same listener on another node; None: the system's CAs."""
     if tls.ca_file is not None:
         return tls.ca_file.read_bytes()
     return cluster.ca_file.read_bytes() if tls.certificate_file is None else None

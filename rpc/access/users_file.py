@@ -1,6 +1,7 @@
 """The file of users (`auth.tokens_file`): who has which token or SSH keys, and which role.
 
-Owns its format. Must not know how a credential is presented. Errors never repeat what stands there.
+Owns its format. Must not know how a credential is presented. Errors never repeat the file's
+content.
 """
 
 from __future__ import annotations
@@ -70,7 +71,7 @@ class FileUsers:
         return self._identities.get(proof)
 
     def with_token(self, user: str, digest_start: bytes) -> Identity | None:
-        """The user, while the digest of the user's token begins so."""
+        """The user, if the digest of the user's token still has this prefix."""
         digest = self._digests.get(user, b"")
         return self.find(Proof("token", digest)) if digest.startswith(digest_start) else None
 
@@ -126,7 +127,7 @@ def load_ssh_keys(path: Path) -> Mapping[bytes, Identity]:
 
 
 def _users(path: Path) -> Iterator[tuple[str, Any, list[bytes]]]:
-    """Name, what stands there, and SSH keys of each user."""
+    """The name, the entry and the SSH keys of each user."""
     text = read_private(path, "tokens_file", "auth")
     try:
         data = tomllib.loads(text.decode())

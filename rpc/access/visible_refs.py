@@ -38,7 +38,7 @@ def shown_to(edge: EdgeContext, identity: Identity, view: RepositoryView) -> Rep
 
 
 def check_not_hidden(edge: EdgeContext, identity: Identity, names: Iterable[bytes]) -> None:
-    """Before a change of refs; whether such a ref exists is not told.
+    """Checks a change of refs, without revealing whether a hidden ref exists.
 
     Raises:
         PermissionDenied: one of the names is hidden from the caller.
@@ -54,7 +54,7 @@ def check_not_hidden(edge: EdgeContext, identity: Identity, names: Iterable[byte
 
 
 class _Visible(RepositoryView):
-    """A view without hidden refs; what it reads it reads through the whole one, which keeps it."""
+    """A view without hidden refs. It reads through the full view, which caches the results."""
 
     def __init__(self, whole: RepositoryView, hidden: tuple[bytes, ...]) -> None:
         self.__dict__.update(whole.__dict__)
@@ -99,8 +99,8 @@ class _Refs(Mapping[bytes, bytes]):
         return (name for name in self._whole if not is_hidden(name, self._hidden))
 
     def __len__(self) -> int:
-        """Without a look at each ref, for a list of repositories shows the count of every one: what
-        is hidden lies together.
+        """Hidden refs are adjacent, so counting needs no scan. A listing counts the refs of every
+        repository.
         """
         whole = self._whole
         position = (

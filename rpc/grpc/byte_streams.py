@@ -25,7 +25,7 @@ class ByteRequest:
     """The messages of one call: each has a `oneof part` of header, chunk and sha256."""
 
     def __init__(self, messages: AsyncIterator[Any], method: str) -> None:
-        """`method` is what errors call it."""
+        """`method` names the call in errors."""
         self._messages = messages
         self._method = method
 
@@ -37,8 +37,8 @@ class ByteRequest:
         return first.header
 
     async def chunks(self) -> AsyncIterator[bytes]:
-        """The bytes, piece by piece; the last of them only after the digest was right, so that
-        whoever acts on all of them acts on what was sent.
+        """Yields the bytes in pieces. The last piece comes only after the digest has matched, so a
+        caller that has all pieces has what was sent.
 
         Raises:
             InvalidArgument: the stream was cut or damaged, or a message is out of place.
@@ -66,7 +66,7 @@ class ByteRequest:
 
 
 class StreamReply:
-    """A `Reply` whose bytes leave as chunks; whoever writes waits while the client is slow."""
+    """A `Reply` whose bytes leave as chunks; the writer waits while the client is slow."""
 
     def __init__(self, on_bytes: Callable[[int], None]) -> None:
         """`on_bytes` is told how many bytes were handed on (for metrics)."""
@@ -89,11 +89,11 @@ class StreamReply:
         return True
 
     async def write_last(self, data: Bytes) -> None:
-        """The same: the end of a call has a message of its own."""
+        """Like `write`, because a separate message ends the call."""
         await self.write(data)
 
     def close_after(self) -> None:
-        """A call has a connection to itself as far as it can tell: nothing to close."""
+        """Does nothing: a call has no connection of its own to close."""
 
     def abort(self) -> None:
         """The answer can't be completed: no trailer follows."""
@@ -105,7 +105,7 @@ class StreamReply:
 
     @property
     def sha256(self) -> bytes:
-        """Of all pieces that were taken."""
+        """The digest of all pieces that were taken."""
         return self._digest.digest()
 
     async def pieces(self) -> AsyncIterator[bytes]:

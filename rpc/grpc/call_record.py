@@ -1,4 +1,4 @@
-"""What a call of the public API says of itself, for the record of changes (`rpc/record.py`).
+"""Describes a call of the public API for the record of changes (`rpc/record.py`).
 
 Owns which fields of a request and of an answer are told there, and which methods change something
 at all. Must not know how a change is made.
@@ -77,8 +77,8 @@ CHANGES: Mapping[str, str] = {
     },
 }
 
-# Fields of requests that say whom or what they are about, and their names in the record, where
-# `node` is the one that writes the line.
+# The request fields that name a call's subject, and their names in the record. In the record,
+# `node` means the node that writes the line.
 _TOLD = {
     **{name: name for name in ("new_path", "repository_id", "group", "change_id", "read_only")},
     **dict.fromkeys(("user", "subject", "issuer_name", "ref_pattern"), "subject"),
@@ -116,7 +116,7 @@ def describe(change: Change, message: Any) -> None:
 
 
 def _add_refs(change: Change, message: Any, has: Any) -> None:
-    """Of a request that did not get as far as its transaction: what it asked for."""
+    """Records what a request asked for if it did not reach its transaction."""
     if isinstance(message, ref_pb2.UpdateRefsRequest):
         change.asked([_ref_change(update) for update in message.updates[:REFS_MAX]])
         change.refs_count = len(message.updates)
@@ -175,7 +175,7 @@ def address_of(peer: str) -> str:
 
 
 def _raw(text: str) -> bytes | None:
-    """An object id as the log has it; None: it is none."""
+    """An object id as the log has it; None if it is not a valid id."""
     try:
         return bytes.fromhex(text)
     except ValueError:

@@ -67,9 +67,9 @@ class Methods(grpc.GenericRpcHandler):
     """All methods of a server by their names; those of all services but health and reflection are
     wrapped. Generated code takes it for the server.
 
-    It does what an interceptor of grpc.aio (1.85) would, whose machinery is a tenth of a small
-    call. A third of one is what registered methods cost: each has a task of its own that waits for
-    its next call, and all of them are looked at twice for each call.
+    It replaces an interceptor of grpc.aio (1.85), which costs a tenth of a small call. Registered
+    methods would cost a third: each has a task that waits for its next call, and gRPC looks at all
+    these tasks twice per call.
     """
 
     def __init__(self, edge: EdgeContext) -> None:
@@ -78,11 +78,11 @@ class Methods(grpc.GenericRpcHandler):
         self._calls = Shares(edge.config.api.calls_max)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
-        """What a call is handled by."""
+        """The handler of a call."""
         return self._handlers.get(handler_call_details.method)
 
     def add_generic_rpc_handlers(self, handlers: object) -> None:
-        """Generated code tells each service twice."""
+        """Generated code registers each service twice."""
 
     def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
         """The methods of one service."""

@@ -39,7 +39,7 @@ _Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
 class _ClientMistakes(logging.Filter):
-    """What is no HTTP is its sender's mistake: a line for information, without a traceback of ours.
+    """Logs malformed HTTP as information, without a traceback: it is the sender's mistake.
 
     Anybody can send it, so it must neither fill the log nor set off an alarm.
     """
@@ -103,8 +103,8 @@ def _level(request: web.Request, status: str) -> int:
 def _session_end(
     limits: StorageLimits,
 ) -> Callable[[web.Request, web.StreamResponse], Awaitable[None]]:
-    """Ends a connection with the answer to its last request, or when its client takes nothing of an
-    answer for as long as it may send nothing of a request.
+    """Closes a connection after the answer to its last request, or when the client reads nothing
+    for the request idle timeout.
 
     The kernel sees to the latter (tcp(7), TCP_USER_TIMEOUT): it alone knows whether a slow client
     takes a little, and it still does when the answer has left this process.

@@ -57,7 +57,7 @@ _NO_CACHE = {
     "Cache-Control": "no-cache, max-age=0, must-revalidate",
 }
 _PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path() judges it
-# More is written first and ended then: only `write` waits for a slow client.
+# A larger answer is written first and ended afterwards: only `write` waits for a slow client.
 _LAST_BYTES_MAX = 512 * 1024
 # What aiohttp inflates, and gzip by its old name (RFC 9110, 8.4.1.3), which `_Body` does.
 _OLD_GZIP = "x-gzip"
@@ -69,8 +69,8 @@ _BAD_REQUEST = 400
 _REALM = 'Basic realm="quorepo"'
 
 
-# Where a request keeps its record, for whoever writes lines about requests.
-# Before aiohttp 3.14 keys were plain text, which it warns of since.
+# The key of a request's record, for the code that logs requests. Before aiohttp 3.14 keys were
+# strings; newer versions warn about strings.
 RECORD: Any = web.RequestKey("record", Change) if hasattr(web, "RequestKey") else "record"
 
 
@@ -124,8 +124,8 @@ class SmartHttp:
             return _text(
                 405, f"method {request.method} is not served", {"Allow": "GET, HEAD, POST"}
             )
-        if request.path.rstrip("/").endswith(".git"):  # somebody looks at a clone URL
-            # Put together as text: the host is whatever the client says.
+        if request.path.rstrip("/").endswith(".git"):  # a person opened a clone URL
+            # Built as a string, because the client may send any host.
             path = request.rel_url.raw_path.rstrip("/")
             url = f"{request.scheme}://{request.host}{path}"
             return _text(404, f"this address is for git, not for a browser: git clone {url}")
@@ -272,10 +272,10 @@ class SmartHttp:
             raise
 
     def _refuse_large(self, request: web.Request, service: str) -> None:
-        """A body that says itself that it is too large is not read at all.
+        """Refuses a body whose declared length is too large, without reading it.
 
-        One without a length is refused when the limit is reached, which a report can tell: git
-        shows it, and shows no more of this answer than its status.
+        A body without a length is refused in the report when it reaches the limit. git shows a
+        report, but shows only the status of this answer.
 
         Raises: LimitExceeded.
         """
@@ -288,7 +288,7 @@ class SmartHttp:
             )
 
     async def _expect(self, request: web.Request) -> web.StreamResponse | None:
-        """`Expect: 100-continue` is answered only to those whose body is wanted."""
+        """Answers `Expect: 100-continue` only if the request's body is wanted."""
         try:
             service = request.path.rpartition("/")[2]
             if service in _ACTIONS:
@@ -311,7 +311,7 @@ class SmartHttp:
 def _record(
     request: web.Request, service: str, *, is_read: bool = False
 ) -> Iterator[Change | None]:
-    """The record of a request of a push; None: of a fetch there is none."""
+    """The record of a push request; None for a fetch."""
     if service != RECEIVE_PACK:
         yield None
         return
@@ -360,7 +360,8 @@ class HttpReply:
         return transport is not None and not transport.get_write_buffer_size()
 
     async def write_last(self, data: Bytes) -> None:
-        """The same. What is small leaves in one piece, and with its length when it is all."""
+        """Sends the last bytes. A small write leaves in one piece, with its length if it is the
+        whole answer."""
         if len(data) > _LAST_BYTES_MAX:
             await self.write(data)
             return

@@ -45,14 +45,14 @@ class DescribedCertificate:
 
     @property
     def ends_soon(self) -> bool:
-        """Must somebody act?"""
+        """Must an operator act?"""
         return self.days_left is not None and self.days_left < EXPIRY_WARNING.days
 
 
 def described_certificates(
     config: NodeConfig, now: datetime.datetime
 ) -> list[DescribedCertificate]:
-    """What the node shows, and by whose word. Raises ConfigError."""
+    """The node's certificates and their CAs. Raises ConfigError."""
     return list(_described(config, now))
 
 

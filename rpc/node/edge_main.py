@@ -145,7 +145,7 @@ async def _cancel(task: asyncio.Task[None]) -> None:
 async def _stop_serving(
     edge: EdgeContext, http: object, grpc_server: GrpcServer, ssh: SshServer | None
 ) -> None:
-    """All doors at once; what runs behind them may end."""
+    """Stops all listeners at once, and lets running requests finish."""
     async with asyncio.TaskGroup() as group:
         group.create_task(_stop_http(http))
         group.create_task(grpc_server.stop(_GRPC_GRACE_S))

@@ -1,4 +1,4 @@
-"""Sees to it that a node has its certificate before its processes start.
+"""Makes sure that a node has its certificate before its processes start.
 
 Owns which way the configuration asks for. Must not know how a certificate is made.
 """
@@ -71,7 +71,7 @@ def enrol(config: NodeConfig, path: Path) -> None:
 
 
 def _join(path: Path) -> None:
-    """In a process of its own: one that has used gRPC must not start others."""
+    """Joins in a separate process, because a process that has used gRPC must not start others."""
     code = subprocess.run(
         [sys.executable, "-P", "-m", "quorepo.rpc.node.join_main", "--config", str(path)],
         stdin=subprocess.DEVNULL,

@@ -80,7 +80,7 @@ def unfitness(data_dir: Path) -> Iterator[Unfitness]:
 
 
 def refuse_unfit(data_dir: Path) -> list[Unfitness]:
-    """What is only to be warned of.
+    """Returns the problems that need only a warning.
 
     Raises:
         ConfigError: a node must not start here.

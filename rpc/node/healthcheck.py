@@ -25,14 +25,14 @@ _TIMEOUT_S = 4.0
 
 
 def own_channel(config: NodeConfig) -> grpc.Channel:
-    """To the node of this configuration, from its own machine."""
+    """A channel to the node of this configuration, from its own machine."""
     host, port = split_address(config.listen.grpc)
     address = f"127.0.0.1:{port}" if is_wildcard(host) else config.listen.grpc
     options: list[tuple[str, str | int]] = [("grpc.enable_http_proxy", 0)]
     tls = config.grpc.tls
     if tls is None:
         return grpc.insecure_channel(address, options=options)
-    # Whatever name the certificate is for: the address is that of this very machine.
+    # Any name in the certificate will do, because the address is this machine's own.
     name = split_address(config.advertise.grpc_address)[0]
     options.append(("grpc.ssl_target_name_override", name))
     credentials = grpc.ssl_channel_credentials(trusted_by(tls, config.cluster.tls))

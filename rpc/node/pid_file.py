@@ -1,7 +1,7 @@
 """The file that names a running node's supervisor, and finding that process safely again.
 
 Owns the file's format and its lock: a supervisor holds the lock as long as it lives, so one
-configuration runs once. Must not know why somebody looks for the process.
+configuration runs once. Must not know why a caller looks for the process.
 """
 
 from __future__ import annotations

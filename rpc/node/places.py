@@ -1,4 +1,4 @@
-"""Where a node is unless somebody says otherwise: `quorepo init` writes it, the others read it."""
+"""A node's default location: `quorepo init` writes there, and the other commands read there."""
 
 from __future__ import annotations
 

@@ -103,14 +103,13 @@ def _serve(config_argument: str) -> int:
 
 
 def _own_argument(config: str) -> str:
-    """What tells this process by its arguments: its configuration, where that was named."""
+    """The argument that identifies this process: its configuration, if that was named."""
     named = any(argument in (config, f"--config={config}") for argument in sys.argv)
     return config if named else "serve"
 
 
 def _shared_file() -> IO[bytes]:
-    """One that has no name and lies in memory: on a full disk a write to a page of it would end the
-    process."""
+    """An unnamed file in memory. On a full disk, a write to a mapped page would end the process."""
     if hasattr(os, "memfd_create"):
         return open(os.memfd_create("quorepo-changes"), "r+b")
     return tempfile.TemporaryFile()  # not Linux

@@ -149,8 +149,8 @@ class Supervisor:
                 await asyncio.wait_for(self._stopping.wait(), backoff_s)
 
     def _reap_orphans(self) -> None:
-        """Process 1 of a container inherits whose parent has ended, such as the workers of an edge
-        that was killed; they stay as zombies until it asks for them."""
+        """Process 1 of a container inherits orphans, such as the workers of a killed edge. They
+        stay zombies until it reaps them."""
         while True:
             try:
                 ended = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

@@ -1,4 +1,4 @@
-"""One look at how far this node has applied its log, for all who wait for more of it.
+"""Polls this node's applied index once for all watchers.
 
 Watchers do not ask SQLite one by one: while there are any, one task reads the applied index and
 wakes those who wait. Must not know what a watcher reads then, nor gRPC.
@@ -32,7 +32,7 @@ class AppliedFeed:
 
     @property
     def watchers(self) -> int:
-        """How many there are."""
+        """The number of watchers."""
         return len(self._sent)
 
     def lag_entries(self) -> int:
@@ -41,7 +41,7 @@ class AppliedFeed:
 
     @contextlib.contextmanager
     def watching(self, user: str) -> Iterator[object]:
-        """One watcher, by its key for the other calls; the last one that leaves ends the task."""
+        """Registers a watcher and yields its key. The task ends when the last watcher leaves."""
         key = object()
         self.users.append(user)
         self._sent[key] = self._applied
@@ -77,12 +77,12 @@ class AppliedFeed:
         while True:
             try:
                 applied, failure = await self._read_applied(), None
-            except Exception as error:  # whoever waits is told what it is  # noqa: BLE001
+            except Exception as error:  # the waiters get the error  # noqa: BLE001
                 applied, failure = self._applied, error
             news = applied != self._applied or failure is not None or self._failure is not None
             if news or self._is_stopping():
                 self._applied, self._failure = applied, failure
-                # Who waits next, waits for the next change.
+                # Later waiters wait for the next change.
                 changed, self._changed = self._changed, asyncio.Event()
                 changed.set()
             await asyncio.sleep(_INTERVAL_S)

@@ -1,4 +1,4 @@
-"""Which repository a path names now, told on the event loop without waiting.
+"""Finds the repository at a path on the event loop, without waiting.
 
 Most reads ask for a repository that did not change since the last one. Whether that is so is a
 question of microseconds (`cluster/state/changes.py`, and where something did change
@@ -76,7 +76,7 @@ class Glances:
         return self._glances[group].lost_races(repository_id, ref, age_ms, limit)
 
     def snapshot(self, found: Found, refs_max: int) -> RepositorySnapshot | None:
-        """All of what was found, if it has no more refs. None as for `look`."""
+        """The whole repository, if its refs are within the limit. None as for `look`."""
         return self._glances[found.path.group].snapshot(found.row.repository_id, refs_max)
 
     def look(self, path: str) -> Found | None:
@@ -94,7 +94,7 @@ class Glances:
         is_same = known is not None and known.directory == now
         row = known.found.path if known is not None and is_same else directory.path(path)
         glance = None if row is None else self._glances.get(row.group)
-        # Before the row is read: what is read after this moment can only be newer.
+        # Take the moment before the row, so that the row can only be newer.
         group_now = None if glance is None else glance.moment()
         if row is None or glance is None or group_now is None:
             self._remembered.pop(path, None)

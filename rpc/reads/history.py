@@ -1,4 +1,4 @@
-"""Questions about history, asked where they are answered best: here when small, else in a worker.
+"""Runs questions about history: small questions in this process, the others in a worker.
 
 Owns that choice, the files through which large answers come from a worker, and what a revision of
 a request names. Must not know gRPC. What a question means is `quorepo.storage.history`'s matter.
@@ -75,7 +75,7 @@ def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
         return head_of(view) if name == b"HEAD" else view.refs.get(name)
 
     try:
-        # With a few digits whoever may not see all refs would find what only those lead to.
+        # Short ids would let a caller find objects that only its hidden refs reach.
         return revisions.resolve(history, text, lookup, may_abbreviate=not view.hides_refs)
     except NotFound as error:
         raise NotFound(f"{error.message}, in repository {view.path!r}") from None
@@ -89,7 +89,7 @@ def commit_named(history: History, view: RepositoryView, revision: bytes) -> byt
 def tree_of(
     history: History, view: RepositoryView, revision: bytes, folder: bytes
 ) -> tuple[bytes | None, bytes]:
-    """(the commit that a revision names, if it is one, the tree of a folder in it).
+    """Returns the commit that a revision names, if any, and the tree of a folder in it.
 
     Raises:
         InvalidArgument: no folder, or the revision names a blob.
@@ -137,8 +137,8 @@ class HistoryReads:
         small: bool = False,
         budget: int | None = None,
     ) -> _T:
-        """What is no question of its own. With `small` it is tried at once, and goes to a reader
-        thread when it was not that small: then `function` has run a part of its way twice. Raises
+        """Runs a read that needs no worker. With `small` it is tried on the event loop first, and
+        moves to a reader thread if it is too large; part of `function` then runs twice. Raises
         TooMuchWork when it looks at more than `budget` commits and trees there."""
         if small:
             with contextlib.suppress(TooMuchWork):
@@ -146,8 +146,8 @@ class HistoryReads:
         return await self._edge.reads.in_thread(lambda: function(self.history(view, budget)))
 
     def _at_once(self, view: RepositoryView, function: Callable[[History], _T]) -> _T:
-        """On the event loop, where a millisecond is little and a hand-over to a thread and back
-        costs a fifth of that. Raises TooMuchWork."""
+        """Runs on the event loop, where a millisecond is acceptable; a hand-over to a thread and
+        back would cost a fifth of that. Raises TooMuchWork."""
         return at_once(lambda: function(self.history(view, _BUDGET_AT_ONCE)), Patience())
 
     async def ask(

@@ -1,4 +1,4 @@
-"""Objects that the event loop may read by itself: whether they are at hand, and who sees to it.
+"""Tells whether the event loop can read a repository's objects without waiting.
 
 Owns the opening of packs ahead of the next request. What is small enough to be answered at once is
 `storage/packs/patience.py`'s matter.
@@ -19,7 +19,7 @@ __all__ = ["are_open"]
 
 def are_open(edge: EdgeContext, view: RepositoryView, *, with_graph: bool) -> bool:
     """Whether the packs of a picture, and the graph of its commits, can be read without waiting. If
-    not they are opened in a thread, for the next one who asks.
+    not, a thread opens them for the next request.
 
     Raises DamagedPack.
     """
@@ -33,5 +33,5 @@ def are_open(edge: EdgeContext, view: RepositoryView, *, with_graph: bool) -> bo
 
 
 def _open(view: RepositoryView) -> None:
-    with contextlib.suppress(QuorepoError):  # whoever needs what is damaged is told
+    with contextlib.suppress(QuorepoError):  # a reader of the damaged pack gets the error
         open_graph(view.packs)

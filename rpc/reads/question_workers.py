@@ -1,9 +1,9 @@
-"""Workers for questions of clients: one that takes minutes never stops all others.
+"""Shares workers among clients' questions, so that a slow question never blocks all others.
 
 Owns how many answer at a time. One worker of the node, if there are several, is left to pushes and
-fetches. Whoever waited a second for one of the others is given a process of its own, if its caller
-has none: so nobody's slow questions, one user's expressions for instance, take all there is. Must
-not know what is asked.
+fetches. A question that has waited a second for the other workers gets its own process, unless its
+caller already has such a process. So one user's slow questions, such as regular expressions, cannot
+take all capacity. Must not know what is asked.
 """
 
 from __future__ import annotations
@@ -36,8 +36,7 @@ class QuestionWorkers:
 
     @contextlib.asynccontextmanager
     async def one(self) -> AsyncIterator[WorkerPool]:
-        """Where one question may be asked; waits until it may. Raises Unavailable when too many
-        wait already."""
+        """Waits for a worker for one question. Raises Unavailable if too many wait already."""
         async with self._places.place(user_served()) as is_extra:
             if not is_extra:
                 yield self._workers

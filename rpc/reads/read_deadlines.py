@@ -1,4 +1,4 @@
-"""What a read is told whose worker had to be ended: whose time was over.
+"""The error for a read whose worker was ended. It says which time limit ran out.
 
 Must not know what the worker did.
 """

@@ -86,7 +86,7 @@ class Reads:
         self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
         glances = {group: Glance(layouts[group]) for group in readers}
         self._glances = Glances(glances, GROUP_DIRECTORY, changes)
-        # Told of every new picture, in a reader thread.
+        # A reader thread calls this with every new picture.
         self.on_new_view: Callable[[RepositoryView], None] = lambda view: None
         self._threads = ThreadPoolExecutor(_READER_THREADS, thread_name_prefix="reads")
 
@@ -96,8 +96,7 @@ class Reads:
         self._glances.close()
 
     async def let_removed_packs_go(self) -> None:
-        """Closes packs that were removed from the disk, which has their space back only then; for
-        ever."""
+        """Runs for ever and closes deleted packs, because only closing frees their disk space."""
 
         def look() -> None:
             if removed := self._pack_cache.let_removed_go():
@@ -178,7 +177,7 @@ class Reads:
         return RepositoryView(path, snapshot, layout, packs, peeled, tables, self._hidden)
 
     def log_time_ms(self) -> int:
-        """Everything that was acknowledged before is in this node's state; Unix ms. Blocks."""
+        """A time (Unix ms) before which this node has all acknowledged writes. Blocks."""
         return min(reader.log_time_ms() for reader in self._readers.values())
 
     def newest_log_time_ms(self) -> int:
@@ -204,12 +203,13 @@ class Reads:
     async def find(
         self, path: str, *, consistency: Consistency = "linearizable"
     ) -> RepositoryView | None:
-        """The same, None when there is none: no path row, no repository row, or a tombstone."""
+        """The repository at a path; None if its path row or its row is missing, or it is
+        deleted."""
         if consistency == "linearizable":
             await self.confirm()
         view, under_way = self.at_hand(path), self._finding.get(path)
         if view is None and under_way is not None:
-            # It may have begun before what this caller has to see; mostly it is what is there now.
+            # The shared read may have begun too early for this caller, but it is usually current.
             await asyncio.wait((under_way,))
             view = self.at_hand(path)
         if view is not None:
@@ -259,20 +259,19 @@ class Reads:
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
-        """What the first refs that a request changed were before it; None: that can't be told
-        without waiting."""
+        """The old values of the first refs that a request changed; None if that needs waiting."""
         return self._glances.changed(group, repository_id, counter, request_id, limit)
 
     def lost_races(self, view: RepositoryView, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
-        """The ids of requests that came too late to change a ref, through any node: of the last
-        `limit` to its repository, and the last `age_ms`. None where it can't be told at once."""
+        """The ids of requests, through any node, that lost the race for a ref. Looks at the
+        repository's last `limit` requests within `age_ms`. None if that needs waiting."""
         return self._glances.lost_races(view.group, view.repository_id, ref, age_ms, limit)
 
     async def named_before(
         self, view: RepositoryView, oids: Collection[bytes], age_s: float
     ) -> list[bytes]:
-        """Those of `oids` that a ref which clients see named in the last `age_s` seconds, before
-        it was moved. Nothing that only a deleted ref named."""
+        """The `oids` that a visible ref pointed to in the last `age_s` seconds before it moved.
+        Deleted refs do not count."""
         reader = self._readers[view.group]
         found = await self.in_thread(
             lambda: reader.named_since(view.repository_id, oids, int(age_s * 1000))

@@ -1,4 +1,4 @@
-"""How the table of a repository's refs comes about: from the one before, from a file, or from rows.
+"""Builds a repository's ref table from the previous table, from a file, or from rows.
 
 Owns that choice, the files of tables and the peeled values of tags. A table costs a look at every
 ref once; after that each revision costs what it changed, on a node that has just started too.
@@ -32,7 +32,7 @@ _PEEL_DEPTH_MAX = 64
 # With fewer refs reading all of them takes no longer than finding out what changed.
 _PATCHED_REFS_MIN = 500
 _CHANGES_MAX = 10_000
-# Below that a file is not worth its place; it is written again after so many changes.
+# A smaller table is not worth a file. A file is rewritten after this many changes.
 _STORED_REFS_MIN = 2_000
 _STORED_CHANGES_MAX = 1_000
 
@@ -83,7 +83,7 @@ class RefTables:
                 for name, oid in found.refs.items()
             }
         except (DamagedPack, NotFound) as error:
-            # Whoever needs that value is told; others may go on.
+            # Only a reader that needs this value gets the error.
             log.warning("tag can't be read", extra=fields(repository=repository_id, error=error))
             return None
         table = known.table.patched(values) if values else known.table

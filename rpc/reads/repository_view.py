@@ -50,8 +50,8 @@ class RepositoryView:
         before: RepositoryView | None = None,
         on_open: Callable[[RepositoryView], None] = lambda view: None,
     ) -> None:
-        """`before`: the picture that this one takes the place of. `on_open` is told when this one
-        holds packs open, in whatever thread needed them."""
+        """`before` is the picture that this picture replaces. `on_open` is called when this picture
+        opens packs, in the thread that needed them."""
         self.path = path.path
         self.group = path.group
         self.row: RepositoryRow
@@ -75,7 +75,7 @@ class RepositoryView:
         self._packs: PackSet | None = None
         self._packs_healed_ns = 0  # before they were opened
         self._on_open = on_open
-        # Held until this one's are open: most are the same.
+        # Kept until this picture's packs are open, because most packs are the same.
         self._packs_before: PackSet | None = (
             None if before is None else before._packs or before._packs_before
         )
@@ -130,22 +130,22 @@ class RepositoryView:
 
     @property
     def holds_packs(self) -> bool:
-        """Whether packs stay open for it."""
+        """Whether this picture holds packs open."""
         return self._packs is not None or self._packs_before is not None
 
     def holds_any(self, packs: Set[PackFile]) -> bool:
-        """Whether one of these stays open for it."""
+        """Whether this picture holds any of these packs open."""
         held = self._packs or self._packs_before
         return held is not None and not packs.isdisjoint(held.packs)
 
     def let_packs_close(self) -> None:
-        """Holds no packs open any more; whoever needs them opens them again."""
+        """Releases the open packs; the next reader opens them again."""
         self._packs = self._packs_before = None
         self.is_being_opened = False
 
     def let_healed_packs_close(self) -> None:
-        """The same, if a damaged pack was replaced since they were opened. Those who are reading
-        go on with what they have."""
+        """Releases the packs if a damaged pack was replaced since they were opened. Running reads
+        keep their packs."""
         if self._packs is not None and self._packs_healed_ns != healed_ns(self.layout):
             self.let_packs_close()
 
@@ -172,7 +172,7 @@ class RepositoryView:
 
     @property
     def knows_git_view(self) -> bool:
-        """The same of `git_view`."""
+        """Whether `git_view` is there already."""
         return self._git_view is not None
 
     def git_view(self) -> RefsView:

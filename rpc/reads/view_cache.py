@@ -35,7 +35,7 @@ class ViewCache:
         self._lock = threading.Lock()
 
     def get(self, repository_id: str) -> RepositoryView | None:
-        """The picture that was put last, as far as it is still there."""
+        """The repository's latest picture, if it is still cached."""
         with self._lock:
             view = self._views.get(repository_id)
             if view is not None:
@@ -56,13 +56,13 @@ class ViewCache:
                 self._hold(view)
 
     def opened(self, view: RepositoryView) -> None:
-        """`view` holds its packs open from now on; those that were not used for longest close."""
+        """Notes that `view` holds packs open, and closes the least recently used packs."""
         with self._lock:
             if self._views.get(view.repository_id) is view:
                 self._hold(view)
 
     def let_go(self, packs: Set[PackFile]) -> None:
-        """No picture holds any of these open any more."""
+        """Makes every picture release these packs."""
         with self._lock:
             for repository_id in [id_ for id_ in self._open if self._views[id_].holds_any(packs)]:
                 self._close(repository_id)

@@ -1,6 +1,6 @@
-"""What the SSH server needs of files: its own key, and those of the users.
+"""The files of the SSH server: its host key and the users' keys.
 
-Clients know all nodes by one host key: who is sent to another node must see nobody else there.
+All nodes share one host key, so a client that reaches another node sees the same host.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ _PURPOSE = b"quorepo ssh host key"
 
 
 def load_ssh_credentials(config: NodeConfig) -> tuple[bytes, Mapping[bytes, Identity]]:
-    """The host key, and whose the users' keys are. Raises ConfigError."""
+    """The host key, and the owners of the users' keys. Raises ConfigError."""
     key = host_key(config.ssh.host_key_file, config.cluster.tls.ca_key_file)
     return key, load_ssh_keys(config.auth.tokens_file)
 

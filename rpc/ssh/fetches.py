@@ -1,7 +1,8 @@
-"""A fetch of protocol 0 or 1 in one connection, served by what answers the requests of HTTP.
+"""Serves a fetch of protocol 0 or 1 in one connection, with the code that serves HTTP.
 
-There a client repeats its wants and haves in every request, here it does not. So this repeats them
-for it, and leaves out of an answer what it was told before (upload-pack.c of git, `stateless_rpc`).
+Over HTTP a client repeats its wants and haves in every request; over SSH it does not. So this
+module repeats them, and drops from each answer what the client already got (upload-pack.c of git,
+`stateless_rpc`).
 """
 
 from __future__ import annotations
@@ -58,7 +59,7 @@ class _News:
         self.is_refusal = False  # an ERR packet, which ends the conversation
 
     def announce(self, size: int) -> None:
-        """Of no use here."""
+        """Does nothing: SSH needs no length."""
 
     async def write(self, data: Bytes) -> bool:
         if data and not self._begun:

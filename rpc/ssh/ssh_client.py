@@ -44,7 +44,7 @@ class SshReply:
         self.is_last = False  # nothing can follow this answer
 
     def announce(self, size: int) -> None:
-        """Of no use here."""
+        """Does nothing: SSH needs no length."""
 
     async def write(self, data: Bytes) -> bool:
         """Sends bytes; waits while the client is slow. Raises ConnectionError when it is gone."""
@@ -59,7 +59,7 @@ class SshReply:
         return True
 
     async def write_last(self, data: Bytes) -> None:
-        """The same: more answers may follow."""
+        """Like `write`, because more answers may follow."""
         await self.write(data)
 
     def close_after(self) -> None:
@@ -111,7 +111,7 @@ class Client:
         return section
 
     async def wait(self) -> None:
-        """For the client to say something: a hook of its own may run for as long as it likes."""
+        """Waits for the client without a limit, since its own hooks may take any time."""
         if not self._sections.is_begun:
             await self._incoming.wait()
 

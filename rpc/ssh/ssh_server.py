@@ -1,4 +1,4 @@
-"""The SSH server of an edge: who connects, by which key, and what becomes of his sessions.
+"""The SSH server of an edge: connections, logins by key, and sessions.
 
 Owns listening, logins and their limits, the log line of each command. Must not know git's protocol.
 Nothing but git's commands is served: no shell, no files, no forwarding.
@@ -72,7 +72,7 @@ class SshServer:
 
     @property
     def fingerprint(self) -> str:
-        """Of the host key, as `ssh` shows it."""
+        """The host key's fingerprint, as `ssh` shows it."""
         return self._host_key.get_fingerprint()
 
     async def start(self) -> None:
@@ -101,7 +101,7 @@ class SshServer:
         self._acceptor = await when_free(listen)
 
     async def stop(self, grace_s: float) -> None:
-        """Takes nobody new; gives what runs at most `grace_s` to end."""
+        """Stops accepting connections, and gives running commands at most `grace_s` to end."""
         if self._acceptor is None:
             return
         self._acceptor.close()
@@ -112,7 +112,7 @@ class SshServer:
 
 
 class _Streams:
-    """asyncssh's, with its errors as ConnectionError."""
+    """Wraps asyncssh's streams, and raises their errors as ConnectionError."""
 
     def __init__(self, stdin: asyncssh.SSHReader[bytes], stdout: asyncssh.SSHWriter[bytes]) -> None:
         self._stdin = stdin

@@ -95,7 +95,7 @@ class GitCommand:
         if isinstance(visit := current_visit(), AuditedVisit):
             visit.note_read()  # the client decides how long the session lasts
         if warning := edge.old_reads.warning():
-            # Here, once: `git ls-remote`, and a fetch that brings nothing, show it too.
+            # Sent once, at this point, so that `git ls-remote` and an empty fetch show it too.
             self._tell(f"remote: {warning}")
 
         async def answer(body: bytes, to: Reply) -> None:
@@ -112,7 +112,7 @@ class GitCommand:
     async def _push(self, path: str, client: Client, reply: SshReply) -> None:
         edge = self._edge
         await edge.guard.authorize("write", path)
-        # git runs OpenSSH. Its version is not known, and so not whether it takes what is offered.
+        # git runs OpenSSH, so git's version is unknown, and so is its support for the offer.
         program: PushClient = "git" if "OpenSSH" in self._agent else "any"
         told = await advertise_pushes(edge, path, self._version, client=program)
         await reply.write(told.body)

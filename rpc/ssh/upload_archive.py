@@ -1,7 +1,7 @@
 """`git archive --remote=ssh://…`: the files of a ref, as git's upload-archive sends them.
 
-Owns the client's options and the framing (builtin/upload-archive.c, builtin/archive.c). As git's
-own server has it by default, refs can be named and other commits can't.
+Owns the client's options and the framing (builtin/upload-archive.c, builtin/archive.c). Like git's
+own server by default, it accepts refs but no other commits.
 """
 
 from __future__ import annotations

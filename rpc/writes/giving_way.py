@@ -1,10 +1,10 @@
 """A node that changes a branch again and again lets others have their turn.
 
-In one node writers stand in line (`turns.py`); between nodes they race, and the one next to the
-leader, or the one with the quickest work, could win for ever. That somebody lost is in the log, so
-whoever won knows it without being told: it waits a moment before it goes on. How long the other
-needs nobody says, so each time that it was too short the next wait is four times as long. Half of
-the time it goes on in any case: those who lost may have left.
+Within a node, writers queue (`rpc/writes/turns.py`). Between nodes they race, and the node nearest
+the leader, or with the quickest work, could win for ever. The log shows lost races, so the winner
+sees them and pauses before it continues. It cannot know how long the other node needs, so after a
+pause that was too short the next pause is four times as long. It keeps working for half of the time
+in any case, because the losers may have left.
 
 Must not know what the branch is changed to.
 """
@@ -93,7 +93,7 @@ class GivingWay:
         winner.waited_until_s = loop.time()
 
     async def _is_moved(self, branch: Branch, tip: bytes | None, wait_s: float) -> bool:
-        """Whether somebody changes the branch within that time; ends as soon as it is known."""
+        """Whether the branch changes within that time; returns as soon as that is known."""
         (path, ref), loop = branch, asyncio.get_running_loop()
         end_s = loop.time() + wait_s
         while loop.time() < end_s:

@@ -1,4 +1,4 @@
-"""A repository that begins with what exists elsewhere: all refs and one pack, there at once.
+"""Creates a repository from existing content: all refs and one pack appear at once.
 
 Owns exactly-once for it and the order of the steps, which is that of a push (push.py): verify, copy
 to a majority, propose. Must not know where the pack comes from.
@@ -44,7 +44,7 @@ from quorepo.storage.objectformat import ObjectFormat
 __all__ = ["Content", "Made", "NewRepositories", "telling_the_end"]
 
 _BRANCHES = b"refs/heads/"
-# For a majority to take a pack: as for a push.
+# How long a majority may need to take a pack; the same as for a push.
 _REPLICATE_TIMEOUT_S = 10.0
 _REPLICATE_BYTES_PER_S = 1024 * 1024
 
@@ -78,7 +78,7 @@ class Made:
 class NewRepositories:
     """Makes repositories out of packs."""
 
-    # What `make` tells when it comes to these steps; after the second one nothing is undone.
+    # `make` reports these steps. After the second step nothing is undone.
     COPYING = "Copying the pack to a majority of nodes"
     COMMITTING = "Waiting for a majority to agree"
 
@@ -109,7 +109,7 @@ class NewRepositories:
         return None
 
     def check_room(self) -> None:
-        """Told before anything is received: a node that is drained or full takes no packs.
+        """Refuses before anything is received: a drained or full node takes no packs.
 
         Raises:
             Unavailable, StorageFull
@@ -127,12 +127,12 @@ class NewRepositories:
         return await self._edge.reads.in_thread(lambda: self._kept(origin))
 
     def visible(self, refs: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
-        """Those that are not hidden here: nobody could have pushed the others."""
+        """The refs that are not hidden here; a push could not have set the others."""
         hidden = self._edge.config.git.hidden_prefixes
         return [(name, oid) for name, oid in refs if not is_hidden(name, hidden)]
 
     async def check_refs(self, content: Content) -> None:
-        """What can be refused before a pack is read.
+        """Makes the checks that need no pack.
 
         Raises:
             InvalidArgument: no ref, or a bad name. LimitExceeded: too many refs.
@@ -237,7 +237,7 @@ class NewRepositories:
             raise Rejected(f"ref {_shown(parts[-1][position].name)}: {reason}; nothing was made")
         if len(parts) > 1 and (record := current_change()) is not None:
             record.asked(_changes(content))
-        # The next reader finds a picture, and what is derived from a large pack is made.
+        # Prepares a picture for the next reader, and the derived files of a large pack.
         look = self._edge.reads.find(path, consistency="local")
         self._edge.spawn(look, f"look at {path}")
         await make_creator_admin(self._edge, origin, Place(path, series.place.repository_id))

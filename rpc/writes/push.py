@@ -72,7 +72,7 @@ _CLOCK_OFF = (
     "the clock of this node is off by hours, and the cluster takes nothing that it dates; nothing "
     "was changed; use another node, and tell its operator: quorepo cluster health"
 )
-# For a majority to take a pack: as long as for a leader, and a second per MiB.
+# The wait for a majority to take a pack: as long as the wait for a leader, plus a second per MiB.
 _REPLICATE_TIMEOUT_S = 10.0
 _REPLICATE_BYTES_PER_S = 1024 * 1024
 _WARNINGS_MAX = 20
@@ -189,7 +189,7 @@ class _Push:
                 self._record.details["push_options"] = len(self._push_options)
 
     async def _find(self) -> tuple[RepositoryView | None, Unavailable | None]:
-        """The repository as this push sees it. Without a leader, what is known here, and why."""
+        """The repository as this push sees it. Without a leader: the local view, and the error."""
         problem = None
         try:
             view = await self._edge.reads.find(self._path)
@@ -274,7 +274,7 @@ class _Push:
             self._error = error
             self._edge.metrics.errors.labels(error.reason).inc()
             if self._is_shallow and "missing" in error.metadata:
-                # Not the pack is to blame: the history that it continues is not here.
+                # The pack is not at fault: the history that it continues is missing here.
                 self._outcome.settle(Ng(_SHALLOW))
             else:
                 self._refuse_pack(f"{error}{self._way_out(error)}")
@@ -303,7 +303,7 @@ class _Push:
         if refused and self._capabilities.atomic:
             self._outcome.settle(Ng(ATOMIC_FAILURE))
         if view is None and not any(self._changes[i].new for i in self._outcome.open()):
-            # Only deletions of refs that do not exist: nothing to create for.
+            # The push only deletes refs that do not exist, so it creates no repository.
             self._outcome.settle(Ok())
 
     async def _refuse_by_rules(self, target: Target, push_bytes: int = 0) -> None:
@@ -377,7 +377,7 @@ class _Push:
         if series.is_begun and verified.target.view is None:
             await self._warn_of_names_alike()
         if verified.packs:
-            # The next reader finds a picture, and what is derived from a large pack is made.
+            # Prepares a picture for the next reader, and the derived files of a large pack.
             look = self._edge.reads.find(self._path, consistency="local")
             self._edge.spawn(look, f"look at {self._path}")
 
@@ -421,7 +421,7 @@ class _Push:
             self._outcome.explanation += f"warning: {error.message}\n"
 
     async def _warn_of_names_alike(self) -> None:
-        """Whoever mistypes the case of a name gets a new repository, and would not notice."""
+        """Warns of similar paths: a name in the wrong case would create a repository unnoticed."""
         others: list[str] = []
         with contextlib.suppress(QuorepoError):  # the push is done, whatever else is known
             guard = self._edge.guard
@@ -457,7 +457,7 @@ class _Push:
         self._outcome.settle(Unknown())
 
     def _way_out(self, error: QuorepoError) -> str:
-        """By which setting an operator may let such objects in."""
+        """Names the setting with which an operator can allow such objects."""
         message_id = error.metadata.get("message_id", "")
         if not message_id or not can_be_relaxed(message_id):
             return ""
@@ -484,7 +484,7 @@ class _Push:
         await self._reply.write(answer)
 
     def _tell_record(self) -> None:
-        """What was asked for, and what became of it."""
+        """Records the requested changes and their outcome."""
         statuses = self._outcome.statuses
         refused = {i: status.reason for i, status in statuses.items() if isinstance(status, Ng)}
         self._record.decided(self._changes, refused)

@@ -132,7 +132,7 @@ def _prefixes(name: bytes) -> list[bytes]:
 
 
 def _names_under(refs: Mapping[bytes, bytes]) -> Callable[[bytes], Iterable[bytes]]:
-    """What tells the names that start with a prefix, without a look at all of them each time."""
+    """Returns a function that finds names by prefix without scanning all names each time."""
     if isinstance(refs, RefMap):
         return refs.starting_with
     ordered: list[bytes] = []

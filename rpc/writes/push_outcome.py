@@ -41,11 +41,11 @@ class Outcome:
     explanation: str = ""  # for people, on side-band 2
 
     def open(self) -> list[int]:
-        """The positions of the refs that nothing is known of yet."""
+        """The positions of the refs that have no status yet."""
         return [i for i in range(self.count) if i not in self.statuses]
 
     def settle(self, status: RefStatus) -> None:
-        """What is still open ended so."""
+        """Gives this outcome to all refs that are still open."""
         for position in self.open():
             self.statuses[position] = status
 

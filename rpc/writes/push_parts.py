@@ -5,8 +5,8 @@ Owns the order of the parts, the request id of each, and what a repeated push is
 were decided before. Must not know the wire protocol, nor where the objects come from.
 
 The first part has the push's own request id, the others have ids derived from it. So a push that is
-sent again finds how far it came, and goes on there. Each part is certain or not by itself: where
-one is not, nothing is proposed for the refs behind it, and they are told so.
+sent again finds how far it came, and goes on there. Each part has its own outcome. If a part's
+outcome is unknown, the later refs are not proposed, and the report says so.
 """
 
 from __future__ import annotations
@@ -85,8 +85,8 @@ class PushParts:
     # ---- a push that was sent before
 
     async def tell_again(self, target: Target, origin: Origin) -> Target:
-        """Answers as the first time, as far as the push came then. What is still open afterwards
-        has to be done, at the target that this gives.
+        """Repeats the first answers for the parts that were decided. Returns the target for the
+        refs that are still open.
 
         Raises:
             Rejected: the request id is that of another push.
@@ -104,7 +104,7 @@ class PushParts:
             last, more = kept.refs[-1].name, self._goes_on(kept)
         if not names:
             return target
-        # What never got as far as the log was refused, and still is.
+        # Refs that never reached the log were refused, and stay refused.
         order = in_order(self._changes) if more else []
         behind = order.index(names[last]) if more else 0
         self._refuse(order[:behind] if more else range(len(self._changes)), REFUSED_BEFORE)
@@ -118,7 +118,7 @@ class PushParts:
         return await self.tell_again(Target(self._path, view, view.object_format), origin)
 
     def _goes_on(self, kept: log_pb2.TransactionResult) -> bool:
-        """Whether that part was not the last. One in which nothing was done does not say it."""
+        """Whether more parts followed. A part that changed nothing does not record that."""
         if kept.answer:
             return bool(json.loads(kept.answer).get("more"))
         return not self._room.fits(self._changes)
@@ -174,7 +174,7 @@ class PushParts:
                 if isinstance(error, OutcomeUnknown) or not isinstance(error, QuorepoError):
                     self._refuse(todo, _NOT_TRIED)
                 if series.is_begun and isinstance(error, _OF_PACKS):
-                    # No word about the pack, which was taken, but maybe about what a prune left.
+                    # The pack was accepted, so the error is not about it; a prune may be the cause.
                     again = "; push again" if isinstance(error, CorruptPack) else ""
                     raise Rejected(f"{error}{again}") from error
                 raise
@@ -183,7 +183,7 @@ class PushParts:
             if names.keys() == {ref.name for ref in result.refs}:
                 self._take(result, names, verified.target.object_format)
                 continue
-            # The same push, on its way through another node too, had cut this part otherwise.
+            # The same push also ran through another node, which split this part differently.
             names = {change.name: i for i, change in enumerate(self._changes)}
             self._take(result, names, verified.target.object_format)
             todo = [i for i in part + todo if i not in self._outcome.statuses]
@@ -194,7 +194,7 @@ class PushParts:
         names: Mapping[bytes, int],
         object_format: ObjectFormat,
     ) -> None:
-        """Takes in what apply said of refs. `names`: the positions of those that it may speak of.
+        """Records apply's verdicts. `names` has the positions of the refs that they may name.
 
         Raises:
             Rejected: it speaks of others.
@@ -222,5 +222,5 @@ def _head_follows(target: Target) -> bool:
 
 
 def _step(origin: Origin, decided: int) -> Origin:
-    """The origin of the part behind so many others."""
+    """The origin of the part that follows the given number of parts."""
     return origin.step(f"part {decided + 1}") if decided else origin

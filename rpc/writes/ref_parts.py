@@ -20,10 +20,10 @@ __all__ = ["PART_REFS_MAX", "Room", "default_branch", "in_order"]
 _BRANCHES = b"refs/heads/"
 # What people call the branch that a clone should show, the likeliest first.
 _PREFERRED_HEADS = tuple(_BRANCHES + name for name in (b"main", b"master", b"trunk", b"develop"))
-# Of an entry, beside its refs: ids, the user, a path of up to 1 KiB, and lengths.
+# An entry's bytes besides its refs: ids, the user, a path of up to 1 KiB, and lengths.
 _OTHER_BYTES = 4096
-# Of what is cut anyway, fewer refs than an entry takes go together: reads and other pushes wait for
-# as long as one entry is applied, about 0.1 ms for a ref.
+# Changes that must be split anyway get parts smaller than a full entry, because reads and other
+# pushes wait while an entry is applied, about 0.1 ms per ref.
 PART_REFS_MAX = 2000
 _UPDATE_BYTES = 16  # of one ref in the entry, beside its name and ids
 
@@ -38,9 +38,9 @@ class Room:
 
     @classmethod
     def of(cls, config: NodeConfig, other_bytes: int = 0) -> Room:
-        """As this node is configured. Who allows few refs in a push means a transaction too.
+        """This node's limits. A low limit on the refs of a push also limits a transaction.
 
-        `other_bytes`: of what each entry has beside its refs, like push options.
+        `other_bytes` is the size of each entry's other content, such as push options.
         """
         limits = config.limits
         refs_max, key = min(
@@ -51,7 +51,7 @@ class Room:
         return cls(refs_max, key, config.raft.command_bytes_max - _OTHER_BYTES - other_bytes)
 
     def check_count(self, count: int, what: str) -> None:
-        """Raises LimitExceeded, with the words for so many: `what` may be "updates"."""
+        """Raises LimitExceeded for too many changes. `what` names them, such as "updates"."""
         if count > self.refs_max:
             raise LimitExceeded(
                 f"{count} {what}, {self.refs_key} is {self.refs_max}; nothing was changed",
@@ -92,7 +92,7 @@ class Room:
 def in_order(changes: Sequence[Change]) -> list[int]:
     """The positions of the changes in the order in which they should reach the log.
 
-    It goes by the changes alone, so it is the same when they are asked for again.
+    The order depends only on the changes, so a repeated request gets the same order.
     """
     head = default_branch([c.name for c in changes if c.new is not None and c.expected is None])
     in_the_way = _in_the_way(changes)
@@ -113,7 +113,7 @@ def default_branch(names: Sequence[bytes]) -> bytes:
 
 
 def _in_the_way(changes: Sequence[Change]) -> set[bytes]:
-    """Refs to delete that no ref of the others could be created beside."""
+    """The refs to delete whose names conflict with a ref to create."""
     deleted = {change.name for change in changes if change.new is None}
     if not deleted:
         return set()

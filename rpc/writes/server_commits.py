@@ -2,9 +2,8 @@
 
 Owns exactly-once for them. A request is a chain of attempts, each under a request id of its own
 that follows from the client's one. Apply keeps what it said to each, with the answer that the
-client is given; the next attempt is made only where the one before is kept as *stale*. So whoever
-repeats the request, on whatever node, walks the same chain and ends at the same commit. Must not
-know gRPC.
+client is given; the next attempt is made only where the one before is kept as *stale*. So a
+repeated request, on any node, walks the same chain and ends at the same commit. Must not know gRPC.
 """
 
 from __future__ import annotations
@@ -51,7 +50,7 @@ _REPLICATE_TIMEOUT_S = 10.0
 _MADE_AT_ONCE_BYTES_MAX = 16 * 1024  # content of files; it is compressed, and read once more
 _MADE_AT_ONCE_ACTIONS_MAX = 100
 _REPLICATE_BYTES_PER_S = 1024 * 1024
-# Of the event loop, until a question to the core is on its way: this task's, its round's, the
+# Turns of the event loop until a question to the core is sent: this task's, its round's, and the
 # write. A small commit is here whole, and is made without another turn.
 _TURNS_UNTIL_ASKED = 3
 
@@ -87,7 +86,7 @@ class _Early:
     built: Built | Exception
 
     def still_holds(self, now: RepositoryView) -> bool:
-        """Does the picture that it was made from show what is there, as is known now?"""
+        """Whether the picture that the attempt used is still current, as far as is known."""
         before = self.view.row
         return (before.repository_id, before.incarnation, before.counter) == (
             now.row.repository_id,
@@ -103,7 +102,7 @@ class _Early:
 
 
 def _is_stale(result: log_pb2.TransactionResult) -> bool:
-    """Another one changed the ref first."""
+    """Another writer changed the ref first."""
     return result.refs[0].status == log_pb2.REF_STATUS_STALE
 
 
@@ -128,8 +127,7 @@ class Operations:
 
     @contextlib.asynccontextmanager
     async def confirming(self, timeout_s: float) -> AsyncIterator[asyncio.Task[None]]:
-        """Asks how new this node has to be for a request that is here already, while the rest of it
-        arrives; for `run`."""
+        """Starts the read index for `run` while the rest of the request arrives."""
         confirmed = asyncio.create_task(self._edge.reads.confirm(timeout_s))
         confirmed.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
@@ -145,12 +143,10 @@ class Operations:
     ) -> Done:  # fmt: skip
         """Does the operation once.
 
-        `again`: another attempt when the ref moved meanwhile, since the client expects no value.
-        Those who want that wait for each other on this node, and none of them gives up before its
-        time is over.
-        `confirmed`: of `confirming`.
-        `timeout_s`: what the caller has. Building may take all of it, as far as the limits of
-        workers allow; what is asked of the cluster has its own bounds.
+        `again`: retry if the ref moved meanwhile, since the client expects no value. Such requests
+        queue on this node, and none gives up before its time is over. `confirmed` comes from
+        `confirming`. `timeout_s` is the caller's time. Building may take all of it, as far as the
+        limits of workers allow; what is asked of the cluster has its own bounds.
 
         Raises:
             NotFound: no such repository. Unavailable, OutcomeUnknown. What `build` raises.
@@ -164,7 +160,7 @@ class Operations:
             return await self._race(path, ref, origin, build, False, confirmed, left_s)
         branch = path, ref
         if not self._turns.is_free(branch):
-            # Only what can be done now stands in line, and what is not done yet.
+            # A request queues only if it can run now and is not done yet.
             await self._confirm(confirmed, left_s)
             view = await self._edge.reads.open(path, consistency="local")
             _, result = await self._recorded(origin, 0, view, again)
@@ -178,7 +174,7 @@ class Operations:
         self, path: str, ref: bytes, origin: Origin, build: Build, again: bool,
         confirmed: asyncio.Task[None], left_s: LeftS,
     ) -> Done:  # fmt: skip
-        """Attempts, until one is not too late or the caller's time is over."""
+        """Retries until an attempt wins the race or the caller's time is over."""
         early = await self._begin(path, origin, build)
         attempt = 0
         while True:
@@ -200,7 +196,7 @@ class Operations:
                     self._giving_way.won((path, ref), change.new)
             early = None
             assert result is not None
-            # Whoever asks for the repository next, often this client, finds its new picture there.
+            # Prepares the new picture for the next reader, which is often this client.
             self._edge.spawn(self._edge.reads.find(path, consistency="local"), f"look at {path}")
             if not (again and _is_stale(result)):
                 return Done(json.loads(result.answer or b"{}"), result, change)
@@ -214,15 +210,15 @@ class Operations:
                 )
 
     async def _confirm(self, confirmed: asyncio.Task[None] | None, left_s: LeftS) -> None:
-        """This node's state is as new as it has to be; `confirmed` may have found that out."""
+        """Waits until this node's state is new enough; `confirmed` may have shown that already."""
         if confirmed is None or not await _succeeded(confirmed):
             await self._edge.reads.confirm(left_s(READ_INDEX_TIMEOUT_S))
 
     async def _recorded(
         self, origin: Origin, attempt: int, view: RepositoryView, again: bool
     ) -> tuple[int, log_pb2.TransactionResult | None]:
-        """(the attempt that comes next, None), or (the one that settled the request, its result):
-        of those that this request made before, through whatever node."""
+        """Looks at this request's earlier attempts, through any node. Returns (the next attempt,
+        None), or (the attempt that settled the request, its result)."""
         while True:
             result = await self._kept(origin.attempt(attempt), view)
             if result is None or not (again and _is_stale(result)):
@@ -230,7 +226,7 @@ class Operations:
             attempt += 1
 
     async def _begin(self, path: str, origin: Origin, build: Build) -> _Early | None:
-        """Builds on what this node knows while it asks whether that is all there is."""
+        """Builds on this node's state while it checks whether that state is current."""
         view = await self._edge.reads.find(path, consistency="local")
         if view is None or await self._kept(origin, view) is not None:
             return None

@@ -80,8 +80,8 @@ class Series:
     """What the transactions of one request have in common, where there may be several."""
 
     place: Reservation
-    # One of them set a ref: the repository is there and has the packs, and the others go to it or
-    # nowhere.
+    # A transaction of the series set a ref. The repository exists and has the packs, and later
+    # transactions may go only to it.
     is_begun: bool = False
     final_path: str = ""  # of an import: the path whose rights and rules count
 
@@ -101,7 +101,7 @@ class Transactions:
 
     @staticmethod
     def steps(origin: Origin) -> list[Origin]:
-        """What the verdict on a request may be kept under, the first attempt's first."""
+        """The origins under which a request's verdict may be stored, first attempt first."""
         return [Transactions.step(origin, deletions) for deletions in range(_ATTEMPTS_MAX)]
 
     @staticmethod
@@ -116,7 +116,7 @@ class Transactions:
 
         Args:
             view: what is at the path; of a picture that was taken before this question, so that
-                whoever finds nothing here can't be refused for the request's own effect.
+                a caller that finds nothing here can't be refused for the request's own effect.
         """
         group = GROUP_STORAGE if view is None else view.group
         scope = None if view is None else view.repository_id
@@ -130,8 +130,8 @@ class Transactions:
 
     @staticmethod
     def first_answer(path: str, *, more: bool = False) -> bytes:
-        """Kept with a verdict, it tells the path of a request whose repository is gone; and
-        whether the request had `more` changes than this transaction."""
+        """The answer that is stored with a verdict. It keeps the request's path after the
+        repository is gone, and whether the request had `more` changes than this transaction."""
         told: dict[str, object] = {"path": path}
         return json.dumps(told | {"more": True} if more else told).encode("ascii")
 
@@ -183,7 +183,7 @@ class Transactions:
             Apply's verdict on every change, in their order.
 
         Raises:
-            LimitExceeded: too many changes for one log entry, whoever asks.
+            LimitExceeded: too many changes for one log entry, for any caller.
             NotFound: the repository was deleted in between.
             AlreadyExists: `must_create`, and another request has made it.
             Unavailable, and what `Gate.judge` raises: certainly not applied.
@@ -261,7 +261,7 @@ class Transactions:
         result: log_pb2.TransactionResult,
         step: Origin,
     ) -> dict[bytes, bytes | None] | None:
-        """What those refs were of which no old value was expected."""
+        """The old values of the refs that had no expected value."""
         if not any(change.any_old for change in changes):
             return {}
         counter = result.revision.counter

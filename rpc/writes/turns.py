@@ -1,9 +1,9 @@
 """Whose turn it is to change a branch on this node.
 
-Whoever builds on the tip of a branch and loses the race for it has worked for nothing; of forty at
-once most would. So they stand in line, each holding nothing but its place: no worker, no slot. Must
-not know what a turn is used for, or why it was lost; nothing is wrong when two have theirs at the
-same time, it only costs one of them another attempt.
+A writer that builds on a branch's tip and loses the race has wasted its work, and most of forty
+simultaneous writers would lose. So writers queue, and hold no worker and no slot while they wait.
+Must not know what a turn is used for, or why it was lost. Two simultaneous turns are harmless: they
+only cost one writer another attempt.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ __all__ = ["Turns"]
 
 
 class _Line:
-    """Those who want one thing, the first of them having it."""
+    """The writers that want one thing. The first writer has the turn."""
 
     def __init__(self) -> None:
         self.holder: asyncio.Future[None] | None = None
@@ -32,8 +32,8 @@ class Turns:
     """One line for each thing; lives in one event loop."""
 
     def __init__(self, turn_s: float, waiting_max: int) -> None:
-        """After `turn_s` whoever has a turn no longer keeps others waiting. `waiting_max` stand in
-        one line, and a reserve for other users."""
+        """A turn stops blocking others after `turn_s`. A line holds `waiting_max` writers, plus a
+        reserve for other users."""
         self._turn_s = turn_s
         self._waiting_max = waiting_max
         self._lines: dict[Hashable, _Line] = {}
@@ -88,7 +88,7 @@ class Turns:
             ) from None
 
     def _end(self, thing: Hashable, line: _Line, place: asyncio.Future[None], user: str) -> None:
-        """The next one's turn, if it was this one's."""
+        """Passes the turn to the next writer, if this writer had it."""
         if line.holder is not place:
             line.waiting.pop(place, None)
             return

@@ -165,7 +165,7 @@ class Unfinished:
         return any(not path.startswith(UNFINISHED) for path in paths)
 
     def _living(self, start: str) -> list[tuple[Reservation, int]]:
-        """The repositories whose paths begin so, each with its revision."""
+        """The repositories whose paths have this prefix, each with its revision."""
         views = [self._edge.reads.look(row.path) for row in self._directory.paths(prefix=start)]
         return [
             (Reservation(view.path, view.repository_id, view.group), view.row.counter)

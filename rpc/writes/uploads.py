@@ -23,13 +23,13 @@ __all__ = ["Incoming", "Upload", "remove_abandoned_uploads"]
 
 _BATCH_BYTES = 1024 * 1024  # one hop to a thread per MiB
 _DRAIN_TIMEOUT_S = 60.0
-# Of requests that are read into memory: all of them together, and one that is never refused.
+# Limits for requests that are read into memory: their total, and a size that is never refused.
 _BODIES_BYTES_MAX = 256 * 1024 * 1024
 _SMALL_BODY_BYTES = 1024 * 1024
 
 
 class _Bodies:
-    """What this process holds of requests that are still being read; of the event loop alone."""
+    """The bytes held for requests that are still being read. Only the event loop uses it."""
 
     held_bytes = 0
 
@@ -61,8 +61,8 @@ class Incoming:
     def expect(self, bytes_per_s_min: int) -> None:
         """Refuses a client that sends less from now on: `limits.request_bytes_per_s_min`.
 
-        Judged is each idle timeout that was spent waiting for it, but for the first: a client may
-        have to think before it sends.
+        The rate is checked after every idle timeout spent waiting, except the first: a client may
+        have to compute before it sends.
         """
         self._bytes_per_s_min = bytes_per_s_min
         self._waited_s, self._judged_bytes = -self._idle_timeout_s, self.received_bytes
@@ -87,8 +87,8 @@ class Incoming:
         return piece
 
     async def wait(self) -> None:
-        """Returns once the next piece is here, or the end, however long that takes. For where
-        nobody else has to wait meanwhile."""
+        """Waits without a limit for the next piece or the end. Use it only where the wait blocks no
+        other request."""
         if not self._pushed_back:
             piece = await anext(self._chunks, b"")
             self.received_bytes += len(piece)

@@ -42,8 +42,8 @@ class Verifier:
     ) -> Verified:
         """Turns an upload into a verified, durable pack in quarantine. The upload is gone then.
 
-        With `refused`, refs that can't be set are put there with the reason, and forgotten; unless
-        there is no other.
+        With `refused`, refs that can't be set are moved there with their reasons, unless no other
+        ref would remain.
 
         Raises:
             CorruptPack, LimitExceeded, StorageFull: in git's words; nothing is left behind.

@@ -25,7 +25,7 @@ def retired_packs(layout: GroupLayout) -> set[bytes]:
 
 
 def repository_ids(layout: GroupLayout) -> list[str]:
-    """Of the repositories that have a folder and are not retired."""
+    """The ids of the repositories that have a folder and are not retired."""
     return sorted(path.name.removesuffix(".git") for path in layout.repositories.glob("*.git"))
 
 

@@ -118,7 +118,7 @@ class GroupLayout:
         return repository / f"{stem}.pack", repository / f"{stem}.idx"
 
     def deleted_pack_paths(self, repository_id: str, digest: bytes) -> tuple[Path, Path]:
-        """The same while the repository is deleted."""
+        """The paths of a pack and its index while the repository is deleted."""
         stem = f"{self.repository(repository_id).name}/objects/pack/pack-{_checked_hex(digest)}"
         return self.retired / f"{stem}.pack", self.retired / f"{stem}.idx"
 

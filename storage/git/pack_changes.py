@@ -97,7 +97,7 @@ class PackChanges:
         self.is_closed = bytes(self._complete).count(0) == 0 and inside == graph.parent_count()
 
     def rank(self, oid: bytes) -> int | None:
-        """Of a commit of the pack."""
+        """The rank of a commit of the pack."""
         position = self._graph.position(oid)
         return None if position is None else self._ranks[position]
 

@@ -258,7 +258,7 @@ class RefTable(Sequence[RefRow]):
 
     @property
     def digest(self) -> bytes:
-        """Of all refs. Tables of the same refs have the same one only if one became the other."""
+        """A digest of all refs. Equal tables share it only if one was derived from the other."""
         return hashlib.sha256(b"".join(block.digest for block in self.blocks)).digest()
 
     def tips(self) -> dict[bytes, None]:

@@ -76,7 +76,7 @@ def small_pack(
 
 
 def _stay_small(count: int) -> None:
-    """Of commits first, and then of all objects."""
+    """Checks a count: first of the commits, and then of all objects."""
     if count > _SELECTED_MAX:
         give_up()
 

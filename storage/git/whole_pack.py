@@ -153,7 +153,7 @@ _roots: WeakKeyDictionary[PackFile, PackRoots] = WeakKeyDictionary()
 
 
 def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
-    """Of a pack of `objects`; read from its file, or made by a look at all its trees."""
+    """The roots of a pack of `objects`, read from its file or computed from all its trees."""
     roots = _roots.get(pack)
     if roots is None:
         content = read_derived(pack, ROOTS_KIND)
@@ -167,7 +167,7 @@ def pack_roots(objects: PackSet, pack: PackFile) -> PackRoots:
 
 
 def merged_roots(packs: PackSet) -> PackRoots:
-    """Of a pack that all of these are merged into. A large one that is closed is not read again."""
+    """The roots of the pack that merges these packs. A large closed pack is not read again."""
     largest = max(packs.packs, key=lambda pack: pack.object_count)
     known = pack_roots(packs, largest)
     roots = dict.fromkeys(known.commits, COMMIT) | dict.fromkeys(known.tags, TAG)

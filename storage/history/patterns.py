@@ -66,7 +66,7 @@ def compile_pattern(pattern: bytes, *, regular_expression: bool, ignore_case: bo
 
 
 def for_re2(source: bytes, *, ignore_case: bool) -> Pattern | None:
-    """The same as `re` with MULTILINE makes of a valid expression; None: RE2 can't be it."""
+    """An RE2 pattern that matches like the valid `re` expression with MULTILINE, or None."""
     if re2 is None:
         return None
     if source.startswith(b"(?i)"):

@@ -17,7 +17,7 @@ _STEPS_OF_ONE = 4  # commits that leave the file as it is cost as much as readin
 
 
 class Versions:
-    """Those of the files of one repository, for one question."""
+    """The versions of the files of one repository, for one question."""
 
     def __init__(self, history: History) -> None:
         self._history = history

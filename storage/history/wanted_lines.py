@@ -26,7 +26,7 @@ class WantedLines:
 
     @classmethod
     def from_runs(cls, runs: Iterable[Sequence[int]]) -> WantedLines:
-        """Those that `runs` told of."""
+        """The lines that `runs` describes."""
         lines: list[int | None] = []
         for start, line, count in runs:
             lines += [None] * (start - len(lines))

@@ -117,7 +117,7 @@ class _Search:
         )
 
     def _wanted(self, sources: list[Side]) -> Iterable[Side]:
-        """Those that the other side changed, and that nothing is known of."""
+        """The sources that the other side changed, and about which nothing is known."""
         return (s for s in sources if s.path in self._others and s.path not in self.moves)
 
     def _pair_equal(self, olds: list[Side], news: list[Side]) -> None:

@@ -32,7 +32,7 @@ _ROOTS_MAX = 100_000
 
 @dataclass(frozen=True)
 class PackRoots:
-    """Of one pack. `is_usable`: it is closed, and all its roots are commits and tags."""
+    """The roots of one pack. `is_usable`: it is closed, and all its roots are commits and tags."""
 
     is_usable: bool
     commits: tuple[bytes, ...] = ()
@@ -40,7 +40,7 @@ class PackRoots:
 
 
 def roots_of(roots: Mapping[bytes, int]) -> PackRoots:
-    """Those of a closed pack, by id with their types."""
+    """The roots of a closed pack, from their ids and types."""
     if len(roots) > _ROOTS_MAX or not {COMMIT, TAG}.issuperset(roots.values()):
         return PackRoots(False)
     return PackRoots(

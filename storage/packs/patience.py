@@ -24,12 +24,12 @@ class TooMuchWork(Exception):
 
 
 class Patience:
-    """What is left."""
+    """The remaining budget."""
 
     __slots__ = ("bytes_left", "objects_left")
 
     def __init__(self, objects: int = _OBJECTS, size: int = _BYTES) -> None:
-        """So many objects, of so many bytes together."""
+        """Allows `objects` objects with `size` bytes in total."""
         self.objects_left, self.bytes_left = objects, size
 
 

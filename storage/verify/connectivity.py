@@ -78,7 +78,7 @@ class Connectivity:
                 raise _mismatch(oid, actual, type_num)
 
     def roots(self) -> PackRoots:
-        """Of the pack, once all objects arrived, if none of them is a delta of a stored one."""
+        """The pack's roots, once all objects have arrived, if none is a delta of a stored one."""
         if self._open:
             return PackRoots(False)  # it needs what is stored
         referred, types = self._referred, self._types

@@ -134,7 +134,7 @@ def ingest_bytes(
     limits: StorageLimits,
     fsck: FsckPolicy,
 ) -> IngestResult | None:
-    """The same of a pack without deltas that this node made, in memory; None: it is not small."""
+    """Ingests a pack without deltas that this node made, in memory; None: it is not small."""
     ingest = _Ingest(existing, existing.object_format, limits, fsck, _no_progress)
     file = io.BytesIO(pack)
     ingest.verify(file, new_tips, None)

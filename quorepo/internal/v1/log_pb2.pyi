@@ -91,7 +91,7 @@ class _MembershipEndEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Members
     DESCRIPTOR: _descriptor.EnumDescriptor
     MEMBERSHIP_END_UNSPECIFIED: _MembershipEnd.ValueType  # 0
     MEMBERSHIP_END_CANCEL: _MembershipEnd.ValueType  # 1
-    """somebody wants it taken back; it still runs"""
+    """cancellation was requested; the change still runs"""
     MEMBERSHIP_END_DONE: _MembershipEnd.ValueType  # 2
     MEMBERSHIP_END_CANCELLED: _MembershipEnd.ValueType  # 3
     """it is taken back"""
@@ -100,7 +100,7 @@ class MembershipEnd(_MembershipEnd, metaclass=_MembershipEndEnumTypeWrapper): ..
 
 MEMBERSHIP_END_UNSPECIFIED: MembershipEnd.ValueType  # 0
 MEMBERSHIP_END_CANCEL: MembershipEnd.ValueType  # 1
-"""somebody wants it taken back; it still runs"""
+"""cancellation was requested; the change still runs"""
 MEMBERSHIP_END_DONE: MembershipEnd.ValueType  # 2
 MEMBERSHIP_END_CANCELLED: MembershipEnd.ValueType  # 3
 """it is taken back"""
@@ -144,7 +144,7 @@ class _RejectionReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Rejec
     REJECTION_REASON_PATH_EXISTS: _RejectionReason.ValueType  # 14
     """the new path names another repository"""
     REJECTION_REASON_TOMBSTONE: _RejectionReason.ValueType  # 15
-    """somebody else has a newer one: look again"""
+    """another request has a newer tombstone: look again"""
     REJECTION_REASON_MEMBERSHIP_BUSY: _RejectionReason.ValueType  # 30
     """another change of the members is under way"""
     REJECTION_REASON_NODE_NOT_FOUND: _RejectionReason.ValueType  # 31
@@ -191,7 +191,7 @@ REJECTION_REASON_RETENTION_OVER: RejectionReason.ValueType  # 13
 REJECTION_REASON_PATH_EXISTS: RejectionReason.ValueType  # 14
 """the new path names another repository"""
 REJECTION_REASON_TOMBSTONE: RejectionReason.ValueType  # 15
-"""somebody else has a newer one: look again"""
+"""another request has a newer tombstone: look again"""
 REJECTION_REASON_MEMBERSHIP_BUSY: RejectionReason.ValueType  # 30
 """another change of the members is under way"""
 REJECTION_REASON_NODE_NOT_FOUND: RejectionReason.ValueType  # 31
@@ -409,9 +409,9 @@ class DeleteRepository(_message.Message):
     RETENTION_MS_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     path: _builtins.str
-    """that named it, for whoever wants it back"""
+    """its path, kept for restoring it"""
     retention_ms: _builtins.int
-    """of log time in which it can be undeleted; 0: not at all"""
+    """how long it can be undeleted, in log time; 0: not at all"""
     def __init__(
         self,
         *,
@@ -454,8 +454,9 @@ Global___UndeleteRepository: _TypeAlias = UndeleteRepository  # noqa: Y015
 
 @_typing.final
 class BuryRepository(_message.Message):
-    """Makes certain that a repository stays gone, or never comes to be, whoever is about to revive or create it.
-    Its tombstone gets a new revision counter, with which the directory's commands follow: a newer one wins.
+    """Ensures that a repository stays deleted, or is never created, even if another request is about to revive or
+    create it. Its tombstone gets a new revision counter. The directory's commands carry that counter, and the
+    newer counter wins.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -615,8 +616,8 @@ class Transaction(_message.Message):
     head: _builtins.bytes
     """of the repository that is created here: a branch; empty: follows the branches"""
     verified_checksum: _builtins.bytes
-    """The repository's rolling checksum at `verified_revision`, as the proposer's node has it. A replica
-    that has another one there says so; the result is the same.
+    """The repository's rolling checksum at `verified_revision`, as the proposer's node has it. A replica with a
+    different checksum reports that; the result is the same.
     """
     @_builtins.property
     def ref_updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefUpdate]: ...
@@ -779,9 +780,9 @@ Global___ReplacePacks: _TypeAlias = ReplacePacks  # noqa: Y015
 
 @_typing.final
 class Prune(_message.Message):
-    """The objects that nothing needs go: the packs added hold what is kept of the packs removed. Only
-    packs that arrived before `unreachable_before_ms` may be removed, and what refs pointed to since
-    then is kept. Ends the prune epoch: objects verified before have to be verified again.
+    """Removes unneeded objects: the packs added hold what is kept of the packs removed. Only packs that arrived
+    before `unreachable_before_ms` may be removed, and what refs pointed to since then is kept. Ends the prune
+    epoch: objects verified before have to be verified again.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -885,7 +886,7 @@ Global___ReleasePath: _TypeAlias = ReleasePath  # noqa: Y015
 
 @_typing.final
 class RenamePath(_message.Message):
-    """One path for another, at once. Refused when the new one names a repository already."""
+    """Changes a repository's path atomically. Refused if the new path already names a repository."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -896,10 +897,10 @@ class RenamePath(_message.Message):
     path: _builtins.str
     new_path: _builtins.str
     repository_id: _builtins.str
-    """that `path` has to name"""
+    """`path` must name this repository"""
     tombstone: _builtins.int
-    """The revision counter that its tombstone would have had when it was seen living: refused when it got the path
-    by a newer one. 0: not compared.
+    """The revision counter that the repository's tombstone would have had when the proposer saw it alive.
+    Refused if a newer tombstone gave it the path. 0: not compared.
     """
     def __init__(
         self,
@@ -1020,7 +1021,7 @@ Global___UseJoinToken: _TypeAlias = UseJoinToken  # noqa: Y015
 
 @_typing.final
 class RevokeJoinToken(_message.Message):
-    """A token that nobody used lets nobody in any more."""
+    """Revokes an unused token."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1041,8 +1042,8 @@ Global___RevokeJoinToken: _TypeAlias = RevokeJoinToken  # noqa: Y015
 
 @_typing.final
 class BeginMembershipChange(_message.Message):
-    """The intention, recorded before the first step: whoever leads a group carries it out there. Refused
-    while another one runs. Its id is the command's request id.
+    """Records a change before its first step; each group's leader carries it out in that group. Refused while
+    another change runs. Its id is the command's request id.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -1058,17 +1059,17 @@ class BeginMembershipChange(_message.Message):
     kind: Global___MembershipKind.ValueType
     node: _builtins.str
     replica_id: _builtins.str
-    """the one that comes (add, replace, promote) or goes (remove)"""
+    """the replica that comes (add, replace, promote) or goes (remove)"""
     peer_address: _builtins.str
-    """of the one that comes"""
+    """the newcomer's address"""
     keep_learner: _builtins.bool
     """add: it does not get the vote by itself"""
     forced: _builtins.bool
     """steps are not held back for the quorum"""
     former_replica_id: _builtins.str
-    """replace: the one that goes"""
+    """replace: the replica that goes"""
     level: _builtins.int
-    """of the one that comes, as it told; 0: it told none"""
+    """the level that the newcomer reported; 0: none"""
     def __init__(
         self,
         *,
@@ -1409,7 +1410,7 @@ class LevelResult(_message.Message):
 
     LEVEL_FIELD_NUMBER: _builtins.int
     level: _builtins.int
-    """that the cluster has now"""
+    """the cluster's current level"""
     def __init__(
         self,
         *,
@@ -1453,8 +1454,8 @@ class Configuration(_message.Message):
     CHANGE_ID_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     change_id: _builtins.bytes
-    """Why it came, for the history; says nothing about who is counted.
-    of the change of the members that it is a step of; empty: none
+    """The reason for this configuration, for the history. It does not affect which replicas count.
+    the membership change that this step belongs to; empty: none
     """
     actor: _builtins.str
     """who asked, or node:<name> of the leader that acted by itself"""

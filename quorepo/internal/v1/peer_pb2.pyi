@@ -89,8 +89,8 @@ Global___RaftFrame: _TypeAlias = RaftFrame  # noqa: Y015
 
 @_typing.final
 class BootRecord(_message.Message):
-    """One start of a disk. Made durable before the node says anything; a peer compares it with the last
-    one that it knows, so a disk that was restored or copied is told from the one that went on.
+    """One start of a disk. It is durable before the node sends anything. A peer compares it with the last start
+    that it knows, to detect a restored or copied disk.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -163,9 +163,9 @@ class RaftHello(_message.Message):
     DIRECT_TOKEN_FIELD_NUMBER: _builtins.int
     replica_id: _builtins.str
     direct_port: _builtins.int
-    """Where frames may go by a connection of their own (cluster/peer/direct.py); 0: nowhere."""
+    """The port for a direct connection for frames (cluster/peer/direct.py); 0: none."""
     direct_token: _builtins.bytes
-    """the first bytes of that connection, good for one"""
+    """the first bytes of that connection; valid once"""
     def __init__(
         self,
         *,
@@ -383,7 +383,7 @@ class AppendEntries(_message.Message):
     prev_log_index: _builtins.int
     prev_log_term: _builtins.int
     quiet: _builtins.bool
-    """It only tells the commit index: an answer is due when it does not fit the log."""
+    """The message carries only the commit index. The receiver answers if it does not match the log."""
     @_builtins.property
     def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LogEntry]: ...
     def __init__(
@@ -985,9 +985,9 @@ class IdentifyResponse(_message.Message):
     """empty: this node has not formed a cluster yet"""
     peer_address: _builtins.str
     former_cluster_id: _builtins.str
-    """Not formed, but it was once: its disk was emptied. Nobody begins a cluster anew over that."""
+    """The node was formed before its disk was emptied. No node may found a new cluster in that case."""
     founding_digest: _builtins.bytes
-    """With bootstrap_expect: SHA-256 of who is expected, the same on all who begin a cluster together."""
+    """With bootstrap_expect: the SHA-256 of the expected nodes, equal on all founders of a cluster."""
     boot_nonce: _builtins.bytes
     """of the start that answers"""
     removed_caller: _builtins.bool
@@ -1000,7 +1000,7 @@ class IdentifyResponse(_message.Message):
 
     @_builtins.property
     def members(self) -> _containers.RepeatedCompositeFieldContainer[_log_pb2.Replica]:
-        """The replicas of the directory at present, when formed: whom else to ask."""
+        """The directory's current replicas, when formed. The caller can ask them too."""
 
     def __init__(
         self,

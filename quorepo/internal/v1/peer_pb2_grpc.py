@@ -132,7 +132,7 @@ class PeerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Identify(self, request, context):
-        """Who are you, and what cluster do you belong to. Used to form a cluster exactly once.
+        """Returns the receiver's identity and cluster. Used to form a cluster exactly once.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -146,8 +146,8 @@ class PeerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Join(self, request, context):
-        """A node with a join token asks for its certificate. The one call that the certificate inside a
-        token may make, and that no node makes.
+        """A node with a join token asks for its certificate. A token's certificate may make only this call, and no
+        node makes it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -161,14 +161,14 @@ class PeerServicer:
         raise NotImplementedError('Method not implemented!')
 
     def TransferLeader(self, request, context):
-        """Asks the leader of a group to hand over; another node than the leader says so.
+        """Asks a group's leader to hand over. A node that does not lead says so.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Verify(self, request, context):
-        """Starts, or tells of, this node's pass over its packs.
+        """Starts or reports this node's pass over its packs.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

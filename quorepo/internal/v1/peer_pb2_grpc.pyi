@@ -45,19 +45,19 @@ class PeerStub:
     ReadSnapshot: _grpc.UnaryStreamMultiCallable[_peer_pb2.ReadSnapshotRequest, _peer_pb2.ReadSnapshotResponse]
     """Reads the database of a copy that OpenSnapshot named."""
     Identify: _grpc.UnaryUnaryMultiCallable[_peer_pb2.IdentifyRequest, _peer_pb2.IdentifyResponse]
-    """Who are you, and what cluster do you belong to. Used to form a cluster exactly once."""
+    """Returns the receiver's identity and cluster. Used to form a cluster exactly once."""
     Rejoin: _grpc.UnaryUnaryMultiCallable[_peer_pb2.RejoinRequest, _peer_pb2.RejoinResponse]
     """A node whose disk is empty asks to come back under a new replica id."""
     Join: _grpc.UnaryUnaryMultiCallable[_peer_pb2.JoinRequest, _peer_pb2.JoinResponse]
-    """A node with a join token asks for its certificate. The one call that the certificate inside a
-    token may make, and that no node makes.
+    """A node with a join token asks for its certificate. A token's certificate may make only this call, and no
+    node makes it.
     """
     GetStatus: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]
     """The receiver's own view of its groups; a node asks all others to show one picture."""
     TransferLeader: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreTransferRequest, _core_pb2.CoreTransferResponse]
-    """Asks the leader of a group to hand over; another node than the leader says so."""
+    """Asks a group's leader to hand over. A node that does not lead says so."""
     Verify: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreVerifyRequest, _core_pb2.CoreNodeVerification]
-    """Starts, or tells of, this node's pass over its packs."""
+    """Starts or reports this node's pass over its packs."""
 
 @_typing.type_check_only
 class PeerAsyncStub(PeerStub):
@@ -75,19 +75,19 @@ class PeerAsyncStub(PeerStub):
     ReadSnapshot: _aio.UnaryStreamMultiCallable[_peer_pb2.ReadSnapshotRequest, _peer_pb2.ReadSnapshotResponse]  # type: ignore[assignment]
     """Reads the database of a copy that OpenSnapshot named."""
     Identify: _aio.UnaryUnaryMultiCallable[_peer_pb2.IdentifyRequest, _peer_pb2.IdentifyResponse]  # type: ignore[assignment]
-    """Who are you, and what cluster do you belong to. Used to form a cluster exactly once."""
+    """Returns the receiver's identity and cluster. Used to form a cluster exactly once."""
     Rejoin: _aio.UnaryUnaryMultiCallable[_peer_pb2.RejoinRequest, _peer_pb2.RejoinResponse]  # type: ignore[assignment]
     """A node whose disk is empty asks to come back under a new replica id."""
     Join: _aio.UnaryUnaryMultiCallable[_peer_pb2.JoinRequest, _peer_pb2.JoinResponse]  # type: ignore[assignment]
-    """A node with a join token asks for its certificate. The one call that the certificate inside a
-    token may make, and that no node makes.
+    """A node with a join token asks for its certificate. A token's certificate may make only this call, and no
+    node makes it.
     """
     GetStatus: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]  # type: ignore[assignment]
     """The receiver's own view of its groups; a node asks all others to show one picture."""
     TransferLeader: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreTransferRequest, _core_pb2.CoreTransferResponse]  # type: ignore[assignment]
-    """Asks the leader of a group to hand over; another node than the leader says so."""
+    """Asks a group's leader to hand over. A node that does not lead says so."""
     Verify: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreVerifyRequest, _core_pb2.CoreNodeVerification]  # type: ignore[assignment]
-    """Starts, or tells of, this node's pass over its packs."""
+    """Starts or reports this node's pass over its packs."""
 
 class PeerServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -138,7 +138,7 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_pb2.IdentifyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.IdentifyResponse, _abc.Awaitable[_peer_pb2.IdentifyResponse]]:
-        """Who are you, and what cluster do you belong to. Used to form a cluster exactly once."""
+        """Returns the receiver's identity and cluster. Used to form a cluster exactly once."""
 
     @_abc_1.abstractmethod
     def Rejoin(
@@ -154,8 +154,8 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         request: _peer_pb2.JoinRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.JoinResponse, _abc.Awaitable[_peer_pb2.JoinResponse]]:
-        """A node with a join token asks for its certificate. The one call that the certificate inside a
-        token may make, and that no node makes.
+        """A node with a join token asks for its certificate. A token's certificate may make only this call, and no
+        node makes it.
         """
 
     @_abc_1.abstractmethod
@@ -172,7 +172,7 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         request: _core_pb2.CoreTransferRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.CoreTransferResponse, _abc.Awaitable[_core_pb2.CoreTransferResponse]]:
-        """Asks the leader of a group to hand over; another node than the leader says so."""
+        """Asks a group's leader to hand over. A node that does not lead says so."""
 
     @_abc_1.abstractmethod
     def Verify(
@@ -180,6 +180,6 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         request: _core_pb2.CoreVerifyRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.CoreNodeVerification, _abc.Awaitable[_core_pb2.CoreNodeVerification]]:
-        """Starts, or tells of, this node's pass over its packs."""
+        """Starts or reports this node's pass over its packs."""
 
 def add_PeerServicer_to_server(servicer: PeerServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
