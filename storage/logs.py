@@ -213,8 +213,7 @@ def configure_logging(
 
 
 def level_of_workers() -> LogLevel:
-    """From which level on the processes speak that this one starts for a job: as it does itself,
-    but for what is everyday."""
+    """The log level of processes started for a job: this process's level, without routine lines."""
     threshold = logging.getLogger(_OURS).getEffectiveLevel()
     if threshold <= logging.DEBUG:
         return "debug"

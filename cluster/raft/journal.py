@@ -478,7 +478,7 @@ class SegmentWriter:
             segment_bytes_max: when its user begins another segment.
             on_sync: gets the seconds of each fdatasync, measured with `clock_s`.
         """
-        # Of zeros behind a batch that makes the file longer.
+        # The number of zeros written after a batch that makes the file longer.
         self._ahead_bytes = min(_AHEAD_BYTES_MAX, segment_bytes_max // 4)
         self._on_sync = on_sync
         self._clock_s = clock_s

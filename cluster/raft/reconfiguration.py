@@ -121,7 +121,7 @@ class Membership:
             self._set_followers()
 
     def contacts(self) -> list[log_pb2.Replica]:
-        """The replicas that this one has to be connected to."""
+        """The replicas that this replica must be connected to."""
         return [*self._replicas.values(), *(leaving.replica for leaving in self._leaving.values())]
 
     def append_configuration(self, index: int, payload: bytes) -> None:

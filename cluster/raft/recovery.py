@@ -218,7 +218,7 @@ def _replay(
         if isinstance(item, Broken):
             if not is_last or not is_torn(data, segment.header, item):
                 raise damaged(segment.path, item.offset, item.what)
-            # Of a batch that is cut right behind its BATCH record nothing is worth keeping.
+            # A batch that is cut right after its BATCH record has nothing worth keeping.
             if batch is not None and item.offset == batch.end and batch.offset == item.batch_offset:
                 return _Tail(data, segment.header, batch.offset, last_batch - 1, None)
             cut = item.batch_offset if item.batch_end is not None else None

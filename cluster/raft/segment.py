@@ -344,7 +344,7 @@ def _runs_past_end(data: bytes, offset: int) -> bool:
 def _has_hole(data: bytes, broken: Broken) -> bool:
     """Whether a sector's share of the batch, at or behind the broken record, is all zeros."""
     sector = broken.offset - broken.offset % _SECTOR_BYTES
-    # Of a batch whose length is unknown, the BATCH record tells by itself.
+    # If a batch's length is unknown, its BATCH record alone decides.
     end = broken.batch_end or broken.offset + BATCH_BYTES
     while sector < min(end, len(data)):
         share = data[max(sector, broken.batch_offset) : sector + _SECTOR_BYTES]

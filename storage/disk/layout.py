@@ -59,7 +59,7 @@ DERIVED_PREFIX = "quorepo-"  # of files in objects/info
 # Derived files. A number in the name is that of the format: other formats are never read.
 ROOTS_KIND, COMMITS_KIND, CHANGES_KIND = DERIVED_KINDS = ("roots", "commits", "changes3")
 DIGEST_BYTES = 32  # packs are named by SHA-256, whatever the object format
-# Of a new repository.
+# The folders of a new repository.
 _FOLDERS = ("", "refs", "refs/heads", "refs/tags", "objects", "objects/pack", "objects/info")
 _SYNCED_IN_NEW = ("HEAD", "config", "refs/heads", "refs", "objects/pack", "objects", ".")
 
@@ -406,7 +406,7 @@ def _likely_folders(layout: GroupLayout, holders: Iterable[str]) -> Iterator[Pat
 
 
 def _all_folders(layout: GroupLayout) -> Iterator[Path]:
-    """The same for any pack: it takes some 20 us for each repository."""
+    """The folders that may hold any pack. Takes some 20 us for each repository."""
     yield layout.retired_pack_folder
     for parent in (layout.repositories, layout.retired):
         for repository in parent.glob("*.git"):

@@ -34,7 +34,7 @@ def fsync_together(descriptors: Sequence[int]) -> None:
 
 
 def _fsync_many(descriptors: Sequence[int]) -> None:
-    """The same for files of which there are many, one after the other: a sixth of the CPU.
+    """Syncs files that come in large numbers, one after the other, at a sixth of the CPU.
 
     All are being written before the first is waited for, so the file system's journal is written
     once or twice and not for each. Where the kernel has no such call that is left out.

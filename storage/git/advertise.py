@@ -83,8 +83,8 @@ def advertise_receive_pack(view: RefsView, version: int = 0) -> bytes:
 
 
 def advertise_unborn(version: int = 0, client: PushClient = "any") -> bytes:
-    """The same of a repository that the push will create: by git in the object format that it has,
-    by others with SHA-1."""
+    """Advertises a repository that the push will create. git creates it in its own object format,
+    and other clients with SHA-1."""
     view = RefsView(head=None, detached_head=None, refs=(), object_format=ObjectFormat.SHA1)
     if client == "any":
         return advertise_receive_pack(view, version)

@@ -96,8 +96,8 @@ def progress_frames(request: FetchRequest, text: str) -> bytes:
 
 
 def warning_frames(request: FetchRequest, text: str) -> bytes:
-    """The same for what has to be read: `no-progress` is sent by every git without a terminal, and
-    is no wish to know less. git prints it all the same.
+    """Frames for a message that the user must read. Every git without a terminal sends
+    `no-progress`, so that option does not suppress them, and git still prints them.
     """
     if not (request.side_band and text):
         return b""

@@ -42,7 +42,8 @@ _Chain = list[tuple[bytes, PackFile, int]]
 _COPY_BYTES = 1 << 20
 # Smaller packs are copied: opening another file costs more.
 _REFERENCE_BYTES_MIN = 1 << 18
-# Of what has to be compressed anew. Level 6 costs three times the time for 5 % fewer bytes.
+# The level for data that must be compressed anew. Level 6 costs three times the time for 5 % fewer
+# bytes.
 _COMPRESSION_LEVEL = 3
 _DELTA_COMPRESSION_LEVEL = 6
 # New deltas: entries of fewer compressed bytes are copied whole, larger objects too; and so much
@@ -101,7 +102,8 @@ class _PackWriter:
         self._whole_moved = 0
         self._tree_entries = tree_entry_pattern(objects.object_format.hash_bytes)
         self._delta_budget = _DELTA_BUDGET_BYTES
-        # Of new deltas and of those on top of them, by position; a thin base counts as 0.
+        # The depths of new deltas and of the deltas on top of them, by position; a thin base counts
+        # as 0.
         self._depths: dict[int, int] = {}
 
     def write(self, by_reference: bool, progress: Callable[[int, int], None]) -> PackResult:
@@ -385,7 +387,7 @@ class _PackWriter:
         whole_bytes: int | None,
         base: tuple[bytes, int],
     ) -> bool:
-        """The same as a delta of `base`, (object id, position or -1)."""
+        """Writes the object as a delta of `base`, (object id, position or -1)."""
         if self._delta_budget <= 0:
             return False
         base_oid, base_position = base

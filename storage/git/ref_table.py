@@ -24,7 +24,7 @@ __all__ = ["Block", "Form", "RefMap", "RefRow", "RefTable"]
 
 # (full name, object id, peeled object id or None when it is no tag object).
 RefRow = tuple[bytes, bytes, bytes | None]
-# Of a line: (number of its block, where it begins there). The end is (number of blocks, 0).
+# A line's place: (number of its block, where it begins there). The end is (number of blocks, 0).
 _Place = tuple[int, int]
 
 _BLOCK_ROWS = 256

@@ -29,8 +29,8 @@ _commits: WeakKeyDictionary[PackSet, CommitCache] = WeakKeyDictionary()
 
 
 def open_graph(objects: PackSet, sizes: Sequence[int] | None = None) -> bool:
-    """Reads what `small_pack` looks into: all of it, in a thread; or, given the packs' `sizes` in
-    bytes, what the few small ones that came last need. False: that takes long."""
+    """Loads what `small_pack` needs. In a thread it loads everything; given the packs' `sizes` in
+    bytes, it loads only what the few newest small packs need. False: that would take long."""
     if objects in _commits:
         return True
     if sizes is None:

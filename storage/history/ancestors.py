@@ -16,8 +16,9 @@ __all__ = ["Ancestors"]
 
 
 class Ancestors:
-    """Of one commit, itself among them. Its generations order the walk, highest first: no commit is
-    looked at before all its descendants (git's "corrected commit date", git/commit_graph.py)."""
+    """The ancestors of one commit, including itself. Its generations order the walk, highest first:
+    no commit is looked at before all its descendants (git's "corrected commit date",
+    git/commit_graph.py)."""
 
     def __init__(self, tip: bytes, get: Callable[[bytes], Commit]) -> None:
         commit = get(tip)

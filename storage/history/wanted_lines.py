@@ -71,8 +71,8 @@ class WantedLines:
 
 
 def add_lines(known: list[WantedLines], new: WantedLines) -> None:
-    """Puts lines of the same version together. Two lines of a file may have come from one, on
-    different ways: that one is wanted twice, and stands in two of `known`."""
+    """Merges lines of the same version. Two lines of a file may descend from one line by different
+    paths; that line is wanted twice, and appears in two items of `known`."""
     for place, other in enumerate(known):
         if len(other.lines) < len(new.lines):
             known[place], new, other = new, other, new

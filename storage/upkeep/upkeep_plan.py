@@ -76,8 +76,8 @@ def of_one_age(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> li
 
 
 def deadest(packs: Sequence[tuple[PackSize, int]], bytes_max: int) -> list[PackSize]:
-    """Of packs, each with the bytes that are dead in it, those to rewrite: the ones with the
-    largest dead part first, as long as they have at most `bytes_max` together.
+    """Chooses the packs to rewrite, given each pack's dead bytes. Packs with the largest dead part
+    come first, up to `bytes_max` in total.
     """
     chosen: list[PackSize] = []
     total = 0

@@ -68,8 +68,8 @@ _GRAPH_COMMITS_MAX: Final = 250_000
 
 @dataclass(frozen=True, slots=True)
 class IngestResult:
-    """A pack that lies verified and durable in quarantine: what a PackAddition needs. Of a small
-    one that travels in its log entry there are no files, only the bytes here."""
+    """A pack that lies verified and durable in quarantine: what a PackAddition needs. A small pack
+    that travels in its log entry has no files, only the bytes here."""
 
     digest: bytes  # SHA-256 of the pack file, its name
     index_digest: bytes  # SHA-256 of the .idx file
