@@ -70,6 +70,8 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
     if source is None or source.deleted_ms is not None:
         # Not "deleted": that would speak of the fork's own id.
         return repositories.not_found(command.source_id)
+    if command.HasField("judged_counter") and command.judged_counter != source.counter:
+        return Applied(rejection(log_pb2.REJECTION_REASON_REVERIFY, "the source has changed"))
     made = dataclasses.replace(
         repositories.new_repository(context, fork_id, source.object_format, b""),
         head=source.head,

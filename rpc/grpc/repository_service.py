@@ -21,7 +21,7 @@ from quorepo.rpc.access.rights import Action, Place
 from quorepo.rpc.access.visible_refs import shown_to
 from quorepo.rpc.access.visible_repositories import may_read, may_undelete, readable_views
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, check_result
-from quorepo.rpc.core.rejections import NotDeleted
+from quorepo.rpc.core.rejections import NotDeleted, Reverify
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import (
     PageKey,
@@ -235,18 +235,24 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             new_path = normalize_path(request.new_path)
             view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
             minting = await self._minting(request, new_path)
-            check_id = await repository_rules.check_fork(self._edge, origin, view, new_path)
+            last_check = await repository_rules.check_fork(self._edge, origin, view, new_path)
 
             def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
-                check_id(repository_id)
                 command = (origin.step(f"fork {attempt}") if attempt else origin).command()
                 command.fork_repository.repository_id = repository_id
                 command.fork_repository.source_id = view.repository_id
+                last_check(command.fork_repository)
                 return command
 
-            result = await self._edge.repositories.reservations.make(
-                new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
-            )
+            try:
+                result = await self._edge.repositories.reservations.make(
+                    new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
+                )
+            except Reverify:
+                raise Unavailable(
+                    f"{view.path!r} changed after it was checked; no fork was made",
+                    next_step="try again",
+                ) from None
             made = result.repository
             await check_answer(self._edge, origin, made.repository_id)
             place = Place(new_path, made.repository_id)

@@ -78,23 +78,24 @@ async def check_rename(
 
 async def check_fork(
     edge: EdgeContext, origin: Origin, view: RepositoryView, new_path: str
-) -> Callable[[str], None]:
-    """Raises as `check_rename`. Returns a last check, for the id that the fork's command names.
+) -> Callable[[log_pb2.ForkRepository], None]:
+    """Raises as `check_rename`. Returns a last check of the fork's command, which also pins the
+    revision of the source that was judged.
 
     If the path is taken, the request may be a repeat, which apply must answer. So the refusal
     waits, and spares that one id: apply makes no fork with an id that exists.
     """
     try:
-        await _check_arrival(edge, origin, view, new_path, is_fork=True)
-        return lambda _repository_id: None
+        counter = await _check_arrival(edge, origin, view, new_path, is_fork=True)
+        return lambda command: command.MergeFrom(log_pb2.ForkRepository(judged_counter=counter))
     except RefsRefused as error:
         refusal = error
     taken = await edge.reads.find(new_path, consistency="local")
     if taken is None:
         raise refusal
 
-    def check(repository_id: str) -> None:
-        if repository_id != taken.repository_id:
+    def check(command: log_pb2.ForkRepository) -> None:
+        if command.repository_id != taken.repository_id:
             raise refusal
 
     return check
@@ -102,9 +103,9 @@ async def check_fork(
 
 async def _check_arrival(
     edge: EdgeContext, origin: Origin, view: RepositoryView, new_path: str, *, is_fork: bool
-) -> None:
+) -> int | None:
     """Judges all refs as if they were pushed, by the rules that are new to them and by
-    callbacks."""
+    callbacks. Returns the revision counter that was judged; None if there is nothing to judge."""
     visit, source = _visit(), Place(view.path, view.repository_id)
 
     def new_rules() -> list[RefRule]:
@@ -115,7 +116,7 @@ async def _check_arrival(
     for _round in range(_ROUNDS_MAX):
         callbacks = callbacks_at_arrival(edge, source, new_path, is_fork)
         if not (rules or callbacks):
-            return
+            return None
         await _examine(edge, rules, shown_to(edge, visit.identity, view), is_fork)
         await ask_about_arrival(edge, callbacks, origin, view, new_path)
         examined = rules, callbacks, view.row.counter
@@ -127,7 +128,7 @@ async def _check_arrival(
         rules = new_rules()
         callbacks = callbacks_at_arrival(edge, source, new_path, is_fork)
         if (rules, callbacks, view.row.counter) == examined:
-            return
+            return view.row.counter
     raise Unavailable(
         f"{source.path!r} changes faster than the rules of {new_path!r} are checked",
         next_step="try again when it is quieter, or make it read-only first",

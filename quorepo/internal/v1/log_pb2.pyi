@@ -559,20 +559,26 @@ class ForkRepository(_message.Message):
 
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     SOURCE_ID_FIELD_NUMBER: _builtins.int
+    JUDGED_COUNTER_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     """of the fork"""
     source_id: _builtins.str
+    judged_counter: _builtins.int
+    """Level 5: rules or callbacks judged the source at this revision counter. At another counter: REVERIFY."""
     def __init__(
         self,
         *,
         repository_id: _builtins.str = ...,
         source_id: _builtins.str = ...,
+        judged_counter: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "judged_counter", b"judged_counter"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter", "judged_counter", b"judged_counter", "repository_id", b"repository_id", "source_id", b"source_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__judged_counter: _TypeAlias = _typing.Literal["judged_counter"]  # noqa: Y015
+    _WhichOneofArgType__judged_counter: _TypeAlias = _typing.Literal["_judged_counter", b"_judged_counter"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__judged_counter) -> _WhichOneofReturnType__judged_counter | None: ...
 
 Global___ForkRepository: _TypeAlias = ForkRepository  # noqa: Y015
 

@@ -1,5 +1,6 @@
 """Rules and the gate, as git sees them."""
 
+import asyncio
 import os
 
 import pytest
@@ -7,6 +8,8 @@ from support.access import mint
 from support.git import refs_of
 from support.issuers import Platform
 from support.ssh import make_key, needs_openssh, with_key
+
+from quorepo import errors
 
 
 @pytest.mark.parametrize("door", ["http", pytest.param("ssh", marks=needs_openssh)])
@@ -186,3 +189,20 @@ def test_a_push_that_a_prune_overtakes_is_judged_again(api, admin, app, work, pu
     after_job("ingest", prune)
     assert list(push("+main", "main:new")) == ["main"]
     assert admin.refs.get(app, "refs/heads/new").oid == work.head()
+
+
+def test_a_fork_copies_only_what_was_judged(api, admin, team, app, work, push, monkeypatch):
+    admin.rules.set(f"{team}small/", "*", max_file_bytes=1000)
+    work.commit("large", {"large": bytes(2000)})
+    propose, pushes = api.under_test.core.propose, []
+
+    async def overtaken(group, command, timeout_s):
+        if command.HasField("fork_repository"):
+            pushes.append(await asyncio.to_thread(push, "main"))
+        return await propose(group, command, timeout_s)
+
+    monkeypatch.setattr(api.under_test.core, "propose", overtaken)
+    with pytest.raises(errors.PermissionDenied, match="by rule"):
+        admin.repositories.fork(app, f"{team}small/fork")
+    assert pushes == [{}]
+    assert not admin.repositories.exists(f"{team}small/fork")
