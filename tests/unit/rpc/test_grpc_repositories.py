@@ -202,3 +202,17 @@ def test_a_taken_address_is_a_configuration_error(
 
     with pytest.raises(ConfigError, match="cannot be bound"):
         api.under_test.do(start())
+
+
+def test_a_deletion_is_reported_although_the_majority_is_lost_right_after(api, path, monkeypatch):
+    made, core = create(api, path), api.under_test.core
+    propose = core.propose
+
+    async def last(*arguments):
+        result = await propose(*arguments)
+        monkeypatch.setattr(core, "has_leader", False)
+        return result
+
+    monkeypatch.setattr(core, "propose", last)
+    request = repository_pb2.DeleteRepositoryRequest(path=path)
+    assert api.call(api.repositories.DeleteRepository, request).repository_id == made.repository_id
