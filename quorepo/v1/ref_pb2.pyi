@@ -7,6 +7,7 @@ from collections import abc as _abc
 from google.protobuf import any_pb2 as _any_pb2
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from quorepo.v1 import common_pb2 as _common_pb2
@@ -860,3 +861,216 @@ class SetHeadResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SetHeadResponse: _TypeAlias = SetHeadResponse  # noqa: Y015
+
+@_typing.final
+class ListRefLogRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    CONSISTENCY_FIELD_NUMBER: _builtins.int
+    repository: _builtins.str
+    name: _builtins.bytes
+    """a full name, a branch, or `HEAD` for its detached values; empty: all refs"""
+    page_size: _builtins.int
+    """default 100, at most 1000"""
+    page_token: _builtins.str
+    @_builtins.property
+    def consistency(self) -> _common_pb2.Consistency: ...
+    def __init__(
+        self,
+        *,
+        repository: _builtins.str = ...,
+        name: _builtins.bytes = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        consistency: _common_pb2.Consistency | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "name", b"name", "page_size", b"page_size", "page_token", b"page_token", "repository", b"repository"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRefLogRequest: _TypeAlias = ListRefLogRequest  # noqa: Y015
+
+@_typing.final
+class RefLogEntry(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    OLD_OID_FIELD_NUMBER: _builtins.int
+    NEW_OID_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    ACTOR_FIELD_NUMBER: _builtins.int
+    name: _builtins.bytes
+    old_oid: _builtins.str
+    """empty: created"""
+    new_oid: _builtins.str
+    """empty: deleted"""
+    actor: _builtins.str
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision:
+        """the revision that this change made"""
+
+    @_builtins.property
+    def time(self) -> _timestamp_pb2.Timestamp: ...
+    def __init__(
+        self,
+        *,
+        name: _builtins.bytes = ...,
+        old_oid: _builtins.str = ...,
+        new_oid: _builtins.str = ...,
+        revision: _common_pb2.Revision | None = ...,
+        time: _timestamp_pb2.Timestamp | None = ...,
+        actor: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "name", b"name", "new_oid", b"new_oid", "old_oid", b"old_oid", "revision", b"revision", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RefLogEntry: _TypeAlias = RefLogEntry  # noqa: Y015
+
+@_typing.final
+class ListRefLogResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """empty at the end; earlier pages may be short or empty"""
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___RefLogEntry]: ...
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision: ...
+    def __init__(
+        self,
+        *,
+        entries: _abc.Iterable[Global___RefLogEntry] | None = ...,
+        next_page_token: _builtins.str = ...,
+        revision: _common_pb2.Revision | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "next_page_token", b"next_page_token", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListRefLogResponse: _TypeAlias = ListRefLogResponse  # noqa: Y015
+
+@_typing.final
+class RestoreRefsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    REPOSITORY_FIELD_NUMBER: _builtins.int
+    NAMES_FIELD_NUMBER: _builtins.int
+    TIME_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    EXPECTED_PLAN_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """a UUID, the same when the request is repeated; empty: made by the server"""
+    repository: _builtins.str
+    dry_run: _builtins.bool
+    """only plans; does not check rules, callbacks or name conflicts"""
+    expected_plan: _builtins.str
+    """`plan` of a dry run; the call fails if it would do anything else"""
+    @_builtins.property
+    def names(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """full names or branches; none: all refs that the caller sees"""
+
+    @_builtins.property
+    def time(self) -> _timestamp_pb2.Timestamp:
+        """includes the changes of that millisecond"""
+
+    @_builtins.property
+    def before(self) -> _common_pb2.Revision:
+        """just before the change that made this revision"""
+
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        repository: _builtins.str = ...,
+        names: _abc.Iterable[_builtins.bytes] | None = ...,
+        time: _timestamp_pb2.Timestamp | None = ...,
+        before: _common_pb2.Revision | None = ...,
+        dry_run: _builtins.bool = ...,
+        expected_plan: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "moment", b"moment", "time", b"time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["before", b"before", "dry_run", b"dry_run", "expected_plan", b"expected_plan", "moment", b"moment", "names", b"names", "repository", b"repository", "request_id", b"request_id", "time", b"time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_moment: _TypeAlias = _typing.Literal["time", "before"]  # noqa: Y015
+    _WhichOneofArgType_moment: _TypeAlias = _typing.Literal["moment", b"moment"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_moment) -> _WhichOneofReturnType_moment | None: ...
+
+Global___RestoreRefsRequest: _TypeAlias = RestoreRefsRequest  # noqa: Y015
+
+@_typing.final
+class RestoreRefsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Change(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        NAME_FIELD_NUMBER: _builtins.int
+        OLD_OID_FIELD_NUMBER: _builtins.int
+        NEW_OID_FIELD_NUMBER: _builtins.int
+        name: _builtins.bytes
+        old_oid: _builtins.str
+        """empty: the restore creates the ref"""
+        new_oid: _builtins.str
+        """empty: the restore deletes the ref"""
+        def __init__(
+            self,
+            *,
+            name: _builtins.bytes = ...,
+            old_oid: _builtins.str = ...,
+            new_oid: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "new_oid", b"new_oid", "old_oid", b"old_oid"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REVISION_FIELD_NUMBER: _builtins.int
+    CHANGES_FIELD_NUMBER: _builtins.int
+    CHANGE_COUNT_FIELD_NUMBER: _builtins.int
+    PLAN_FIELD_NUMBER: _builtins.int
+    change_count: _builtins.int
+    plan: _builtins.str
+    """a digest of all changes"""
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision:
+        """after the call; if it changed refs, a restore `before` this undoes it"""
+
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___RestoreRefsResponse.Change]:
+        """by name, as many as fit into 3 MiB"""
+
+    def __init__(
+        self,
+        *,
+        revision: _common_pb2.Revision | None = ...,
+        changes: _abc.Iterable[Global___RestoreRefsResponse.Change] | None = ...,
+        change_count: _builtins.int = ...,
+        plan: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_count", b"change_count", "changes", b"changes", "plan", b"plan", "revision", b"revision"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RestoreRefsResponse: _TypeAlias = RestoreRefsResponse  # noqa: Y015

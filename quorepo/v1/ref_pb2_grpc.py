@@ -89,6 +89,16 @@ class RefServiceStub:
                 request_serializer=quorepo_dot_v1_dot_ref__pb2.SetHeadRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_ref__pb2.SetHeadResponse.FromString,
                 _registered_method=True)
+        self.ListRefLog = channel.unary_unary(
+                '/quorepo.v1.RefService/ListRefLog',
+                request_serializer=quorepo_dot_v1_dot_ref__pb2.ListRefLogRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_ref__pb2.ListRefLogResponse.FromString,
+                _registered_method=True)
+        self.RestoreRefs = channel.unary_unary(
+                '/quorepo.v1.RefService/RestoreRefs',
+                request_serializer=quorepo_dot_v1_dot_ref__pb2.RestoreRefsRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_ref__pb2.RestoreRefsResponse.FromString,
+                _registered_method=True)
 
 
 class RefServiceServicer:
@@ -173,6 +183,21 @@ class RefServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListRefLog(self, request, context):
+        """Lists the changes of refs, the newest first. Needs the right to write.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RestoreRefs(self, request, context):
+        """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
+        It deletes the refs that did not exist then. HEAD stays as it is.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_RefServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -230,6 +255,16 @@ def add_RefServiceServicer_to_server(servicer, server):
                     servicer.SetHead,
                     request_deserializer=quorepo_dot_v1_dot_ref__pb2.SetHeadRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_ref__pb2.SetHeadResponse.SerializeToString,
+            ),
+            'ListRefLog': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListRefLog,
+                    request_deserializer=quorepo_dot_v1_dot_ref__pb2.ListRefLogRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_ref__pb2.ListRefLogResponse.SerializeToString,
+            ),
+            'RestoreRefs': grpc.unary_unary_rpc_method_handler(
+                    servicer.RestoreRefs,
+                    request_deserializer=quorepo_dot_v1_dot_ref__pb2.RestoreRefsRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_ref__pb2.RestoreRefsResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -529,6 +564,60 @@ class RefService:
             '/quorepo.v1.RefService/SetHead',
             quorepo_dot_v1_dot_ref__pb2.SetHeadRequest.SerializeToString,
             quorepo_dot_v1_dot_ref__pb2.SetHeadResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListRefLog(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.RefService/ListRefLog',
+            quorepo_dot_v1_dot_ref__pb2.ListRefLogRequest.SerializeToString,
+            quorepo_dot_v1_dot_ref__pb2.ListRefLogResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RestoreRefs(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.RefService/RestoreRefs',
+            quorepo_dot_v1_dot_ref__pb2.RestoreRefsRequest.SerializeToString,
+            quorepo_dot_v1_dot_ref__pb2.RestoreRefsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -56,6 +56,12 @@ class RefServiceStub:
     """Makes HEAD point to a branch, which need not exist yet."""
     SetHead: _grpc.UnaryUnaryMultiCallable[_ref_pb2.SetHeadRequest, _ref_pb2.SetHeadResponse]
     """Makes HEAD point to a branch, or detaches it: to a commit and no branch."""
+    ListRefLog: _grpc.UnaryUnaryMultiCallable[_ref_pb2.ListRefLogRequest, _ref_pb2.ListRefLogResponse]
+    """Lists the changes of refs, the newest first. Needs the right to write."""
+    RestoreRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.RestoreRefsRequest, _ref_pb2.RestoreRefsResponse]
+    """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
+    It deletes the refs that did not exist then. HEAD stays as it is.
+    """
 
 @_typing.type_check_only
 class RefServiceAsyncStub(RefServiceStub):
@@ -85,6 +91,12 @@ class RefServiceAsyncStub(RefServiceStub):
     """Makes HEAD point to a branch, which need not exist yet."""
     SetHead: _aio.UnaryUnaryMultiCallable[_ref_pb2.SetHeadRequest, _ref_pb2.SetHeadResponse]  # type: ignore[assignment]
     """Makes HEAD point to a branch, or detaches it: to a commit and no branch."""
+    ListRefLog: _aio.UnaryUnaryMultiCallable[_ref_pb2.ListRefLogRequest, _ref_pb2.ListRefLogResponse]  # type: ignore[assignment]
+    """Lists the changes of refs, the newest first. Needs the right to write."""
+    RestoreRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.RestoreRefsRequest, _ref_pb2.RestoreRefsResponse]  # type: ignore[assignment]
+    """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
+    It deletes the refs that did not exist then. HEAD stays as it is.
+    """
 
 class RefServiceServicer(metaclass=_abc_1.ABCMeta):
     @_abc_1.abstractmethod
@@ -177,5 +189,23 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.SetHeadResponse, _abc.Awaitable[_ref_pb2.SetHeadResponse]]:
         """Makes HEAD point to a branch, or detaches it: to a commit and no branch."""
+
+    @_abc_1.abstractmethod
+    def ListRefLog(
+        self,
+        request: _ref_pb2.ListRefLogRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ref_pb2.ListRefLogResponse, _abc.Awaitable[_ref_pb2.ListRefLogResponse]]:
+        """Lists the changes of refs, the newest first. Needs the right to write."""
+
+    @_abc_1.abstractmethod
+    def RestoreRefs(
+        self,
+        request: _ref_pb2.RestoreRefsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_ref_pb2.RestoreRefsResponse, _abc.Awaitable[_ref_pb2.RestoreRefsResponse]]:
+        """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
+        It deletes the refs that did not exist then. HEAD stays as it is.
+        """
 
 def add_RefServiceServicer_to_server(servicer: RefServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

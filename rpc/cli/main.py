@@ -47,7 +47,7 @@ _COMMANDS = {
     "certificate": ("quorepo.rpc.cli.certificate", "Show, renew and issue certificates."),
     "node": ("quorepo.rpc.cli.node", "List, add, remove, replace and drain nodes."),
     "repo": ("quorepo.rpc.cli.repo", "Create, list, inspect and delete repositories."),
-    "ref": ("quorepo.rpc.cli.ref", "List, look up, move and delete refs."),
+    "ref": ("quorepo.rpc.cli.ref", "List, look up, move, delete and restore refs."),
     "file": ("quorepo.rpc.cli.file", "Read and write single files without a clone."),
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),

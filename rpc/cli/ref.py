@@ -9,6 +9,7 @@ import click
 
 from quorepo.rpc.cli.completers import complete_repository
 from quorepo.rpc.cli.groups import CommandGroup
+from quorepo.rpc.cli.ref_undo import log, restore
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["command"]
@@ -18,13 +19,17 @@ _REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID
 
 @click.group("ref", cls=CommandGroup)
 def command() -> None:
-    """List, look up, move and delete refs.
+    """List, look up, move, delete and restore refs.
 
     \b
     Examples:
       quorepo ref list team/app
       quorepo ref get team/app refs/heads/main
     """
+
+
+command.add_command(log)
+command.add_command(restore)
 
 
 @command.command("list")

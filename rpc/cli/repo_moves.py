@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.completers import complete_repository
+from quorepo.rpc.cli.moments import parse_moment
 from quorepo.rpc.cli.repo_mint import Mint, emit_new_repository, mint_option
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
@@ -109,11 +110,26 @@ def deleted(settings: Settings) -> None:
 
 
 @click.command("undelete")
-@click.argument("repository", metavar="PATH|REPOSITORY_ID")
+@click.argument("repository", metavar="[PATH|REPOSITORY_ID]", required=False)
 @click.option("--to", "path", default="", help="Restore it at this path instead of its old path.")
+@click.option(
+    "--below", metavar="PATH", help="Restore all that were deleted at or below this path."
+)
+@click.option("--since", metavar="TIME", help="With --below: ISO 8601, or '10m ago'.")
+@click.option("--dry-run", is_flag=True, help="With --below: show the plan and change nothing.")
+@click.option("--yes", is_flag=True, help="With --below: do not ask.")
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
-def undelete(repository: str, path: str, request_id: uuid.UUID | None, settings: Settings) -> None:
+def undelete(
+    repository: str | None,
+    path: str,
+    below: str | None,
+    since: str | None,
+    dry_run: bool,
+    yes: bool,
+    request_id: uuid.UUID | None,
+    settings: Settings,
+) -> None:
     """Restores a deleted repository completely.
 
     A path is enough if only one deleted repository had it; `quorepo repo deleted` lists the ids.
@@ -122,10 +138,23 @@ def undelete(repository: str, path: str, request_id: uuid.UUID | None, settings:
     Examples:
       quorepo repo undelete team/app
       quorepo repo undelete team/app --to team/app-of-yesterday
+      quorepo repo undelete --below team/ --since '2h ago'
     """
     from quorepo.rpc.cli.api import api_client
     from quorepo.rpc.cli.output import emit_done
+    from quorepo.rpc.cli.repo_undelete_below import undelete_below
 
+    if below and since and not (repository or path or request_id):
+        try:
+            start = parse_moment(since)
+        except ValueError as error:
+            raise click.BadParameter(str(error), param_hint="--since") from None
+        undelete_below(below, start, settings, dry_run=dry_run, yes=yes)
+        return
+    if repository is None or below or since or dry_run:
+        raise click.UsageError(
+            "give PATH|REPOSITORY_ID [--to] [--request-id], or --below and --since [--dry-run]"
+        )
     with api_client(settings) as client:
         is_id = _REPOSITORY_ID.fullmatch(repository) is not None
         repository_id = repository if is_id else _id_of(client, repository)

@@ -146,6 +146,10 @@ def answered(change: Change, response: Any) -> None:
     if isinstance(response, operation_pb2.MergeResponse):
         if response.outcome == operation_pb2.MergeResponse.OUTCOME_UP_TO_DATE:
             change.settle("unchanged")
+    elif isinstance(response, ref_pb2.RestoreRefsResponse):
+        if not response.changes:
+            change.settle("unchanged")
+        change.forced = any(ref.old_oid for ref in response.changes)
     elif isinstance(response, operation_pb2.RebaseResponse):
         change.forced = response.commits_replayed > 0  # the commits before went
     elif isinstance(

@@ -33,6 +33,7 @@ from quorepo.rpc.grpc.read_messages import (
     fitting,
     read_timeout_s,
 )
+from quorepo.rpc.grpc.ref_log import list_ref_log
 from quorepo.rpc.grpc.ref_pages import (
     Page,
     left_by_date,
@@ -41,6 +42,7 @@ from quorepo.rpc.grpc.ref_pages import (
     refs_message,
     rows_under,
 )
+from quorepo.rpc.grpc.ref_restore import RefRestores
 from quorepo.rpc.grpc.ref_updates import RefUpdates
 from quorepo.rpc.reads.history import HistoryReads, commit_named, head_of, resolve
 from quorepo.rpc.reads.objects import parse_oid
@@ -77,6 +79,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self._history = history
         self._transactions = Transactions(edge)
         self._updates = RefUpdates(edge, self._transactions)
+        self._restores = RefRestores(edge, self._transactions)
 
     async def ListRefs(
         self, request: ref_pb2.ListRefsRequest, context: Context
@@ -346,6 +349,18 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
                     continue
                 return ref_pb2.SetHeadResponse(revision=revision_of(result.repository.revision))
             raise Unavailable("objects are pruned faster than they are checked")
+
+    async def ListRefLog(
+        self, request: ref_pb2.ListRefLogRequest, context: Context
+    ) -> ref_pb2.ListRefLogResponse:
+        """Returns a page of the changes of refs."""
+        return await list_ref_log(self._edge, request, context)
+
+    async def RestoreRefs(
+        self, request: ref_pb2.RestoreRefsRequest, context: Context
+    ) -> ref_pb2.RestoreRefsResponse:
+        """Sets refs back to an earlier moment."""
+        return await self._restores.run(request, context)
 
     async def _start(
         self, view: RepositoryView, request: ref_pb2.ListRefsRequest

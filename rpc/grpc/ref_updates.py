@@ -49,7 +49,7 @@ from quorepo.storage.names import normalize_path
 from quorepo.storage.packs.pack_set import COMMIT
 from quorepo.v1 import common_pb2, errors_pb2, ref_pb2
 
-__all__ = ["Outcome", "RefUpdates"]
+__all__ = ["Outcome", "RefUpdates", "raise_refusal"]
 
 _BRANCHES = b"refs/heads/"
 
@@ -282,7 +282,7 @@ class RefUpdates:
             timeout_s=timeout_s,
         )
         if not request.message.allow_partial:
-            _raise_refusal(changes, result.refs)
+            raise_refusal(changes, result.refs)
         response = ref_pb2.UpdateRefsResponse(
             revision=common_pb2.Revision(
                 incarnation=result.revision.incarnation, counter=result.revision.counter
@@ -357,7 +357,7 @@ def _check_objects(view: RepositoryView, changes: Iterable[RefChange]) -> None:
             )
 
 
-def _raise_refusal(changes: Sequence[RefChange], results: Sequence[log_pb2.RefResult]) -> None:
+def raise_refusal(changes: Sequence[RefChange], results: Sequence[log_pb2.RefResult]) -> None:
     """The error of a transaction of which nothing was applied."""
     mismatches = []
     for change, result in zip(changes, results, strict=True):

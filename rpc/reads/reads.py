@@ -321,6 +321,10 @@ class Reads:
         views = (view for row in rows if (view := self._view(row)) is not None)
         return await self.in_thread(lambda: list(itertools.islice(views, limit)))
 
+    async def in_group(self, group: int, function: Callable[[Connection], _T]) -> _T:
+        """What `function` reads from one group's state, in a reader thread."""
+        return await self.in_thread(lambda: self._readers[group].read(function))
+
     async def in_every_group(self, lookup: Callable[[Connection], list[_T]]) -> list[_T]:
         """The rows that a lookup finds in the states of all groups."""
         readers = self._readers.values()

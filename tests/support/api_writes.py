@@ -59,6 +59,9 @@ def good_writes(path: str, oid: str) -> dict[str, Any]:
         "UpdateRefs": updates,
         "BatchUpdateRefs": ref_pb2.BatchUpdateRefsRequest(requests=[updates]),
         "DeleteRefs": ref_pb2.DeleteRefsRequest(repository=path, names=[b"refs/tags/v1"]),
+        "RestoreRefs": ref_pb2.RestoreRefsRequest(
+            repository=path, before={"incarnation": 1, "counter": 2}
+        ),
         "SetDefaultBranch": ref_pb2.SetDefaultBranchRequest(repository=path, branch=b"other"),
         "SetHead": ref_pb2.SetHeadRequest(repository=path, oid=oid),
         "CreateRepository": rp.CreateRepositoryRequest(path="new/one", default_branch=b"main"),

@@ -173,6 +173,13 @@ def delete_refs(client: quorepo.Client, path: str, _demo: Demo) -> Any:
     return ref_pb2.DeleteRefsRequest(repository=path, names=[b"refs/heads/old"])
 
 
+def restore_refs(client: quorepo.Client, path: str, _demo: Demo) -> Any:
+    client.operations.create_branch(path, "lost", "main")
+    deletion = client.refs.delete(path, ["refs/heads/lost"])
+    _commit(client, path, "main")
+    return ref_pb2.RestoreRefsRequest(repository=path, before=dataclasses.asdict(deletion))
+
+
 def set_head(client: quorepo.Client, path: str, _demo: Demo) -> Any:
     oid = client.refs.get(path, "refs/heads/main").oid
     return ref_pb2.SetHeadRequest(repository=path, oid=oid)
@@ -323,6 +330,7 @@ CASES = {
     "RefService/UpdateRefs": Case(update_refs),
     "RefService/BatchUpdateRefs": Case(batch_update_refs, changes=3),
     "RefService/DeleteRefs": Case(delete_refs),
+    "RefService/RestoreRefs": Case(restore_refs),
     "RefService/SetHead": Case(set_head),
     "RefService/SetDefaultBranch": Case(set_default_branch),
     "TransferService/ReceivePack": Case(receive_pack),

@@ -280,6 +280,7 @@ DETAILS: dict[str, Line] = {
     "AccessService/SetGrant": {"subject": "@team"},
     "OperationService/Rebase": {"forced": True},
     "RefService/DeleteRefs": {"forced": True},
+    "RefService/RestoreRefs": {"forced": True},
     "RepositoryService/RenameRepository": {"new_path": ...},
     "RepositoryService/UndeleteRepository": {"repository_id": ...},
     "ImportService/ImportRepository": {"source": "url", "host": "127.0.0.1"},
@@ -291,6 +292,7 @@ WITH_REFS = (
     "OperationService",
     "RefService/UpdateRefs",
     "RefService/DeleteRefs",
+    "RefService/RestoreRefs",
     "TransferService",
 )
 

@@ -4,6 +4,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from datetime import UTC, datetime
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.attempts import Attempts
@@ -16,12 +17,14 @@ from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import (
     DefaultBranch,
     Ref,
+    RefChange,
     RefTransaction,
     RefTransactionOutcome,
     RefUpdate,
     RefUpdateResult,
     Revision,
 )
+from quorepo.rpc.client.undo_types import RefLogEntry, RefRestore
 from quorepo.v1 import ref_pb2 as pb
 
 __all__ = ["Refs"]
@@ -237,6 +240,65 @@ class Refs:
         self._session.saw(repository, answer.revision)
         return codecs.revision(answer.revision)
 
+    def log(
+        self,
+        repository: str,
+        name: str | bytes = b"",
+        *,
+        page_size: int = 1000,
+        consistency: Consistency | None = None,
+    ) -> Listing[RefLogEntry]:
+        """The changes of all refs or of one ref, the newest first. Needs the right to write."""
+        call = PagedCall(
+            self._transport,
+            self._session,
+            pb.ListRefLogResponse,
+            "RefService/ListRefLog",
+            lambda: pb.ListRefLogRequest(
+                repository=repository, name=codecs.to_bytes(name), page_size=page_size
+            ),
+            lambda answer: map(_log_entry, answer.entries),
+            consistency,
+        )
+        return Listing(call)
+
+    def restore(
+        self,
+        repository: str,
+        names: Sequence[str | bytes] = (),
+        *,
+        at: datetime | None = None,
+        before: Revision | None = None,
+        dry_run: bool = False,
+        expected_plan: str = "",
+        request_id: str | None = None,
+    ) -> RefRestore:
+        """Sets refs to what they were `at` a time or `before` a revision, in one transaction.
+
+        Args:
+            names: branches or full names; none: all refs, so refs created since are deleted.
+            expected_plan: `plan` of a dry run; the call fails if it would do anything else.
+        """
+        if (at is None) == (before is None):
+            raise TypeError("restore() needs exactly one of `at` and `before`")
+        request = pb.RestoreRefsRequest(
+            # Without an id, a broken dry run counts as a read, whose outcome is never in doubt.
+            request_id="" if dry_run and not request_id else codecs.request_uuid(request_id),
+            repository=repository,
+            names=[codecs.to_bytes(name) for name in names],
+            time=codecs.timestamp(at),
+            dry_run=dry_run,
+            expected_plan=expected_plan,
+        )
+        if before is not None:
+            request.before.incarnation, request.before.counter = before.incarnation, before.counter
+        answer = self._transport.unary(pb.RestoreRefsResponse, "RefService/RestoreRefs", request)
+        self._session.saw(repository, answer.revision)
+        changes = tuple(RefChange(c.name, c.old_oid, c.new_oid) for c in answer.changes)
+        return RefRestore(
+            codecs.revision(answer.revision), changes, answer.change_count, answer.plan
+        )
+
     def set_default_branch(
         self, repository: str, branch: str | bytes, *, request_id: str | None = None
     ) -> Revision:
@@ -304,3 +366,8 @@ class Refs:
         )
         self._session.saw(repository, answer.revision)
         return tuple(answer.oids)
+
+
+def _log_entry(entry: pb.RefLogEntry) -> RefLogEntry:
+    revision, time = codecs.revision(entry.revision), entry.time.ToDatetime(UTC)
+    return RefLogEntry(entry.name, entry.old_oid, entry.new_oid, revision, time, entry.actor)

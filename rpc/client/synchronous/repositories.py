@@ -4,8 +4,9 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
 from collections.abc import Iterator, Sequence
-from datetime import UTC
+from datetime import UTC, datetime
 from typing import Literal
 
 from quorepo.rpc.client import codecs
@@ -332,6 +333,21 @@ class Repositories:
             consistency,
         )
         return Listing(call)
+
+    def deleted_below(self, path: str, since: datetime) -> dict[str, tuple[DeletedRepository, ...]]:
+        """What was deleted at or below `path` since a time, and can be undeleted, by path.
+
+        A path's repositories are in the order of their deletion, so the first is the original.
+        """
+        prefix, since = f"{path.strip('/')}/".lstrip("/"), since.replace(tzinfo=since.tzinfo or UTC)
+        found = [
+            deleted
+            for deleted in self.list_deleted()
+            if f"{deleted.path}/".startswith(prefix) and deleted.delete_time >= since
+        ]
+        found.sort(key=lambda deleted: (deleted.path, deleted.delete_time))
+        by_path = itertools.groupby(found, lambda deleted: deleted.path)
+        return {name: tuple(deleted) for name, deleted in by_path}
 
     def size(self, path: str, *, consistency: Consistency | None = None) -> RepositorySize:
         """What a repository takes, as the node that is asked stores it.

@@ -28,6 +28,7 @@ LISTINGS = {
     "diffs.changes": (PATH, "", "main"),
     "refs.containing": (PATH, "main"),
     "refs.list": (PATH,),
+    "refs.log": (PATH, "main"),
     "repositories.list": ("listed/",),
     "repositories.list_deleted": (),
 }

@@ -46,6 +46,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Answers:
 
 LISTINGS: dict[str, Callable[..., Iterator[Any]]] = {
     "refs": lambda client, **how: client.refs.list(PATH, **how),
+    "ref log": lambda client, **how: client.refs.log(PATH, **how),
     "refs containing": lambda client, **how: client.refs.containing(PATH, "main", **how),
     "commits": lambda client, **how: client.commits.list(PATH, **how),
     "tree": lambda client, **how: client.commits.tree(PATH, **how),

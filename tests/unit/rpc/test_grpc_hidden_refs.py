@@ -138,6 +138,7 @@ def changes() -> list[tuple[str, Any]]:
     return [
         ("refs.UpdateRefs", update_refs),
         ("refs.DeleteRefs", ref_pb2.DeleteRefsRequest(repository=PATH, names=[HIDDEN])),
+        ("refs.RestoreRefs", ref_pb2.RestoreRefsRequest(repository=PATH, names=[HIDDEN])),
         ("refs.SetHead", ref_pb2.SetHeadRequest(**of)),
         ("refs.SetDefaultBranch", ref_pb2.SetDefaultBranchRequest(**of)),
         ("operations.CreateBranch", OPERATION.CreateBranchRequest(**of, start=b"main")),

@@ -1,0 +1,54 @@
+"""Queries of one repository's history, from the present backwards. They only read.
+
+Their cost grows with the distance from the present, not with the repository's age.
+"""
+
+from __future__ import annotations
+
+from sqlite3 import Connection, Cursor
+
+__all__ = ["changes_before", "counter_at", "first_counter", "former_values"]
+
+
+def first_counter(connection: Connection, repository_id: str) -> int:
+    """The counter of the first revision: 1 if a push created the repository, else 0."""
+    row = connection.execute(
+        "SELECT min(counter) FROM transactions WHERE repository_id = ?", (repository_id,)
+    ).fetchone()
+    return int(row[0])
+
+
+def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int | None:
+    """The revision counter at a log time; None before the repository's creation."""
+    row = connection.execute(
+        "SELECT counter FROM transactions WHERE repository_id = ? AND time_ms <= ?"
+        " ORDER BY counter DESC LIMIT 1",
+        (repository_id, time_ms),
+    ).fetchone()
+    return None if row is None else int(row[0])
+
+
+def former_values(
+    connection: Connection, repository_id: str, then: int, now: int
+) -> dict[bytes, bytes | None]:
+    """The values at counter `then` of the refs that changed up to counter `now`, by name."""
+    rows = connection.execute(
+        # SQLite takes old_oid from the row that has the minimum.
+        "SELECT name, old_oid, min(counter) FROM ref_changes WHERE repository_id = ?"
+        " AND counter > ? AND counter <= ? GROUP BY name ORDER BY name",
+        (repository_id, then, now),
+    )
+    return {name: oid for name, oid, _ in rows}
+
+
+def changes_before(
+    connection: Connection, repository_id: str, counter: int, position: int
+) -> Cursor:
+    """Rows of (counter, position, name, old, new, time_ms, actor), the newest first."""
+    return connection.execute(
+        "SELECT c.counter, position, name, old_oid, new_oid, time_ms, actor"
+        " FROM ref_changes AS c CROSS JOIN transactions USING (repository_id, counter)"
+        " WHERE c.repository_id = ? AND (c.counter, position) < (?, ?)"
+        " ORDER BY c.counter DESC, position DESC",
+        (repository_id, counter, position),
+    )

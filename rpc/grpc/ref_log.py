@@ -1,0 +1,70 @@
+"""`ListRefLog`: pages of the changes of a repository's refs, the newest first."""
+
+from __future__ import annotations
+
+import contextlib
+from sqlite3 import Connection
+
+from quorepo.cluster.state.undo_lookups import changes_before
+from quorepo.rpc.access.visible_refs import hidden_from
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.grpc.conversions import PageKey, page_size, ref_name, revision_message, timestamp
+from quorepo.rpc.grpc.error_status import Context
+from quorepo.rpc.grpc.interceptor import caller
+from quorepo.rpc.grpc.listings import open_page
+from quorepo.rpc.grpc.read_messages import ANSWER_BYTES_MAX, decoded_page, encoded_page
+from quorepo.storage.errors import InvalidArgument
+from quorepo.v1.common_pb2 import Revision
+from quorepo.v1.ref_pb2 import ListRefLogRequest, ListRefLogResponse
+
+__all__ = ["full_name", "list_ref_log"]
+
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
+_SCANNED_MAX = 20_000  # rows for one page, because the history has no index by name
+
+
+def full_name(edge: EdgeContext, name: bytes) -> bytes:
+    """A short name means a branch. Raises as `ref_name`."""
+    prefix = b"refs/" if name.startswith(b"refs/") else b"refs/heads/"
+    return ref_name(name, prefix, edge.config.limits)
+
+
+async def list_ref_log(
+    edge: EdgeContext, request: ListRefLogRequest, context: Context
+) -> ListRefLogResponse:
+    """Needs the right to write: an old value leads to what a force push took back."""
+    await edge.guard.authorize("write", request.repository)
+    wanted = request.name if request.name in (b"", b"HEAD") else full_name(edge, request.name)
+    key = PageKey("ref log", request.repository, wanted)
+    token = decoded_page(key, request.page_token, numbers=("counter", "position"))
+    size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+    view = await open_page(edge, context, request.repository, request.consistency, token)
+    start = (token["counter"], token["position"]) if token else (view.row.counter + 1, 0)
+    if max(start) >= 2**63:
+        raise InvalidArgument("page_token is not a token of this service")
+    hidden = hidden_from(edge, caller())
+
+    def read(connection: Connection) -> ListRefLogResponse:
+        page, room = ListRefLogResponse(revision=revision_message(view)), ANSWER_BYTES_MAX
+        with contextlib.closing(changes_before(connection, view.repository_id, *start)) as rows:
+            for scanned, (counter, position, name, old, new, time_ms, actor) in enumerate(rows):
+                is_shown = wanted in (b"", name) and old != new and not is_hidden(name, hidden)
+                is_full = len(page.entries) == size or room <= 0
+                if (is_shown and is_full) or scanned == _SCANNED_MAX:
+                    following = {"counter": counter, "position": position + 1}
+                    page.next_page_token = encoded_page(key, following, view)
+                    break
+                if is_shown:
+                    entry = page.entries.add(
+                        name=name,
+                        old_oid=(old or b"").hex(),
+                        new_oid=(new or b"").hex(),
+                        revision=Revision(incarnation=view.row.incarnation, counter=counter),
+                        time=timestamp(time_ms),
+                        actor=actor,
+                    )
+                    room -= entry.ByteSize()
+        return page
+
+    return await edge.reads.in_group(view.group, read)
