@@ -7,7 +7,12 @@ from __future__ import annotations
 
 from sqlite3 import Connection, Cursor
 
-__all__ = ["changes_before", "counter_at", "first_counter", "former_values"]
+__all__ = ["changes_before", "counter_at", "first_counter", "former_values", "log_time_ms"]
+
+
+def log_time_ms(connection: Connection) -> int:
+    """The log time of the last applied entry."""
+    return int(connection.execute("SELECT log_time_ms FROM position").fetchone()[0])
 
 
 def first_counter(connection: Connection, repository_id: str) -> int:

@@ -42,6 +42,8 @@ QUICK_CALLS = frozenset(
         "RefService/DeleteRefs",
         "RefService/GetDefaultBranch",
         "RefService/GetRef",
+        "RefService/ListRefLog",
+        "RefService/RestoreRefs",
         "RefService/SetDefaultBranch",
         "RefService/SetHead",
         "RefService/UpdateRefs",

@@ -13,7 +13,7 @@ from quorepo.rpc.grpc.conversions import PageKey, page_size, ref_name, revision_
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
-from quorepo.rpc.grpc.read_messages import ANSWER_BYTES_MAX, decoded_page, encoded_page
+from quorepo.rpc.grpc.read_messages import decoded_page, encoded_page, fitting
 from quorepo.storage.errors import InvalidArgument
 from quorepo.v1.common_pb2 import Revision
 from quorepo.v1.ref_pb2 import ListRefLogRequest, ListRefLogResponse
@@ -46,17 +46,18 @@ async def list_ref_log(
     hidden = hidden_from(edge, caller())
 
     def read(connection: Connection) -> ListRefLogResponse:
-        page, room = ListRefLogResponse(revision=revision_message(view)), ANSWER_BYTES_MAX
+        page = ListRefLogResponse(revision=revision_message(view))
+        starts = []  # of a page that begins with each entry, and with the row after them
         with contextlib.closing(changes_before(connection, view.repository_id, *start)) as rows:
             for scanned, (counter, position, name, old, new, time_ms, actor) in enumerate(rows):
                 is_shown = wanted in (b"", name) and old != new and not is_hidden(name, hidden)
-                is_full = len(page.entries) == size or room <= 0
-                if (is_shown and is_full) or scanned == _SCANNED_MAX:
-                    following = {"counter": counter, "position": position + 1}
-                    page.next_page_token = encoded_page(key, following, view)
+                is_over = (is_shown and len(page.entries) == size) or scanned == _SCANNED_MAX
+                if is_shown or is_over:
+                    starts.append({"counter": counter, "position": position + 1})
+                if is_over:
                     break
                 if is_shown:
-                    entry = page.entries.add(
+                    page.entries.add(
                         name=name,
                         old_oid=(old or b"").hex(),
                         new_oid=(new or b"").hex(),
@@ -64,7 +65,10 @@ async def list_ref_log(
                         time=timestamp(time_ms),
                         actor=actor,
                     )
-                    room -= entry.ByteSize()
+        count = fitting(page.entries)
+        del page.entries[count:]
+        if len(starts) > count:
+            page.next_page_token = encoded_page(key, starts[count], view)
         return page
 
     return await edge.reads.in_group(view.group, read)

@@ -181,7 +181,9 @@ def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsR
     """The revision counter at the request's moment."""
     row, counter = view.row, None
     if request.HasField("time"):
-        if request.time.seconds > time.time() + _CLOCK_SKEW_S:
+        # Log time follows the leader's clock, which may be ahead of this node's.
+        now_s = max(time.time(), undo_lookups.log_time_ms(connection) / 1000)
+        if request.time.seconds > now_s + _CLOCK_SKEW_S:
             raise InvalidArgument("that time is in the future", next_step="check the time zone")
         time_ms = max(0, request.time.seconds) * 1000 + request.time.nanos // 1_000_000
         counter = undo_lookups.counter_at(connection, row.repository_id, time_ms)

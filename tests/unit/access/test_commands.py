@@ -237,6 +237,8 @@ def test_the_other_commands_need_no_right_beyond_their_repository(
         f"ref update {app} refs/heads/topic {oid} --create",
         f"ref list {app}",
         f"ref delete {app} refs/heads/topic --yes",
+        f"ref log {app}",
+        f"ref restore {app} --at now --yes",
         f"repo info {app}",
         "repo imports",
         f"repo default-branch {app}",

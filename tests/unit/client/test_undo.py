@@ -102,7 +102,8 @@ def before_proposal(api, monkeypatch):
 
 
 def tick(api):
-    api.under_test.core.ahead_ms += 2
+    """Moves log time on, ahead of the edge's clock."""
+    api.under_test.core.ahead_ms += 2000
 
 
 def test_a_force_push_is_undone_and_so_is_the_restore(api, repo, work, oids, run, tmp_path):
@@ -128,7 +129,7 @@ def test_a_force_push_is_undone_and_so_is_the_restore(api, repo, work, oids, run
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_any_revision_restored_equals_the_refs_of_then(api, client, repo, oids, seed):
+def test_any_revision_restored_equals_the_refs_of_then(client, repo, oids, seed):
     chance = random.Random(seed)
     if seed:  # a fork's first refs have no history
         repo = Repo(client, client.repositories.fork(repo.path, unique("undo/fork")).path)
@@ -213,7 +214,7 @@ def test_all_attempts_get_the_first_answer(repo, oids, before_proposal):
     assert repo.refs()[MAIN] == oids[1]
 
 
-def test_pruned_objects_are_named(api, client, repo, oids, before_proposal):
+def test_pruned_objects_are_named(client, repo, oids, before_proposal):
     forced = repo.set(MAIN, oids[0])
     repo.set("refs/heads/new", oids[0])
     refs = repo.refs()

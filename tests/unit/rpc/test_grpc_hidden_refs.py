@@ -68,6 +68,9 @@ def test_no_read_answers_with_a_hidden_ref_or_takes_its_name(
     api: Api, method: MethodDescriptor, token: str
 ) -> None:
     request = good(method, PATH)
+    if (method.name, token) == ("ListRefLog", READER):
+        assert api.refused(api.refs.ListRefLog, request, token).code == "PERMISSION_DENIED"
+        return
     for level in ("linearizable", "local"):
         getattr(request.consistency, level).SetInParent()
         for part in ask(api, method, request, token):
