@@ -68,6 +68,9 @@ def test_no_read_answers_with_a_hidden_ref_or_takes_its_name(
     api: Api, method: MethodDescriptor, token: str
 ) -> None:
     request = good(method, PATH)
+    if (method.name, token) == ("ListRefLog", READER):
+        assert api.refused(api.refs.ListRefLog, request, token).code == "PERMISSION_DENIED"
+        return
     for level in ("linearizable", "local"):
         getattr(request.consistency, level).SetInParent()
         for part in ask(api, method, request, token):
@@ -138,6 +141,7 @@ def changes() -> list[tuple[str, Any]]:
     return [
         ("refs.UpdateRefs", update_refs),
         ("refs.DeleteRefs", ref_pb2.DeleteRefsRequest(repository=PATH, names=[HIDDEN])),
+        ("refs.RestoreRefs", ref_pb2.RestoreRefsRequest(repository=PATH, names=[HIDDEN])),
         ("refs.SetHead", ref_pb2.SetHeadRequest(**of)),
         ("refs.SetDefaultBranch", ref_pb2.SetDefaultBranchRequest(**of)),
         ("operations.CreateBranch", OPERATION.CreateBranchRequest(**of, start=b"main")),
