@@ -8,7 +8,6 @@ caller may do.
 from __future__ import annotations
 
 import binascii
-import contextlib
 import dataclasses
 import functools
 import hashlib
@@ -89,7 +88,7 @@ class Logins:
         try:
             return await self._log_in(proofs, is_ours)
         except Unauthenticated:
-            if is_ours or not self._may_be_guest(proofs):
+            if is_ours or not self._may_be_guest(proofs[-1]):
                 raise
             path = repository if isinstance(repository, str) else await repository()
             token, *login = _tokens(authorization)
@@ -100,20 +99,20 @@ class Logins:
 
     async def by_key(self, key: bytes) -> Identity:
         """The owner of a public key, in the bytes that SSH sends."""
-        proofs = (Proof("key", hashlib.sha256(key).digest()),)
+        proof = Proof("key", hashlib.sha256(key).digest())
         try:
-            return await self._log_in(proofs, False)
+            return await self._log_in((proof,), False)
         except Unauthenticated:
-            if not self._may_be_guest(proofs):
+            if not self._may_be_guest(proof):
                 raise
         return await self.guests.identify(Credential.of_key(key), "")
 
-    def _may_be_guest(self, proofs: tuple[Proof, ...]) -> bool:
+    def _may_be_guest(self, proof: Proof) -> bool:
         """A callback must not let in an expired credential, or that of a disabled user."""
         directory = self._directory
         if not (directory.is_in_use and authenticating(directory)):
             return False
-        return not any(directory.rows(access_lookups.owner_of, proof.value) for proof in proofs)
+        return not directory.rows(access_lookups.owner_of, proof.value)
 
     def again(self, identity: Identity) -> Identity:
         """The same caller by what this node knows now."""
@@ -138,7 +137,11 @@ class Logins:
         )
 
     async def _log_in(self, proofs: tuple[Proof, ...], is_ours: bool) -> Identity:
-        """`is_ours`: the credential looks as if it were made for the directory."""
+        """`is_ours`: the credential looks as if it were made for the directory.
+
+        The directory judges only the last proof. Its users can choose their tokens, and a token
+        such as `git` would capture every caller that logs in under that name.
+        """
         for proof in proofs:
             if (identity := self._edge.file_users.find(proof)) is not None:
                 return identity
@@ -147,9 +150,6 @@ class Logins:
             raise _unknown("token")
         if directory.is_due:
             await directory.confirm()
-        for proof in proofs[:-1]:
-            with contextlib.suppress(Unauthenticated):
-                return self._replicated(proof)
         try:
             return self._replicated(proofs[-1])
         except Unauthenticated as error:
@@ -267,14 +267,15 @@ def _unknown(kind: str) -> Unauthenticated:
 
 @functools.lru_cache(maxsize=4096)
 def _presented(authorization: str) -> tuple[tuple[Proof, ...], bool]:
-    """What a header may prove, and whether it looks as if it were made for the directory."""
+    """What a header may prove, the likeliest proof last, and whether that looks like ours."""
     tokens = _tokens(authorization)
-    ours = [token for token in tokens if token.startswith(TOKEN_PREFIX)]
-    signed = [t for t in tokens if t.startswith("ey") and t.count(".") == 2 and t.isascii()]
-    # Any text may be a stored token. The likeliest proof goes last, since its error is reported.
-    proofs = [Proof("token", token_digest(t)) for t in sorted(tokens, key=ours.__contains__)]
-    proofs += [Proof("signed", token.encode()) for token in signed]
-    return tuple(proofs), bool(ours or signed)
+    proofs = [Proof("token", token_digest(token)) for token in tokens]  # for the file
+    for token, proof in zip(tokens, proofs, strict=True):
+        if token.startswith(TOKEN_PREFIX):
+            return (*proofs, proof), True
+        if token.startswith("ey") and token.count(".") == 2 and token.isascii():
+            return (*proofs, Proof("signed", token.encode())), True
+    return (*proofs, proofs[0 if tokens[0] else -1]), False
 
 
 def _tokens(authorization: str) -> list[str]:

@@ -18,6 +18,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import shown_to
 from quorepo.rpc.callbacks.previews import PreviewReader
 from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.grpc.deadlines import time_left_s
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
@@ -48,7 +49,6 @@ __all__ = [
     "timestamp",
 ]
 
-_ANSWER_MARGIN_S = 0.1  # of a client's deadline, kept for the answer that says what happened
 _QUERY_DIGEST_BYTES = 8
 
 
@@ -116,15 +116,6 @@ def timestamp(unix_ms: int) -> Timestamp:
     message = Timestamp()
     message.FromMilliseconds(unix_ms)
     return message
-
-
-def time_left_s(context: Context, at_most_s: float) -> float:
-    """How long the call may still work: the client's deadline less a margin, at most
-    `at_most_s`."""
-    remaining = context.time_remaining()
-    if remaining is None:
-        return at_most_s
-    return max(0.001, min(at_most_s, remaining - _ANSWER_MARGIN_S))
 
 
 def request_uuid(text: str) -> uuid.UUID:

@@ -24,8 +24,10 @@ from quorepo.rpc.audit.witness import AuditedVisit
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.call_record import CHANGES, WRITING_METHODS, address_of, answered, describe
+from quorepo.rpc.grpc.deadlines import time_left_s
 from quorepo.rpc.grpc.error_status import Context, abort
 from quorepo.rpc.grpc.named_repository import Requests, named_repository
+from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.record import Change
 from quorepo.storage.errors import (
     FatalError,
@@ -199,10 +201,13 @@ class Methods(grpc.GenericRpcHandler):
             raise Unavailable("this node is stopping", next_step="use another node")
         authorization = dict(context.invocation_metadata() or ()).get("authorization")
         text = authorization if isinstance(authorization, str) else None
+        guard = self._edge.guard
         try:
-            identity = await self._edge.guard.logins.by_header(
-                text, lambda: named_repository(request)
-            )
+            identity = await guard.logins.by_header(text, lambda: named_repository(request))
+            if change is not None and identity.is_replicated and guard.directory.is_cut_off:
+                # A proposal could outwait the cut, and with it a revocation that this node missed.
+                await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                identity = guard.logins.again(identity)
         except Unauthenticated:
             why = "wrong credential" if text else "no credential"
             self._edge.refused_logins.tell("grpc", address_of(context.peer()), why=why)

@@ -1,16 +1,20 @@
 """The directory's users: their tokens and keys begin and end without a restart."""
 
+import base64
 import subprocess
 
 import pytest
-from support.access import add_user, create, outcome, reading, unique
+from support.access import add_user, create, mint, outcome, reading, unique
 from support.edge import TOKEN
 from support.grpc_api import serving_api
 from support.ssh import make_key, needs_openssh, with_key
 from support.waiting import eventually
 
+from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.rpc.tokens import new_token, token_digest
+from quorepo.rpc.writes.origin import Origin
+from quorepo.storage.errors import Unauthenticated
 from quorepo.v1 import user_pb2
 
 
@@ -128,3 +132,42 @@ def test_without_a_majority_a_node_goes_by_what_it_knew_for_a_while(api, monkeyp
     assert outcomes() == ["OK", "UNAVAILABLE", "UNAVAILABLE"]
     monkeypatch.undo()
     eventually(lambda: outcomes() == ["OK", "OK", "UNAUTHENTICATED"], what="the majority is heard")
+
+
+def test_a_token_that_equals_a_login_name_does_not_capture_other_users(api):
+    user, other = add_user(api, "read"), add_user(api)
+    for text in ("git", ""):
+        call(api, "CreateToken", other.token, user=other.user, token={"sha256": token_digest(text)})
+
+    def caller(basic):
+        header = "Basic " + base64.b64encode(basic.encode()).decode()
+        return api.under_test.do(api.under_test.edge.guard.logins.by_header(header)).user
+
+    for token in (user.token, mint(api, "app", user.token)):
+        forms = f"git:{token}", f"{token}:", f"{token}:git"
+        assert {caller(form) for form in forms} == {user.user}
+    with pytest.raises(Unauthenticated):
+        caller("git:a-token-of-a-forge")
+
+
+def test_a_token_revoked_during_a_cut_makes_no_token_when_the_cut_ends(api, monkeypatch):
+    user, core, edge = add_user(api), api.under_test.core, api.under_test.edge
+    removal = {"user": user.user, "kind": "token", "id": bytes.fromhex(user.id)}
+    missed = Origin.new("admin").command()
+    missed.MergeFrom(log_pb2.Command(change_access={"remove_credential": removal}))
+
+    def outwaiting_the_cut(function):
+        async def wait(*arguments):
+            core.apply(0, missed)
+            core.has_leader = True
+            return await function(*arguments)
+
+        return wait
+
+    monkeypatch.setattr(core, "has_leader", False)
+    api.under_test.do(edge.guard.directory.confirm())
+    monkeypatch.setattr(core, "propose", outwaiting_the_cut(core.propose))
+    monkeypatch.setattr(edge.reads, "confirm", outwaiting_the_cut(edge.reads.confirm))
+    assert outcome(call, api, "CreateToken", user.token, user=user.user) == "UNAUTHENTICATED"
+    assert not call(api, "GetUser", user=user.user).tokens
+    eventually(lambda: not edge.guard.directory.is_cut_off, what="the majority is heard")
