@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
 
+from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.access.rights import Action, Limit, RefLimit, normalize_scope
 from quorepo.storage.errors import InvalidArgument, Unauthenticated
 from quorepo.v1 import access_pb2
@@ -147,6 +148,9 @@ def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
     """The claims of a token that this cluster signed. Raises Unauthenticated."""
     for key in keys:
         if (claims := _verified(token, key, _OWN_ALGORITHM, Minted)) is not None:
+            # A stolen key must not make an admin's token, or match a maker by an empty id.
+            if not claims.reach or len(claims.maker_id) != 2 * ID_BYTES:
+                break
             return claims
     raise Unauthenticated("this token is of another cluster, or the signing key was replaced")
 
