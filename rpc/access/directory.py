@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 import time
 from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
@@ -40,7 +41,8 @@ _PATIENCE_S = 3.0  # longer than an election
 _NOTE_INTERVAL_S = 5.0
 _RETRY_INTERVAL_S = 0.2
 _BUSY_TIMEOUT_S = 0.2  # readers wait only while SQLite recovers its log after a crash
-_REMEMBERED_MAX = 100_000  # answers of about 400 bytes
+_REMEMBERED_BYTES_MAX = 64 * 1024 * 1024
+_ANSWER_BYTES = 400  # about, without the arguments
 
 
 class Directory:
@@ -55,6 +57,8 @@ class Directory:
         self._number: int | None = None
         self._moment: Moment | None = None
         self._remembered: dict[Hashable, Any] = {}
+        self._remembered_bytes = 0
+        self._was_in_use = False
         self._rounds: Rounds[None, None] = Rounds(self._ask_core)
         self._noted = NotedTime(edge.config.node.data_dir / "directory-seen")
         self._fresh_until = 0.0
@@ -76,8 +80,10 @@ class Directory:
         try:
             found: _T = remembered[key]
         except KeyError:
-            if len(remembered) >= _REMEMBERED_MAX:
+            if self._remembered_bytes >= _REMEMBERED_BYTES_MAX:
                 remembered.clear()
+                self._remembered_bytes = 0
+            self._remembered_bytes += _ANSWER_BYTES + _text_bytes(arguments)
             # If the directory changes meanwhile, this goes into a table that is already discarded.
             found = remembered[key] = function(*arguments)
         return found
@@ -104,11 +110,12 @@ class Directory:
 
     @property
     def is_in_use(self) -> bool:
-        """Whether the directory has anything on access. False also if this node has no state."""
+        """Whether the directory has anything on access. False also if this node never had state."""
         try:
-            return self.remembered(self._has_tables)
-        except Unavailable:
-            return False
+            self._was_in_use = self.remembered(self._has_tables)
+        except Unavailable:  # a busy file must not switch the rules off
+            return self._was_in_use
+        return self._was_in_use
 
     @property
     def level(self) -> int:
@@ -189,7 +196,7 @@ class Directory:
         number = None if self._changes is None else self._changes.number
         moment = self._glance.moment()
         if moment is None or moment != self._moment:
-            self._remembered = {}
+            self._remembered, self._remembered_bytes = {}, 0
         self._moment, self._number = moment, None if moment is None else number
 
     def _has_tables(self) -> bool:
@@ -210,3 +217,14 @@ class Directory:
     def _read(self, function: Callable[[Connection], list[_T]]) -> list[_T]:
         rows = None if self._moment is None else self._glance.read(function)
         return self._reader.read(function) if rows is None else rows
+
+
+def _text_bytes(values: tuple[object, ...]) -> int:
+    """Callers choose the texts: the scopes of one deep path take hundreds of kilobytes."""
+    size = 0
+    for value in values:
+        if isinstance(value, tuple):
+            size += _text_bytes(value)
+        elif isinstance(value, (str, bytes)):
+            size += sys.getsizeof(value)
+    return size

@@ -48,6 +48,7 @@ ALLOWED: Mapping[Role, frozenset[Action]] = {
 }
 ANYONE = "@anyone"
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # of a user, a group or an issuer
+_CACHED_CHARACTERS_MAX = 1024  # of all folders of one path
 
 
 class Place(NamedTuple):
@@ -166,7 +167,12 @@ def checked_name(name: str, what: str) -> str:
     return name
 
 
-@functools.lru_cache(maxsize=4096)
 def _folders(path: str) -> tuple[str, ...]:
+    is_small = len(path) * path.count("/") <= _CACHED_CHARACTERS_MAX
+    return _cached_folders(path) if is_small else _cached_folders.__wrapped__(path)
+
+
+@functools.lru_cache(maxsize=4096)
+def _cached_folders(path: str) -> tuple[str, ...]:
     ends = [position + 1 for position, character in enumerate(path) if character == "/"]
     return (*(path[:end] for end in reversed(ends) if end > 1), "/")

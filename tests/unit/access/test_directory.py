@@ -1,0 +1,46 @@
+"""What an edge remembers of the directory stays small, and a failed read opens nothing."""
+
+import tracemalloc
+
+import pytest
+from support.access import add_user
+
+from quorepo.rpc.access import directory
+from quorepo.rpc.access.ref_rules import rules_for
+from quorepo.rpc.access.rights import ANONYMOUS, Identity, Place
+from quorepo.storage.errors import Unavailable
+
+
+def test_questions_about_deep_paths_do_not_fill_the_memory(api, monkeypatch):
+    add_user(api)
+    monkeypatch.setattr(directory, "_REMEMBERED_BYTES_MAX", 1_000_000)
+
+    async def bytes_kept():
+        tracemalloc.start()
+        try:
+            for number in range(50):
+                place = Place(f"{number}{'/a' * 500}")
+                assert not api.under_test.edge.guard.may(ANONYMOUS, "read", place)
+            return tracemalloc.get_traced_memory()[0]
+        finally:
+            tracemalloc.stop()
+
+    assert api.under_test.do(bytes_kept()) < 5_000_000
+
+
+def test_a_busy_state_file_does_not_pass_for_a_directory_without_rules(api):
+    add_user(api)
+    guard = api.under_test.edge.guard
+
+    def busy(_function):
+        raise Unavailable("database is locked")
+
+    async def rules():
+        assert guard.directory.is_in_use
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(guard.directory, "_remembered", {})
+            patch.setattr(guard.directory, "_read", busy)
+            return rules_for(guard, Identity("admin"), Place("team/app"))
+
+    with pytest.raises(Unavailable, match="locked"):
+        api.under_test.do(rules())
