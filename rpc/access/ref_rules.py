@@ -46,8 +46,9 @@ def rules_for(guard: Guard, identity: Identity, place: Place) -> tuple[RefRule, 
     if not guard.directory.is_in_use:
         return tuple(_of_token(identity))
     names = guard.subjects(identity.account)
-    if not identity.account and ":" in identity.user:
-        names = (identity.user, identity.user.partition(":")[0] + ":*")
+    maker = identity.minted_by or identity.user
+    if not identity.account and ":" in maker:
+        names = (maker, maker.partition(":")[0] + ":*")
     return (*guard.directory.remembered(_stored, guard, names, place), *_of_token(identity))
 
 

@@ -326,8 +326,9 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
                 )
                 head = await self._head(view, request)
                 try:
-                    await ask_about_head(self._edge, origin, view, head)
                     check_head(self._edge, view, head)
+                    await ask_about_head(self._edge, origin, view, head)
+                    check_head(self._edge, view, head)  # rights and rules may have changed
                 except RefsRefused:
                     reads = self._edge.reads
                     kept = await reads.kept(view.group, origin.request_id, view.repository_id)

@@ -286,3 +286,12 @@ def test_a_name_is_resolved_once_and_must_be_in_the_certificate(
             admin.callbacks.set(team, url, secret=SECRET, timeout_s=60)
             assert words in push("main", check=False).stderr
             assert resolved.count(name) == 1
+
+
+def test_a_callback_is_not_asked_about_a_head_that_a_rule_refuses(admin, team, app, hook, push):
+    push("main", "main:other")
+    admin.rules.set(team, "HEAD", pushers=["@maintainers"])
+    hook.asked.clear()
+    with pytest.raises(errors.PermissionDenied, match="rule 'HEAD'"):
+        admin.refs.set_default_branch(app, "other")
+    assert not hook.asked

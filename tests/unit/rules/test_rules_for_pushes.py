@@ -186,3 +186,11 @@ def test_a_push_that_a_prune_overtakes_is_judged_again(api, admin, app, work, pu
     after_job("ingest", prune)
     assert list(push("+main", "main:new")) == ["main"]
     assert admin.refs.get(app, "refs/heads/new").oid == work.head()
+
+
+def test_a_token_minted_by_an_issuers_user_pushes_as_that_user(api, admin, team, app, push):
+    platform = Platform(api, team.rstrip("/"))
+    token = mint(api, app, platform.token(sub="org", operations=["write"]), write=True, as_name="x")
+    admin.rules.set(team, "own", pushers=[f"{platform.name}:org"])
+    admin.rules.set(team, "foreign", pushers=[f"{platform.name}:org:x"])
+    assert list(push("main:own", "main:foreign", token=token)) == ["foreign"]
