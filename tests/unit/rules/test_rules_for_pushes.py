@@ -191,6 +191,14 @@ def test_a_push_that_a_prune_overtakes_is_judged_again(api, admin, app, work, pu
     assert admin.refs.get(app, "refs/heads/new").oid == work.head()
 
 
+def test_a_token_minted_by_an_issuers_user_pushes_as_that_user(api, admin, team, app, push):
+    platform = Platform(api, team.rstrip("/"))
+    token = mint(api, app, platform.token(sub="org", operations=["write"]), write=True, as_name="x")
+    admin.rules.set(team, "own", pushers=[f"{platform.name}:org"])
+    admin.rules.set(team, "foreign", pushers=[f"{platform.name}:org:x"])
+    assert list(push("main:own", "main:foreign", token=token)) == ["foreign"]
+
+
 def test_a_fork_copies_only_what_was_judged(api, admin, team, app, work, push, monkeypatch):
     admin.rules.set(f"{team}small/", "*", max_file_bytes=1000)
     work.commit("large", {"large": bytes(2000)})
