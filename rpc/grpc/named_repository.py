@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterable
+from collections.abc import AsyncIterator
 from typing import Any, Self
 
 from quorepo.storage.errors import Unavailable
@@ -16,8 +16,9 @@ _HEADER_TIMEOUT_S = 10.0
 class Requests:
     """A stream of requests whose first message can be looked at before the service reads it."""
 
-    def __init__(self, requests: AsyncIterable[Any]) -> None:
-        self._requests = aiter(requests)
+    def __init__(self, requests: AsyncIterator[Any]) -> None:
+        # Not iterated yet: gRPC warns of an iterator that a refused call never reads.
+        self._requests = requests
         self._held: Any = None
 
     def __aiter__(self) -> Self:

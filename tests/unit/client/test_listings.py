@@ -65,6 +65,7 @@ def test_no_listing_is_missing_here(client: quorepo.Client) -> None:
         if "page_size" in inspect.signature(method).parameters
     }
     paged -= {"access.list", "users.list", "users.groups"}  # in test_client_access.py
+    paged -= {"rules.list", "callbacks.list"}  # in test_rule_commands.py, test_callback_commands.py
     # Those two are in test_client_imports.py and tests/unit/access/test_audit.py.
     assert paged == {*LISTINGS, "imports.pages", "audit.pages"}
 
