@@ -136,8 +136,9 @@ def majority_recovered(drill: Drill) -> None:
     configuration = demo.nodes["n1"].argv[-1]
     sure = ("--force", "--cluster-name", cluster)
     demo.cli("cluster", "recover", "--config", configuration, *sure)
+    drill.scrape(1)  # else it depends on the machine's speed whether a scrape finds all down
     demo.restart("n1")
-    drill.scrape(5)
+    drill.scrape(4)
 
 
 def disk_full(drill: Drill) -> None:
