@@ -11,6 +11,7 @@ from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.rule_checks import RefsRefused
+from quorepo.storage.errors import Unavailable
 
 __all__ = ["ask_about_arrival", "ask_about_head", "callbacks_at_arrival"]
 
@@ -37,6 +38,12 @@ async def ask_about_head(
     question = RefQuestion(origin, view.repository_id, preview, [(b"HEAD", old, new)])
     if reason := await refusal_by(edge, callbacks, question):
         raise RefsRefused({b"HEAD": reason})
+    directory = edge.guard.directory
+    if directory.place(view.path) != place or callbacks_on(directory, place.scopes) != callbacks:
+        raise Unavailable(
+            f"{view.path!r} or its callbacks changed meanwhile; HEAD was not changed",
+            next_step="try again",
+        )
 
 
 def callbacks_at_arrival(

@@ -295,3 +295,16 @@ def test_a_callback_is_not_asked_about_a_head_that_a_rule_refuses(admin, team, a
     with pytest.raises(errors.PermissionDenied, match="rule 'HEAD'"):
         admin.refs.set_default_branch(app, "other")
     assert not hook.asked
+
+
+def test_a_callback_that_is_set_while_head_is_judged_is_asked_too(admin, team, app, hook, push):
+    push("main", "main:other")
+
+    def answer(asked):
+        admin.callbacks.set(app, hook.url, secret=SECRET, timeout_s=60)
+        return {"allow": asked["path"] == team}
+
+    hook.answer = answer
+    with pytest.raises(errors.PermissionDenied):
+        admin.refs.set_default_branch(app, "other")
+    assert admin.repositories.get(app).head == b"refs/heads/main"
