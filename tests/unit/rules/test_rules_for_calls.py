@@ -31,6 +31,7 @@ def commit(client, path, branch, content, **named):
 
 
 def test_every_call_that_changes_a_ref_is_refused(api, admin, app, work, push):
+    push("main:later")  # gives RestoreRefs a revision to undo
     admin.rules.set(app, "*", pushers="boss")
     before, requests = refs_of(api.under_test.url(app)), good_writes(app, work.head())
     methods = [
