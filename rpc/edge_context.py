@@ -21,7 +21,7 @@ from quorepo.rpc.access.users_file import FileUsers
 from quorepo.rpc.access.visits import current_visit, user_served
 from quorepo.rpc.audit.trail import Trail
 from quorepo.rpc.audit.witness import login_refused
-from quorepo.rpc.callbacks.sender import Sender
+from quorepo.rpc.callbacks.callback_sender import Sender
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.core.core_client import Core

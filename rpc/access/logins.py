@@ -27,10 +27,10 @@ from quorepo.rpc.access.signed_tokens import (
     check_minted,
     issuer_of,
 )
+from quorepo.rpc.access.tokens import TOKEN_PREFIX, token_digest
 from quorepo.rpc.access.users_file import FileUsers
 from quorepo.rpc.callbacks.guests import Credential, Guests
 from quorepo.rpc.callbacks.records import authenticating
-from quorepo.rpc.tokens import TOKEN_PREFIX, token_digest
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import access_pb2

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 
 from quorepo.cluster.peer.certificates import read_private
 from quorepo.rpc.access.rights import NAME, Identity, Proof, Role
-from quorepo.rpc.tokens import token_digest
+from quorepo.rpc.access.tokens import token_digest
 from quorepo.storage.errors import ConfigError
 
 __all__ = ["FileUsers", "TokenDigest", "load_ssh_keys", "load_tokens", "load_users", "ssh_key"]

@@ -7,7 +7,7 @@ from collections.abc import Callable
 import msgspec
 
 from quorepo.rpc.access.rights import Place
-from quorepo.rpc.audit.entries import Entry, Key, Kind, Scan
+from quorepo.rpc.audit.audit_entries import Entry, Key, Kind, Scan
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.grpc.conversions import PageKey, timestamp
 from quorepo.storage.errors import InvalidArgument

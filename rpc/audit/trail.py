@@ -13,8 +13,8 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from quorepo.rpc.audit.entries import Entry, Kind
-from quorepo.rpc.audit.files import FileSet
+from quorepo.rpc.audit.audit_entries import Entry, Kind
+from quorepo.rpc.audit.trail_files import FileSet
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.logs import fields
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from quorepo.rpc.access.rights import Identity, Place, normalize_scope
 from quorepo.rpc.access.visits import Visit
-from quorepo.rpc.audit.entries import Entry
+from quorepo.rpc.audit.audit_entries import Entry
 from quorepo.rpc.record import Change
 from quorepo.storage.errors import (
     InvalidArgument,

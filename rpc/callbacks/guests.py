@@ -20,8 +20,8 @@ from pydantic import ConfigDict, Field, ValidationInfo, field_validator
 
 from quorepo.rpc.access.rights import ALLOWED, Identity, Limit, Place
 from quorepo.rpc.access.signed_tokens import Reach
+from quorepo.rpc.callbacks.callback_sender import Answer
 from quorepo.rpc.callbacks.records import Callback, authenticating, callbacks_on
-from quorepo.rpc.callbacks.sender import Answer
 from quorepo.storage.errors import QuorepoError, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:

@@ -1,6 +1,6 @@
 """Asks callbacks whether refs may change, and words their refusal.
 
-The caller must make apply compare the old values that were asked about (`rpc/writes/gate.py`).
+The caller must make apply compare the old values that were asked about.
 """
 
 from __future__ import annotations
@@ -11,9 +11,9 @@ import dataclasses
 import uuid
 from collections.abc import Sequence
 
+from quorepo.rpc.callbacks.callback_sender import Answer, CallbackFailed
 from quorepo.rpc.callbacks.previews import Preview
 from quorepo.rpc.callbacks.records import Callback
-from quorepo.rpc.callbacks.sender import Answer, CallbackFailed
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.writes.origin import Origin

@@ -25,9 +25,9 @@ from typing import Any
 import click
 
 from quorepo.rpc.access.loopback import is_loopback, stays_here
+from quorepo.rpc.access.tokens import TOKEN_PREFIX
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.shared_options import Settings, common_options, config_option
-from quorepo.rpc.tokens import TOKEN_PREFIX
 
 __all__ = ["Scrubber", "debug_bundle"]
 

@@ -54,7 +54,7 @@ _COMMANDS = {
     "transfer": ("quorepo.rpc.cli.transfer", "Connect git to the API, as git's core.sshCommand."),
     "user": ("quorepo.rpc.cli.user_command", "Manage users, their tokens and keys, and groups."),
     "access": ("quorepo.rpc.cli.access_command", "Control access to repositories."),
-    "audit": ("quorepo.rpc.cli.audit", "List the changes, refusals and reads of a path."),
+    "audit": ("quorepo.rpc.cli.audit_command", "List the changes, refusals and reads of a path."),
     "cluster": ("quorepo.rpc.cli.cluster_command", "Check and repair the whole cluster."),
     "doctor": ("quorepo.rpc.cli.doctor", "Check this machine and the links between the nodes."),
     "config": ("quorepo.rpc.cli.config", "Show, check and describe a node's configuration."),

@@ -10,8 +10,8 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.access.visible_refs import hidden_from
 from quorepo.rpc.access.visits import user_served
-from quorepo.rpc.audit.changes import scan_changes
-from quorepo.rpc.audit.entries import Query
+from quorepo.rpc.audit.audit_entries import Query
+from quorepo.rpc.audit.history_entries import scan_changes
 from quorepo.rpc.audit.pages import Page
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import page_size, time_left_s

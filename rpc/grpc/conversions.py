@@ -18,7 +18,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import shown_to
 from quorepo.rpc.callbacks.previews import PreviewReader
 from quorepo.rpc.edge_context import EdgeContext
-from quorepo.rpc.grpc.deadlines import time_left_s
+from quorepo.rpc.grpc.call_deadlines import time_left_s
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S

@@ -23,8 +23,8 @@ from quorepo.rpc.access.visits import current_visit, user_served
 from quorepo.rpc.audit.witness import AuditedVisit
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
+from quorepo.rpc.grpc.call_deadlines import time_left_s
 from quorepo.rpc.grpc.call_record import CHANGES, WRITING_METHODS, address_of, answered, describe
-from quorepo.rpc.grpc.deadlines import time_left_s
 from quorepo.rpc.grpc.error_status import Context, abort
 from quorepo.rpc.grpc.named_repository import Requests, named_repository
 from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S

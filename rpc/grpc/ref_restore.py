@@ -29,10 +29,10 @@ from quorepo.rpc.grpc.read_messages import fitting
 from quorepo.rpc.grpc.ref_log import full_name
 from quorepo.rpc.grpc.ref_updates import raise_refusal
 from quorepo.rpc.reads.repository_view import RepositoryView
-from quorepo.rpc.writes.gate import REFUSED_BEFORE
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.ref_parts import Room
+from quorepo.rpc.writes.transaction_gate import REFUSED_BEFORE
 from quorepo.rpc.writes.transactions import Target, Transactions, Verified
 from quorepo.storage.errors import (
     InvalidArgument,

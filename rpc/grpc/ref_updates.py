@@ -29,9 +29,9 @@ from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.record import Change, current_change
 from quorepo.rpc.shared_rounds import Rounds
-from quorepo.rpc.writes.gate import REFUSED_BEFORE
 from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.rpc.writes.ref_parts import Room
+from quorepo.rpc.writes.transaction_gate import REFUSED_BEFORE
 from quorepo.rpc.writes.transactions import Target, Transactions, Verified
 from quorepo.storage.errors import (
     InvalidArgument,

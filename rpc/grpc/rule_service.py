@@ -1,4 +1,4 @@
-"""RuleService of quorepo.v1: stores and lists rules. `rpc/writes/gate.py` enforces them."""
+"""RuleService of quorepo.v1: stores and lists the rules that the transaction gate enforces."""
 
 from __future__ import annotations
 

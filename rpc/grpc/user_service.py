@@ -14,13 +14,13 @@ from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.access.minting import checked_ttl_s
 from quorepo.rpc.access.node_reports import nodes_with_file_user
 from quorepo.rpc.access.rights import ANYONE, EVERYTHING, checked_name
+from quorepo.rpc.access.tokens import new_token, token_digest
 from quorepo.rpc.access.users_file import ssh_key
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.access_service import commit, role_message, role_of
 from quorepo.rpc.grpc.conversions import PageKey, page_size, request_uuid, timestamp
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
-from quorepo.rpc.tokens import new_token, token_digest
 from quorepo.storage.errors import AppliedBefore, InvalidArgument, LimitExceeded, NotFound, Rejected
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 

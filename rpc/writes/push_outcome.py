@@ -8,7 +8,7 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Sequence
 
-from quorepo.rpc.callbacks.sender import CallbackFailed
+from quorepo.rpc.callbacks.callback_sender import CallbackFailed
 from quorepo.rpc.edge_context import TakesNothing
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.storage.errors import DamagedPack, QuorepoError, StorageFull, Unavailable

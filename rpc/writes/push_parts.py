@@ -16,11 +16,11 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge_context import EdgeContext
-from quorepo.rpc.writes.gate import REFUSED_BEFORE
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.push_outcome import Outcome
 from quorepo.rpc.writes.ref_parts import Room, in_order
+from quorepo.rpc.writes.transaction_gate import REFUSED_BEFORE
 from quorepo.rpc.writes.transactions import (
     Series,
     Target,

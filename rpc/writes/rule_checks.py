@@ -1,6 +1,6 @@
 """Judges ref changes by rules, and words the refusals.
 
-Must not know when rules are asked (`rpc/writes/gate.py`) or where they come from.
+Must not know when rules are asked (`rpc/writes/transaction_gate.py`) or where they come from.
 """
 
 from __future__ import annotations

@@ -24,7 +24,6 @@ from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.record import REFS_MAX, current_change
-from quorepo.rpc.writes.gate import REFUSED_BEFORE, Gate, Proposal, Verdict
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import (
     ATOMIC_FAILURE,
@@ -35,6 +34,7 @@ from quorepo.rpc.writes.push_checks import (
 from quorepo.rpc.writes.ref_parts import Room
 from quorepo.rpc.writes.repository_paths import object_format_message
 from quorepo.rpc.writes.reservations import Reservation
+from quorepo.rpc.writes.transaction_gate import REFUSED_BEFORE, Gate, Proposal, Verdict
 from quorepo.storage.errors import AppliedBefore, NotFound, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 

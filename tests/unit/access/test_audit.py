@@ -18,7 +18,7 @@ from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.audit import entries
+from quorepo.rpc.audit import audit_entries
 from quorepo.v1 import event_pb2, ref_pb2
 
 
@@ -200,7 +200,7 @@ def test_user_since_and_pages_select_exactly(api, team, monkeypatch):
     assert [r.path for r in records if r.action == "create"] == [path + name for name in "abc"]
     assert records == sorted(records, key=lambda record: record.time)
     assert audit(api, path, since=since, page_size=1) == records
-    monkeypatch.setattr(entries, "_STEPS_MAX", 2)
+    monkeypatch.setattr(audit_entries, "_STEPS_MAX", 2)
     assert audit(api, path, since=since, user=user.user) == [
         r for r in records if r.user != "admin"
     ]

@@ -2,10 +2,10 @@
 
 import pytest
 
-from quorepo.rpc.audit import files
-from quorepo.rpc.audit.entries import Entry, Key, Query
-from quorepo.rpc.audit.files import FileSet
+from quorepo.rpc.audit import trail_files
+from quorepo.rpc.audit.audit_entries import Entry, Key, Query
 from quorepo.rpc.audit.trail import Trail
+from quorepo.rpc.audit.trail_files import FileSet
 from quorepo.storage.disk.disk_space import DiskReserve
 
 
@@ -47,8 +47,8 @@ def test_the_newest_entries_are_kept_and_found_without_reading_the_others(tmp_pa
     assert 170_000 < sum(file.stat().st_size for file in tmp_path.iterdir()) <= 200_000
     _scan, oldest_ms = file_set.scan("n1", Query(Key(0), 1))
     assert kept(file_set) == at(*range(oldest_ms, 10_000))
-    lines, decode = [], files._decode
-    monkeypatch.setattr(files, "_decode", lambda line: lines.append(line) or decode(line))
+    lines, decode = [], trail_files._decode
+    monkeypatch.setattr(trail_files, "_decode", lambda line: lines.append(line) or decode(line))
     assert kept(file_set, 9998) == at(9998, 9999)
     assert len(lines) < 200
 

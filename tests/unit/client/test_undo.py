@@ -17,7 +17,7 @@ from quorepo import errors
 from quorepo.rpc.cli import ref_undo, repo_undelete_below
 from quorepo.rpc.grpc import ref_log
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.rpc.writes.gate import Gate
+from quorepo.rpc.writes.transaction_gate import Gate
 from quorepo.types import RefUpdate, Revision
 
 MAIN, HIDDEN = "refs/heads/main", "refs/internal/keep"

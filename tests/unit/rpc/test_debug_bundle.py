@@ -19,10 +19,10 @@ from support.cli import TOKEN, Run, Stub
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.authority import issue_listener_certificate
+from quorepo.rpc.access.tokens import new_token
 from quorepo.rpc.cli import debug_bundle, status
 from quorepo.rpc.cli.debug_bundle import Scrubber
 from quorepo.rpc.cli.shared_options import Settings
-from quorepo.rpc.tokens import new_token
 
 KEY = (
     "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMBMGByqGSM49\nsecretsecretsecret\n"

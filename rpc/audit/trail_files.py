@@ -17,7 +17,7 @@ from typing import BinaryIO
 
 import msgspec
 
-from quorepo.rpc.audit.entries import Entry, Key, Query, Scan, Step, scan
+from quorepo.rpc.audit.audit_entries import Entry, Key, Query, Scan, Step, scan
 
 __all__ = ["FileSet"]
 

@@ -13,7 +13,7 @@ from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.cluster.state.history_lookups import former_paths, history_from, ref_changes
 from quorepo.cluster.state.lookups import repository_in
 from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.audit.entries import Entry, Key, Query, Scan, Step, scan
+from quorepo.rpc.audit.audit_entries import Entry, Key, Query, Scan, Step, scan
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.storage.logs import request_text
 
