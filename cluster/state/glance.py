@@ -135,12 +135,6 @@ class Glance:
         )
         return found or []
 
-    def log_time_ms(self) -> int:
-        """The state's log time; 0: cannot say."""
-        query = "SELECT log_time_ms FROM position"
-        row = self.moment() and self.read(lambda connection: connection.execute(query).fetchone())
-        return int(row[0]) if row else 0
-
     def read(self, function: Callable[[sqlite3.Connection], _Row | None]) -> _Row | None:
         """A quick read of the file of the last `moment`; None: cannot say."""
         if self._connection is None:

@@ -7,6 +7,7 @@ row allows.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import sys
 import time
@@ -154,10 +155,18 @@ class Directory:
             if self.is_cut_off:
                 await self._ask()
                 self._tell_staleness()
-            elif time.monotonic() > noted_at + _NOTE_INTERVAL_S and self.is_in_use:
+            elif time.monotonic() > noted_at + _NOTE_INTERVAL_S and await self._is_in_use_by_now():
                 noted_at = time.monotonic()
                 await self._ask()
                 await self._noted.write(self._seen_ms)
+
+    async def _is_in_use_by_now(self) -> bool:
+        """Reads in a thread: on a disk that hangs, the event loop must still answer for health."""
+        if not self._was_in_use:
+            with contextlib.suppress(Unavailable):  # no state yet
+                found = await asyncio.to_thread(self._reader.read, has_access_tables)
+                self._was_in_use |= found
+        return self._was_in_use
 
     def _tell_staleness(self) -> None:
         if self.is_stale and not self._was_stale:
@@ -182,7 +191,8 @@ class Directory:
     async def _ask_core(self, waiting: Sequence[None], timeout_s: float) -> Sequence[None]:
         asked_at, asked_ms = time.monotonic(), self._edge.clock_ms()
         await self._edge.core.read_index([GROUP_DIRECTORY], timeout_s)
-        self._log_time_ms = max(self._log_time_ms, self._edge.reads.newest_log_time_ms())
+        log_time_ms = await asyncio.to_thread(self._edge.reads.newest_log_time_ms)
+        self._log_time_ms = max(self._log_time_ms, log_time_ms)
         self._fresh_until, self._seen_ms, self.is_cut_off = asked_at + _FRESH_S, asked_ms, False
         return waiting
 

@@ -55,10 +55,6 @@ class Glances:
         for glance in self._glances.values():
             glance.close()
 
-    def log_time_ms(self) -> int:
-        """The latest log time of the groups that can tell it."""
-        return max(glance.log_time_ms() for glance in self._glances.values())
-
     def result(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
         """The kept answer to a request. Raises TooMuchWork: ask a reader."""
         return self._glances[group].result(request_id, scope)

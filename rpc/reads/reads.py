@@ -181,8 +181,8 @@ class Reads:
         return min(reader.log_time_ms() for reader in self._readers.values())
 
     def newest_log_time_ms(self) -> int:
-        """The latest time that a majority's clocks are known to have reached. Does not block."""
-        return self._glances.log_time_ms()
+        """The latest time that a majority's clocks are known to have reached. Blocks."""
+        return max(reader.log_time_ms() for reader in self._readers.values())
 
     async def in_thread(self, function: Callable[[], _T]) -> _T:
         """Runs a blocking read of SQLite or of packs off the event loop."""

@@ -4,10 +4,14 @@ import tracemalloc
 
 import pytest
 from support.access import add_user
+from support.edge import edge_config, running_edge
+from support.waiting import eventually
 
 from quorepo.rpc.access import directory
+from quorepo.rpc.access.access_changes import new_key, propose
 from quorepo.rpc.access.ref_rules import rules_for
 from quorepo.rpc.access.rights import ANONYMOUS, Identity, Place
+from quorepo.rpc.writes.origin import Origin
 from quorepo.storage.errors import Unavailable
 
 
@@ -44,3 +48,13 @@ def test_a_busy_state_file_does_not_pass_for_a_directory_without_rules(api):
 
     with pytest.raises(Unavailable, match="locked"):
         api.under_test.do(rules())
+
+
+def test_an_idle_edge_reads_no_state_on_its_event_loop(tmp_path, monkeypatch):
+    """A disk that hangs would stop the loop, and health would call the node silent."""
+    looks = []
+    monkeypatch.setattr("quorepo.cluster.state.glance.Glance.moment", lambda _: looks.append(1))
+    with running_edge(edge_config(tmp_path / "data")) as server:
+        server.do(propose(server.edge, new_key(replace=False), Origin.new("test")))
+        eventually((tmp_path / "data" / "directory-seen").exists, what="the watch has made a turn")
+    assert not looks
