@@ -58,7 +58,10 @@ CommandKind = Literal[
     "set_node_draining",
     "raise_level",
     "change_access",
+    "begin_timeline",
+    "purge_repository",
 ]
+_EVERY_GROUP_KINDS = ("begin_timeline",)
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
 _MEMBERSHIP_KINDS = ("begin_membership_change", "end_membership_change", "set_node_draining")
 _DIRECTORY_KINDS = (
@@ -120,6 +123,8 @@ def command_scope(command: log_pb2.Command) -> str:
             return command.fork_repository.repository_id
         case "bury_repository":
             return command.bury_repository.repository_id
+        case "purge_repository":
+            return command.purge_repository.repository_id
         case _:
             return ""
 
@@ -129,6 +134,8 @@ def malformed(command: log_pb2.Command, group: int) -> str | None:
     if len(command.request_id) != REQUEST_ID_BYTES:
         return f"request id has {len(command.request_id)} bytes, not {REQUEST_ID_BYTES}"
     kind = command_kind(command)
+    if kind in _EVERY_GROUP_KINDS:
+        return None
     if (group == DIRECTORY_GROUP) != (kind in _DIRECTORY_KINDS):
         return f"{kind} does not belong to group {group}"
     if kind not in _DIRECTORY_KINDS:

@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from quorepo.cluster.state.access_schema import has_access_tables
+from quorepo.cluster.state.recovery_schema import has_recovery_tables
 
 __all__ = ["export_lines"]
 
@@ -102,12 +103,20 @@ _ACCESS_QUERIES = (
     ("signing_key", "SELECT key FROM signing_key"),
     ("access_history", "SELECT * FROM access_history ORDER BY log_index"),
 )
+_RECOVERY_QUERIES = (
+    ("timelines", "SELECT * FROM timelines ORDER BY number"),
+    ("purged", "SELECT * FROM purged ORDER BY repository_id"),
+)
 
 
 def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
     """The dump's lines. The caller opened a transaction, so that all tables show the same
     moment."""
-    for table, query in (*_QUERIES, *(_ACCESS_QUERIES if has_access_tables(connection) else ())):
+    for table, query in (
+        *_QUERIES,
+        *(_ACCESS_QUERIES if has_access_tables(connection) else ()),
+        *(_RECOVERY_QUERIES if has_recovery_tables(connection) else ()),
+    ):
         for row in connection.execute(query):
             line = json.dumps([table, *row], default=_hex, separators=(",", ":"))
             yield line.encode("ascii") + b"\n"

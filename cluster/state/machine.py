@@ -37,12 +37,14 @@ from quorepo.cluster.state import (
     machine_access,
     machine_copies,
     machine_directory,
+    machine_erasure,
     machine_join,
     machine_level,
     machine_membership,
     machine_packs,
     machine_repositories,
     machine_settings,
+    machine_timelines,
     machine_transactions,
 )
 from quorepo.cluster.state.commands import (
@@ -292,6 +294,10 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_level.raise_level(context, command.raise_level)
         case "change_access":
             return machine_access.change_access(context, command.change_access)
+        case "begin_timeline":
+            return machine_timelines.begin_timeline(context, command.begin_timeline)
+        case "purge_repository":
+            return machine_erasure.purge(context, command.purge_repository)
 
 
 def _outside_window(command: log_pb2.Command, log_time_ms: int) -> str | None:

@@ -16,12 +16,12 @@ from collections.abc import Iterable
 
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, next_checksum, object_format_of
+from quorepo.cluster.state.recovery_schema import current_timeline
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.refnames import check_ref_name
 
 __all__ = [
     "DEFAULT_HEAD",
-    "FIRST_INCARNATION",
     "Repository",
     "advance",
     "bury",
@@ -39,7 +39,6 @@ __all__ = [
 ]
 
 DEFAULT_HEAD = b"refs/heads/main"
-FIRST_INCARNATION = 1
 _RETENTION_MS_MAX = 100 * 366 * 86_400_000
 
 
@@ -184,10 +183,10 @@ def revision_of(repository: Repository) -> log_pb2.Revision:
 def new_repository(
     context: Context, repository_id: str, object_format: int, head: bytes
 ) -> Repository:
-    """A repository at revision (1, 0); an empty `head` leaves HEAD to the first branches."""
+    """A repository at counter 0; an empty `head` leaves HEAD to the first branches."""
     return Repository(
         repository_id=repository_id,
-        incarnation=FIRST_INCARNATION,
+        incarnation=current_timeline(context.connection),
         counter=0,
         object_format=object_format,
         head=head or DEFAULT_HEAD,
@@ -239,7 +238,7 @@ def head_problem(branch: bytes) -> str | None:
 
 
 def create(context: Context, command: log_pb2.CreateRepository) -> Applied:
-    """Creates an empty repository at revision (1, 0)."""
+    """Creates an empty repository at counter 0."""
     repository_id = command.repository_id
     existing = load(context.connection, repository_id)
     if existing is not None and existing.deleted_ms is not None:

@@ -10,9 +10,10 @@ import sqlite3
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from quorepo.internal.v1 import log_pb2
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["PackPlace", "count_live_packs", "live_packs", "pack_holders"]
+__all__ = ["PackPlace", "count_live_packs", "live_additions", "live_packs", "pack_holders"]
 
 
 class PackPlace(NamedTuple):
@@ -47,6 +48,25 @@ def live_packs(
             repository_id, ObjectFormat.from_number(number), digest, index_digest, pack_bytes,
             index_bytes,
         )  # fmt: skip
+
+
+def live_additions(
+    connection: sqlite3.Connection, repository_id: str | None = None
+) -> Iterator[tuple[str, log_pb2.PackAddition]]:
+    """Each pack of `live_packs` once, as a command names it, with a repository that has it."""
+    only, values = (
+        ("", ()) if repository_id is None else ("AND repository_id = ?", (repository_id,))
+    )
+    rows = connection.execute(
+        "SELECT min(repository_id), digest, index_digest, pack_bytes, index_bytes, object_count,"  # noqa: S608
+        " thin_bytes, thin_object_count FROM packs JOIN repositories AS r USING (repository_id)"
+        f" WHERE (r.deleted_ms IS NULL OR {_KEPT}) {only} GROUP BY digest",
+        values,
+    )
+    names = [column[0] for column in rows.description[1:]]
+    for holder, *row in rows:
+        described = dict(zip(names, row, strict=True))
+        yield holder, log_pb2.PackAddition(encoding=log_pb2.PACK_ENCODING_FILE, **described)
 
 
 def count_live_packs(connection: sqlite3.Connection) -> int:

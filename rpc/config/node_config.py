@@ -17,10 +17,12 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, Field, ValidationError, model_validator
 
+from quorepo.cluster.archive.store_url import StoreUrl
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.config.audit_config import AuditSection
+from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.rpc.config.callbacks_config import CallbacksSection
 from quorepo.rpc.config.cluster_config import ClusterSection, TlsSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
@@ -161,6 +163,7 @@ class NodeConfig(Section):
     storage: StorageSection = Field(default_factory=lambda: StorageSection())
     log: LogSection = Field(default_factory=lambda: LogSection())
     audit: AuditSection = Field(default_factory=lambda: AuditSection())
+    backup: BackupSection = Field(default_factory=lambda: BackupSection())
 
     @model_validator(mode="after")
     def _parts_fit(self) -> NodeConfig:
@@ -183,6 +186,8 @@ class NodeConfig(Section):
             *self.cluster.files(),
             ("ssh.host_key_file", self.ssh.host_key_file),
             ("auth.tokens_file", self.auth.tokens_file),
+            ("backup.key_file", self.backup.key_file),
+            ("backup.url", StoreUrl.parse(self.backup.url).folder if self.backup.url else None),
             ("node.pid_file", self.node.pid_file),
         ):
             if path is not None and path.is_relative_to(self.node.data_dir):

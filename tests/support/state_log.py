@@ -146,45 +146,8 @@ def command(body: Body, request: int, *, first_seen_ms: int, version: int = 1) -
         first_seen_ms=first_seen_ms,
         actor="alice",
     )
-    match body:
-        case log_pb2.CreateRepository():
-            result.create_repository.CopyFrom(body)
-        case log_pb2.DeleteRepository():
-            result.delete_repository.CopyFrom(body)
-        case log_pb2.Transaction():
-            result.transaction.CopyFrom(body)
-        case log_pb2.ReplacePacks():
-            result.replace_packs.CopyFrom(body)
-        case log_pb2.Prune():
-            result.prune.CopyFrom(body)
-        case log_pb2.ReservePath():
-            result.reserve_path.CopyFrom(body)
-        case log_pb2.ReleasePath():
-            result.release_path.CopyFrom(body)
-        case log_pb2.RegisterNode():
-            result.register_node.CopyFrom(body)
-        case log_pb2.AddJoinToken():
-            result.add_join_token.CopyFrom(body)
-        case log_pb2.UseJoinToken():
-            result.use_join_token.CopyFrom(body)
-        case log_pb2.RevokeJoinToken():
-            result.revoke_join_token.CopyFrom(body)
-        case log_pb2.RaiseLevel():
-            result.raise_level.CopyFrom(body)
-        case log_pb2.SetHead():
-            result.set_head.CopyFrom(body)
-        case log_pb2.UpdateRepository():
-            result.update_repository.CopyFrom(body)
-        case log_pb2.UndeleteRepository():
-            result.undelete_repository.CopyFrom(body)
-        case log_pb2.ForkRepository():
-            result.fork_repository.CopyFrom(body)
-        case log_pb2.BuryRepository():
-            result.bury_repository.CopyFrom(body)
-        case log_pb2.RenamePath():
-            result.rename_path.CopyFrom(body)
-        case access_pb2.ChangeAccess():
-            result.change_access.CopyFrom(body)
+    (field,) = (f for f in result.DESCRIPTOR.fields if f.message_type is body.DESCRIPTOR)
+    getattr(result, field.name).CopyFrom(body)
     return result
 
 

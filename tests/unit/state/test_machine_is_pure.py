@@ -17,6 +17,7 @@ MODULES = [
     FOLDER / "effects.py",
     FOLDER / "export.py",
     FOLDER / "levels.py",
+    FOLDER / "recovery_schema.py",
 ]
 IMPORTS = {
     "__future__",
@@ -41,6 +42,7 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.machine_packs",
     "quorepo.cluster.state.machine_refs",
     "quorepo.cluster.state.machine_repositories",
+    "quorepo.cluster.state.recovery_schema",
     "quorepo.internal.v1",
     "quorepo.storage.errors",
     "quorepo.storage.git.refnames",

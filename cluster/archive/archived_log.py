@@ -1,0 +1,169 @@
+"""One group's part of one timeline: the names of its segments, bases and receipts, and reading its
+segments in order."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+from collections.abc import Generator, Iterator
+from typing import NamedTuple, cast
+
+from quorepo.cluster.archive.faults import ArchiveDamaged
+from quorepo.cluster.archive.vault import Archive, side_by_side
+from quorepo.cluster.raft.interface import Entry, EntryKind
+from quorepo.cluster.state.effects import next_checksum
+from quorepo.internal.v1 import archive_pb2
+
+__all__ = ["SEGMENT_ENTRIES_MAX", "ArchivedLog", "Hole", "Stamp", "segment_digest"]
+
+SEGMENT_ENTRIES_MAX = 10_000  # part of the format: a reader looks this far back for an entry
+_ENTRIES_PER_FOLDER = 100_000
+
+
+class Stamp(NamedTuple):
+    """The name of a base or of a receipt. A listing is enough to choose among them."""
+
+    log_index: int
+    time_ms: int  # the log time at that index
+    made_ms: int  # Unix time; of a receipt: all that was acknowledged before is at most `log_index`
+
+    def __str__(self) -> str:
+        return f"{self.log_index:020}-{self.time_ms}-{self.made_ms}"
+
+
+class Hole(NamedTuple):
+    """Entries that the archive cannot give."""
+
+    first_index: int
+    why: str
+
+
+def segment_digest(segment: archive_pb2.Segment) -> bytes:
+    """Covers the entries, which name their packs by digest. So a purge can take the bytes of a pack
+    out of a segment without breaking the chain."""
+    digest = hashlib.sha256(b"%d %d" % (segment.first_index, segment.last_index))
+    for entry in segment.entries:
+        head = b"\n%d %d %s %d " % (entry.term, entry.time_ms, entry.kind.encode(), len(entry.data))
+        digest.update(head + entry.data)
+    return next_checksum(segment.previous_digest, [digest.digest()])
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ArchivedLog:
+    """Holds no state of its own."""
+
+    archive: Archive
+    timeline: int
+    group: int
+
+    @property
+    def folder(self) -> str:
+        return f"log/{self.timeline}/{self.group}"
+
+    def segment_name(self, first_index: int) -> str:
+        return f"{self.folder}/segments/{first_index // _ENTRIES_PER_FOLDER:015}/{first_index:020}"
+
+    def base_name(self, stamp: Stamp) -> str:
+        return f"{self.folder}/bases/{stamp}"
+
+    def receipt_name(self, stamp: Stamp) -> str:
+        return f"{self.folder}/receipts/{stamp}"
+
+    def segment(self, first_index: int) -> archive_pb2.Segment | None:
+        """Raises ArchiveDamaged."""
+        return self.archive.record(self.segment_name(first_index), archive_pb2.Segment)
+
+    def base(self, stamp: Stamp) -> archive_pb2.Base:
+        """Raises ArchiveDamaged."""
+        base = self.archive.record(self.base_name(stamp), archive_pb2.Base)
+        if base is None:
+            raise ArchiveDamaged(f"{self.base_name(stamp)} is missing")
+        return base
+
+    def segment_indexes(self, after: int = 0) -> list[int]:
+        """The first indexes of the listed segments, in order."""
+        names = self._names("segments", self.segment_name(max(after, 0)))
+        return sorted(int(name) for name in names if name.isdecimal())
+
+    def bases(self) -> list[Stamp]:
+        """Oldest first."""
+        return self._stamps("bases", 0)
+
+    def receipts(self, from_index: int = 0) -> list[Stamp]:
+        """Oldest first. They show how far the log went, even if its last segments are gone."""
+        return self._stamps("receipts", from_index)
+
+    def _stamps(self, kind: str, from_index: int) -> list[Stamp]:
+        names = (n.split("-") for n in self._names(kind, f"{self.folder}/{kind}/{from_index:020}"))
+        return sorted(
+            Stamp(*map(int, parts))
+            for parts in names
+            if len(parts) == len(Stamp._fields) and all(map(str.isdecimal, parts))
+        )
+
+    def _names(self, kind: str, after: str) -> Iterator[str]:
+        listed = self.archive.bucket.listing(f"{self.folder}/{kind}", after)
+        return (one.name.rpartition("/")[2] for one in listed)
+
+    def entries(self, segment: archive_pb2.Segment) -> list[Entry]:
+        return [
+            Entry(self.group, index, one.term, one.time_ms, cast(EntryKind, one.kind), one.data)
+            for index, one in enumerate(segment.entries, segment.first_index)
+        ]
+
+    def walk(self, after: int, hint: int = 0) -> Generator[archive_pb2.Segment | Hole, None, None]:
+        """The segments with entries after index `after`, and the holes between them, to the end.
+
+        A segment may begin with entries that came before. Each segment gives the name of the next,
+        so an outdated listing loses nothing. `hint` is the first index of the first segment.
+        """
+        wanted, previous = after + 1, None
+        listed = self.segment_indexes(wanted - SEGMENT_ENTRIES_MAX)
+        start = hint or max((first for first in listed if first <= wanted), default=wanted)
+        listed = sorted({start, wanted, *(first for first in listed if first > wanted)})
+        is_in_hole = False
+        for first, found in self._in_order(listed):
+            if isinstance(found, archive_pb2.Segment) and found.last_index < wanted:
+                continue
+            if first > wanted and not is_in_hole:
+                yield Hole(wanted, f"{self.folder} lacks the entries {wanted} to {first - 1}")
+            wanted = max(wanted, first)
+            if isinstance(found, ArchiveDamaged):
+                is_in_hole = True
+                yield Hole(wanted, str(found))
+                continue
+            is_in_hole = False
+            if not _follows(found, previous):
+                yield Hole(wanted, f"{self.segment_name(first)} continues another log")
+            if found.entries:
+                yield found
+            else:
+                span = f"{wanted} to {found.last_index}"
+                yield Hole(wanted, f"the entries {span} of {self.folder} were never archived")
+            wanted, previous = found.last_index + 1, found
+
+    def _in_order(
+        self, listed: list[int]
+    ) -> Iterator[tuple[int, archive_pb2.Segment | ArchiveDamaged]]:
+        """The listed segments, each followed by its successors that the listing lacks."""
+        answers = side_by_side(self._segment_or_fault, listed)
+        for first, following, found in zip(listed, [*listed[1:], None], answers, strict=True):
+            while found is not None:
+                yield first, found
+                if isinstance(found, ArchiveDamaged):
+                    break
+                first = found.last_index + 1
+                is_unlisted = following is None or first < following
+                found = self._segment_or_fault(first) if is_unlisted else None
+
+    def _segment_or_fault(self, first_index: int) -> archive_pb2.Segment | ArchiveDamaged | None:
+        try:
+            return self.segment(first_index)
+        except ArchiveDamaged as fault:
+            return fault
+
+
+def _follows(segment: archive_pb2.Segment, previous: archive_pb2.Segment | None) -> bool:
+    if previous is None or previous.last_index + 1 != segment.first_index:
+        return True
+    return segment.previous_digest in (b"", segment_digest(previous))

@@ -1,0 +1,31 @@
+"""The machine's command that begins a timeline, in any group. Pure, see machine.py."""
+
+from __future__ import annotations
+
+from quorepo.cluster.state.commands import rejection
+from quorepo.cluster.state.effects import Applied, Context
+from quorepo.cluster.state.recovery_schema import add_recovery_tables, current_timeline
+from quorepo.internal.v1 import log_pb2
+
+__all__ = ["begin_timeline"]
+
+
+def begin_timeline(context: Context, command: log_pb2.BeginTimeline) -> Applied:
+    """Raises every incarnation, because the old timeline may have used the next counters."""
+    connection = context.connection
+    if command.number <= current_timeline(connection):
+        message = f"timeline {command.number} is not after the current timeline"
+        return Applied(rejection(log_pb2.REJECTION_REASON_INVALID, message))
+    add_recovery_tables(connection)
+    connection.execute(
+        "INSERT INTO timelines VALUES (?, ?, ?, ?, ?)",
+        (
+            command.number,
+            context.log_index,
+            context.time_ms,
+            command.cause,
+            command.former_cluster_id,
+        ),
+    )
+    connection.execute("UPDATE repositories SET incarnation = ?", (command.number,))
+    return Applied(log_pb2.Result(done=log_pb2.Done()))

@@ -1,0 +1,22 @@
+"""`quorepo backup`: the continuous backup and its archive."""
+
+from __future__ import annotations
+
+import click
+
+from quorepo.rpc.cli.groups import LazyGroup
+
+__all__ = ["command"]
+
+_COMMANDS: dict[str, tuple[str, str]] = {}
+
+
+@click.group("backup", cls=LazyGroup, lazy=_COMMANDS)
+def command() -> None:
+    """Watch, verify and expire the continuous backup. It runs once backup.url is set.
+
+    \b
+    Examples:
+      quorepo backup status
+      quorepo backup now
+    """

@@ -1,0 +1,78 @@
+"""The section [backup] of a node's configuration."""
+
+from __future__ import annotations
+
+from pydantic import Field, field_validator
+
+from quorepo.cluster.archive.store_url import StoreUrl
+from quorepo.rpc.config.config_types import AbsolutePath, Section
+from quorepo.storage.errors import InvalidArgument
+
+__all__ = ["BackupSection"]
+
+
+class BackupSection(Section):
+    """The continuous backup. Give every node the same values."""
+
+    url: str = Field(
+        "",
+        description="The archive: `s3://BUCKET/PREFIX`, `gs://…`, `az://…`, or `file:///FOLDER` "
+        "that all nodes share. Credentials come from the environment. Empty: no backup.",
+    )
+    key_file: AbsolutePath | None = Field(
+        None,
+        description="File with a key of 32 bytes in hex or base64, outside data_dir. It encrypts "
+        "everything before it leaves the node. Further lines hold older keys, for reading.",
+    )
+    segment_interval_s: float = Field(
+        2.0, gt=0, description="Seconds that new log entries wait before they are archived."
+    )
+    base_interval_s: float = Field(
+        86_400.0, gt=0, description="Seconds between two bases of a group that has changed."
+    )
+    base_entries_min: int = Field(
+        50_000,
+        ge=1,
+        description="A base comes earlier after this many entries, because a restore applies the "
+        "entries since the last base.",
+    )
+    parts_max: int = Field(
+        1000,
+        ge=1,
+        description="A merged pack is restored from the pushed packs that it was made of. If these "
+        "are more, the next base archives the merged pack itself.",
+    )
+    journal_bytes_max: int = Field(
+        4 * 1024**3,
+        ge=0,
+        description="Most bytes of journal that a node keeps for an archive that is behind. Beyond "
+        "that, or near storage.reserve_bytes, the archive gets a gap and then a new base.",
+    )
+    behind_s_max: float = Field(
+        300.0, gt=0, description="Health warns when the archive is more seconds behind."
+    )
+    verify_interval_s: float = Field(
+        86_400.0,
+        ge=0,
+        description="Seconds between two trial restores into a scratch folder; 0: only `quorepo "
+        "backup verify` starts them.",
+    )
+    verify_repositories: int = Field(
+        20, ge=0, description="Repositories in such a trial, chosen at random; 0: all."
+    )
+    lease_s: float = Field(
+        0.0,
+        ge=0,
+        description="A node that has not reached the archive for this many seconds refuses writes, "
+        "and `quorepo cluster promote` waits as long. 0: writes go on without the archive.",
+    )
+
+    @field_validator("url")
+    @classmethod
+    def _names_a_store(cls, url: str) -> str:
+        try:
+            if url:
+                StoreUrl.parse(url)
+        except InvalidArgument as error:
+            raise ValueError(str(error)) from None
+        return url

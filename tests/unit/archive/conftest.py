@@ -1,0 +1,20 @@
+import pytest
+from support.archives import ArchivedGroup
+
+from quorepo.cluster.archive.vault import Archive
+
+
+@pytest.fixture
+def root(tmp_path):
+    return tmp_path / "archive"
+
+
+@pytest.fixture
+def archive(root):
+    return Archive.open(root.as_uri(), create=True)
+
+
+@pytest.fixture
+def group(archive, tmp_path):
+    with ArchivedGroup(archive, tmp_path / "disk") as archived:
+        yield archived
