@@ -39,7 +39,7 @@ class StoreUrl:
             endpoint = urlsplit(options.get("endpoint", ""))
         except ValueError:
             raise InvalidArgument("the archive's URL is malformed", next_step=_FORMS) from None
-        if "@" in url.netloc + endpoint.netloc:
+        if "@" in text and url.scheme != "file":  # a secret may contain a slash
             raise InvalidArgument("the archive's URL names a user", next_step=_NO_SECRETS)
         known = _OPTIONS.get(url.scheme, ())
         if unknown := sorted(set(options) - set(known)):
@@ -52,6 +52,8 @@ class StoreUrl:
             return cls(folder.as_uri(), {}, folder)
         if url.scheme not in _OPTIONS or not url.netloc:
             raise InvalidArgument("the archive's URL names no known store", next_step=_FORMS)
+        if "endpoint" in options and endpoint.scheme not in ("http", "https"):
+            raise InvalidArgument("the archive's endpoint must begin with https://")
         parsed = cls(f"{url.scheme}://{url.netloc}{url.path.rstrip('/')}", options)
         if endpoint.scheme == "http" and not parsed.allows_http:
             raise InvalidArgument(

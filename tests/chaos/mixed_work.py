@@ -1,12 +1,13 @@
 """Everything that users do to repositories, while everything befalls the nodes.
 
-    PYTHONPATH=tests python -m chaos.mixed_work [--seed N] [--seconds 120] [--owners 3]
+    PYTHONPATH=tests python -m chaos.mixed_work [--seed N] [--seconds 120] [--owners 3] [--backup]
 
 Owners create, push to, commit to, fork, rename, delete, undelete, optimize and prune repositories
 of their own, through git and the API. Nodes are killed, restarted and emptied meanwhile, with logs
 that are cut every few entries and a sweep that never rests. Each answer is compared with what it
 must be; at the end every node is asked for everything, and git's fsck looks at all disks. Watchers
-that know nothing but the cluster's events have the same refs then.
+that know nothing but the cluster's events have the same refs then. With --backup, moments of the run
+are restored from the archive, and compared with what the nodes had at those moments.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
+from support.chronicle import Chronicle
 from support.demo import Demo
 from support.mishaps import Mishaps
 from support.owner import check_everywhere, employ
@@ -41,9 +43,11 @@ EAGER = {
 IMPORTS = {"QUOREPO_IMPORTS__ALLOW_HTTP": "true", "QUOREPO_IMPORTS__ALLOW_PRIVATE": "true"}
 
 
-def work(folder: Path, seed: int, seconds: float, owners: int) -> None:
+def work(folder: Path, seed: int, seconds: float, owners: int, *, backup: bool = False) -> None:
     """Raises what went wrong."""
-    with mock.patch.dict(os.environ, EAGER | IMPORTS), Demo(folder / "demo") as demo:
+    chronicle = Chronicle(folder, random.Random(seed))
+    environment = EAGER | IMPORTS | (chronicle.environment if backup else {})
+    with mock.patch.dict(os.environ, environment), Demo(folder / "demo") as demo:
         mishaps = Mishaps(demo, seed)
         names = list(demo.nodes)
         watchers = [Watcher(demo, names), Watcher(demo, names[::-1], forgetful=True)]
@@ -53,7 +57,7 @@ def work(folder: Path, seed: int, seconds: float, owners: int) -> None:
         chance = random.Random(seed)
         started = time.monotonic()
         while time.monotonic() < started + seconds and not any(p.failure for p in people):
-            time.sleep(chance.uniform(0, 6))  # the load between two mishaps
+            chronicle.watch(demo, chance.uniform(0, 6))  # the load between two mishaps
             print(f"{time.monotonic() - started:6.1f} s  {mishaps.happen()}", flush=True)
         for person in people:
             person.finish()
@@ -66,6 +70,8 @@ def work(folder: Path, seed: int, seconds: float, owners: int) -> None:
                 assert watched[owned.repository_id] == owned.refs, path
                 if owned.refs:
                     check_replicas(demo, path, "n1")
+        if backup:
+            chronicle.check(demo, moments=int(seconds))
 
 
 def parser_of(description: str | None) -> argparse.ArgumentParser:
@@ -83,12 +89,13 @@ def main() -> int:
     """The command line."""
     parser = parser_of(__doc__)
     parser.add_argument("--keep", type=Path, help="a folder for the nodes, that stays")
+    parser.add_argument("--backup", action="store_true", help="keep an archive, and restore it")
     arguments = parser.parse_args()
     print(f"seed {arguments.seed}", flush=True)
     with tempfile.TemporaryDirectory(prefix="quorepo-chaos-") as name:
         folder = arguments.keep or Path(name)
         folder.mkdir(parents=True, exist_ok=True)
-        work(folder, arguments.seed, arguments.seconds, arguments.owners)
+        work(folder, arguments.seed, arguments.seconds, arguments.owners, backup=arguments.backup)
     return 0
 
 

@@ -13,14 +13,14 @@ from support.machines import can_make_machines
 pytestmark = pytest.mark.system
 
 
-def test_every_answer_is_right_whatever_happens(tmp_path: Path) -> None:
-    mixed_work.work(tmp_path, seed=1, seconds=15, owners=2)
+def test_every_answer_and_every_restore_is_right_whatever_happens(tmp_path: Path) -> None:
+    mixed_work.work(tmp_path, seed=1, seconds=15, owners=2, backup=True)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2, 12))
 def test_and_for_longer(tmp_path: Path, seed: int) -> None:
-    mixed_work.work(tmp_path, seed, seconds=120, owners=3)
+    mixed_work.work(tmp_path, seed, seconds=120, owners=3, backup=seed % 2 == 1)
 
 
 @pytest.mark.skipif(not can_make_machines(), reason="needs root and namespaces")
