@@ -43,12 +43,16 @@ class Catalog:
 
     def __init__(self, path: Path) -> None:
         self.path = path
+        self._is_closed = False
         self._connection = sqlite3.connect(path, check_same_thread=False)
         self._connection.executescript(_SCHEMA)
 
     def close(self) -> None:
-        self._connection.commit()
-        self._connection.close()
+        """May be called again."""
+        if not self._is_closed:
+            self._is_closed = True
+            self._connection.commit()
+            self._connection.close()
 
     def add_segment(self, timeline: int, segment: archive_pb2.Segment) -> None:
         """Adds the packs of the next segment."""

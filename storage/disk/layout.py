@@ -25,7 +25,7 @@ import itertools
 import os
 import shutil
 import uuid
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
@@ -62,6 +62,8 @@ DIGEST_BYTES = 32  # packs are named by SHA-256, whatever the object format
 # The folders of a new repository.
 _FOLDERS = ("", "refs", "refs/heads", "refs/tags", "objects", "objects/pack", "objects/info")
 _SYNCED_IN_NEW = ("HEAD", "config", "refs/heads", "refs", "objects/pack", "objects", ".")
+
+Sync = Callable[[Iterable[Path]], None]
 
 
 class PackNowhere(FileNotFoundError):
@@ -221,8 +223,10 @@ def ensure_repository(
     _create_repositories({retired if deleted else repository: object_format})
 
 
-def ensure_repositories(layout: GroupLayout, formats: Mapping[str, ObjectFormat]) -> None:
-    """`ensure_repository` for many, by id. The new ones share their waits for the disk."""
+def ensure_repositories(
+    layout: GroupLayout, formats: Mapping[str, ObjectFormat], sync: Sync = fsync_paths
+) -> None:
+    """`ensure_repository` for many, by id. The new ones share one call of `sync`."""
     new: dict[Path, ObjectFormat] = {}
     for repository_id, object_format in formats.items():
         repository = layout.repository(repository_id)
@@ -232,11 +236,11 @@ def ensure_repositories(layout: GroupLayout, formats: Mapping[str, ObjectFormat]
             ensure_repository(layout, repository_id, object_format)
         else:
             new[repository] = object_format
-    _create_repositories(new)
+    _create_repositories(new, sync)
     fsync_dir(layout.repositories)  # a process may have died between its rename and its fsync
 
 
-def _create_repositories(homes: Mapping[Path, ObjectFormat]) -> None:
+def _create_repositories(homes: Mapping[Path, ObjectFormat], sync: Sync = fsync_paths) -> None:
     """Builds each under another name: a folder that has its final name is whole."""
     for home, object_format in homes.items():
         building = home.with_suffix(".tmp")
@@ -246,7 +250,7 @@ def _create_repositories(homes: Mapping[Path, ObjectFormat]) -> None:
             os.mkdir(f"{building}/{folder}", 0o700)
         _write(building / "HEAD", b"ref: refs/heads/main\n", 0o600, sync=False)
         _write(building / "config", _git_config(object_format), 0o600, sync=False)
-    fsync_paths(home.with_suffix(".tmp") / name for home in homes for name in _SYNCED_IN_NEW)
+    sync(home.with_suffix(".tmp") / name for home in homes for name in _SYNCED_IN_NEW)
     for home in homes:
         failpoint("layout.repository.before_rename")
         home.with_suffix(".tmp").rename(home)

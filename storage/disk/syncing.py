@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from itertools import islice
 from pathlib import Path
 
-__all__ = ["fsync_dirs", "fsync_paths", "fsync_together"]
+__all__ = ["fsync_dirs", "fsync_paths", "fsync_together", "sync_file_system"]
 
 _THREADS_MAX = 8
 _OPEN_MAX = 128
@@ -64,6 +64,20 @@ def fsync_paths(paths: Iterable[Path], *, missing_ok: bool = False) -> None:
         finally:
             for descriptor in descriptors:
                 os.close(descriptor)
+
+
+def sync_file_system(folder: Path) -> None:
+    """Makes everything on the folder's file system durable, with one wait for the disk."""
+    syncfs = getattr(ctypes.CDLL(None, use_errno=True), "syncfs", None)
+    if syncfs is None:  # not Linux
+        os.sync()
+        return
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    try:
+        if syncfs(descriptor):
+            raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()), str(folder))
+    finally:
+        os.close(descriptor)
 
 
 def fsync_dirs(*folders: Path) -> None:
