@@ -1,0 +1,84 @@
+"""The place of a restored cluster in the archive that its own backup.url names."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Collection
+from pathlib import Path
+
+from quorepo.cluster.archive.archived_log import ArchivedLog
+from quorepo.cluster.archive.faults import ArchiveUnusable
+from quorepo.cluster.archive.store_url import StoreUrl
+from quorepo.cluster.archive.timelines import claim, groups_of, timeline_name, timeline_numbers
+from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.restore.restore_plan import CAUSE, Plan, cluster_of
+from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.errors import Rejected
+
+__all__ = ["Succession"]
+
+
+class Succession:
+    """Only `claim` writes, and never to the source unless `url` names it."""
+
+    def __init__(
+        self, source: Archive, url: str, key_file: Path | None, own_clusters: Collection[str]
+    ) -> None:
+        """`own_clusters` may have timelines at `url` already. Raises Rejected for any other."""
+        self._url, self._key_file = url, key_file
+        self.next_number = max(timeline_numbers(source), default=0) + 1
+        self.supersedes = ""  # the cluster that takes no writes after the claim
+        folder = StoreUrl.parse(url).folder if url else None
+        if not url or (folder and not folder.exists()):
+            return
+        own = Archive.open(url, key_file)
+        numbers = timeline_numbers(own)
+        self.next_number = max(self.next_number, max(numbers, default=0) + 1)
+        others = [n for n in numbers if cluster_of(own, n) not in own_clusters]
+        if not others:
+            return
+        self.supersedes = cluster_of(own, others[-1]) or f"of timeline {others[-1]}"
+        if _traces(own).isdisjoint(_traces(source)):
+            raise Rejected(
+                f"backup.url ({own.bucket.url.location}) is not the archive to restore from, and "
+                f"belongs to cluster {self.supersedes}; nothing was changed",
+                next_step="set backup.url to an empty place, or to the archive of --from",
+            )
+
+    def claim(self, plan: Plan, number: int, cluster_id: str) -> Archive | None:
+        """Creates the timeline, or checks that it is still the newest. Returns its archive."""
+        if not self._url:
+            return None
+        own = Archive.open(self._url, self._key_file, create=True)
+        record = archive_pb2.Timeline(
+            number=number,
+            cluster_id=cluster_id,
+            groups=sorted(plan.groups),
+            begun_ms=time.time_ns() // 1_000_000,
+            cause=CAUSE,
+            parent=plan.timeline,
+        )
+        try:
+            claim(own, record)
+        except ArchiveUnusable:
+            if not own.bucket.exists(timeline_name(number)):
+                raise
+        newest = max([number, *timeline_numbers(own)])
+        if (winner := cluster_of(own, newest)) != cluster_id:
+            raise Rejected(
+                f"another restore or recovery has won: timeline {newest} of "
+                f"{own.bucket.url.location} belongs to cluster {winner}",
+                next_step="empty this data directory; then join that cluster, or restore again to "
+                "supersede it",
+            )
+        return own
+
+
+def _traces(archive: Archive) -> set[object]:
+    """Contents that no other cluster's archive has. Many URLs can lead to one archive."""
+    traces: set[object] = set()
+    for number in timeline_numbers(archive):
+        traces.add(archive.bucket.get(timeline_name(number)))
+        for group in groups_of(archive, number):
+            traces.update(ArchivedLog(archive, number, group).bases())
+    return traces - {None}
