@@ -6,8 +6,8 @@ Owners create, push to, commit to, fork, rename, delete, undelete, optimize and 
 of their own, through git and the API. Nodes are killed, restarted and emptied meanwhile, with logs
 that are cut every few entries and a sweep that never rests. Each answer is compared with what it
 must be; at the end every node is asked for everything, and git's fsck looks at all disks. Watchers
-that know nothing but the cluster's events have the same refs then. With --backup, moments of the run
-are restored from the archive, and compared with what the nodes had at those moments.
+that know nothing but the cluster's events have the same refs then. With --backup, moments of the
+run are restored from the archive, and compared with what the nodes had at those moments.
 """
 
 from __future__ import annotations
