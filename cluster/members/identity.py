@@ -21,10 +21,11 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError
 
-__all__ = ["FORMAT_VERSION", "NodeIdentity"]
+__all__ = ["FORMAT_VERSION", "RESTORING", "NodeIdentity"]
 
 # Increased when a data directory written by this version can't be read by the previous version.
 FORMAT_VERSION = 1
+RESTORING = "restoring"  # a file in the data directory; see cluster/restore/target_disk.py
 _NOT_STARTED = Boot(0, b"")
 
 
@@ -43,18 +44,29 @@ class NodeIdentity:
         return bool(self.cluster_id)
 
     @classmethod
+    def new(cls, node: str) -> NodeIdentity:
+        """A new replica that belongs to no cluster; the caller saves it."""
+        return cls(node, f"{node}@{secrets.token_hex(4)}", _NOT_STARTED)
+
+    @classmethod
     def open(cls, data_dir: Path, node: str, *, start: bool = True) -> NodeIdentity:
         """Reads the identity, or makes one for an empty directory; each start is put on record.
         Without `start` the directory is only looked at: nothing is written.
 
         Raises FatalError (EXIT_CONFIG) when the directory is another node's, newer or unreadable.
         """
+        if (data_dir / RESTORING).exists():
+            raise FatalError(
+                f"a restore into {data_dir} was begun and did not end; run the same quorepo "
+                "restore again, or empty the data directory",
+                exit_code=FatalError.EXIT_CONFIG,
+            )
         path = data_dir / "node.json"
         try:
             raw = path.read_bytes()
         except FileNotFoundError:
             _refuse_state_without_identity(data_dir)
-            identity = cls(node, f"{node}@{secrets.token_hex(4)}", _NOT_STARTED)
+            identity = cls.new(node)
             identity.save(data_dir)
             return identity._started(data_dir, new=True)
         try:

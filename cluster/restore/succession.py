@@ -35,13 +35,14 @@ class Succession:
         numbers = timeline_numbers(own)
         self.next_number = max(self.next_number, max(numbers, default=0) + 1)
         others = [n for n in numbers if cluster_of(own, n) not in own_clusters]
-        if not others:
-            return
-        self.supersedes = cluster_of(own, others[-1]) or f"of timeline {others[-1]}"
-        if _traces(own).isdisjoint(_traces(source)):
+        last = max(others or numbers[:1], default=0)
+        owner = cluster_of(own, last) or f"of timeline {last}"
+        if _traces(own) & _traces(source):
+            self.supersedes = owner
+        elif others:
             raise Rejected(
                 f"backup.url ({own.bucket.url.location}) is not the archive to restore from, and "
-                f"belongs to cluster {self.supersedes}; nothing was changed",
+                f"belongs to cluster {owner}; nothing was changed",
                 next_step="set backup.url to an empty place, or to the archive of --from",
             )
 

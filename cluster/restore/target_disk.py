@@ -1,8 +1,8 @@
 """The data directory that a whole restore fills.
 
-    restoring       the attempt; written before the first pack, and no node starts while it exists
-    restore.tmp/    scratch states and fetched packs
-    restored        the same file after the last step
+restoring       the attempt; written before the first pack, and no node starts while it exists
+restore.tmp/    scratch states and fetched packs
+restored        the same file after the last step
 """
 
 from __future__ import annotations
@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import secrets
 import shutil
 import sqlite3
 from collections.abc import Iterator
@@ -23,10 +22,8 @@ from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.access_schema import has_access_tables
-from quorepo.cluster.state.database import connect_reader
-from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
+from quorepo.storage.disk.layout import fsync_dir, write_durably
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.failpoints import failpoint
 
@@ -135,7 +132,9 @@ class TargetDisk:
             commands = (
                 log_pb2.Command.FromString(payload_of(data))
                 for group in groups
-                for index in range(max(1, journal.first_index(group)), journal.last_index(group) + 1)
+                for index in range(
+                    max(1, journal.first_index(group)), journal.last_index(group) + 1
+                )
                 for data, _, _ in journal.read(group, index, index + 1, 1)
                 if is_command(data)
             )

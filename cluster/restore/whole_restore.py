@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Any
 
 from quorepo.cluster.archive.replay import LATEST, Moment, time_text
-from quorepo.cluster.archive.unpacking import fetch_packs, fetched_paths
+from quorepo.cluster.archive.unpacking import fetch_packs
 from quorepo.cluster.restore.crowded import merge_crowded
 from quorepo.cluster.restore.forecast import absent_packs, fetch_seconds
 from quorepo.cluster.restore.installing import install_packs, install_state
@@ -126,7 +126,7 @@ class _Run:
             failpoint("restore.before_claim")
             own = self.succession.claim(plan, number, cluster_id)
             if own and self.succession.supersedes:
-                #LEASE
+                # LEASE
                 stack.close()
                 plan = stack.enter_context(planned(self.wanted, number, disk.scratch))
                 self._fetch(plan, advance)
@@ -212,7 +212,9 @@ def _time(time_ms: int | None) -> str | None:
 
 
 def _refs(plan: Plan) -> dict[str, dict[str, str]]:
-    paths = plan.draft.directory.execute("SELECT path, repository_id, group_id FROM paths ORDER BY 1")
+    paths = plan.draft.directory.execute(
+        "SELECT path, repository_id, group_id FROM paths ORDER BY 1"
+    )
     query = "SELECT name, oid FROM refs WHERE repository_id = ? ORDER BY name"
     return {
         path: {

@@ -29,5 +29,7 @@ def narrowed_callback(then: bytes, later: bytes) -> bytes:
     """The callback with its later secret. It logs callers in only if it still did so later."""
     old, new = (callback_pb2.SetCallbackRequest.FromString(one) for one in (then, later))
     old.secret = new.secret or old.secret
-    old.callback.authenticates &= new.callback.authenticates and new.callback.url == old.callback.url
+    old.callback.authenticates &= (
+        new.callback.authenticates and new.callback.url == old.callback.url
+    )
     return old.SerializeToString()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import tempfile
 from pathlib import Path
 
@@ -51,6 +52,17 @@ _DEFAULT_DATA_DIR = "demo-data"
     metavar="SECTION.KEY=VALUE",
     help="A value for every node's configuration file, until the next start; may be repeated.",
 )
+@click.option(
+    "--restore-from",
+    metavar="URL",
+    help="Begin with everything that this archive holds. The demo only reads the archive.",
+)
+@click.option("--at", metavar="TIME", help="The moment to restore: ISO 8601, or '10m ago'.")
+@click.option(
+    "--key-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="The key of that archive, if it is encrypted.",
+)
 def command(
     nodes: int | None,
     data_dir: Path | None,
@@ -59,6 +71,9 @@ def command(
     create_on_push: bool,
     ssh_key: Path | None,
     overrides: tuple[str, ...],
+    restore_from: str | None,
+    at: str | None,
+    key_file: Path | None,
 ) -> None:
     """Runs a cluster on localhost, each node with real processes and a directory of its own.
 
@@ -70,12 +85,15 @@ def command(
     Examples:
       quorepo demo
       quorepo demo --nodes 5 --data-dir /tmp/five --base-port 9000 --ephemeral
+      quorepo demo --restore-from file:///mnt/backup --at '10m ago' --ephemeral
     """
     from quorepo.rpc.demo.demo_folder import prepare
     from quorepo.rpc.demo.run_demo import run_demo
     from quorepo.rpc.node.fitness import refuse_unfit
     from quorepo.storage.errors import ConfigError, Unavailable
 
+    if restore_from is None and (at or key_file):
+        raise click.UsageError("--at and --key-file need --restore-from")
     if data_dir is None and ephemeral:
         # A demo of its own place: --ephemeral must never remove what an earlier demo kept.
         # The folder holds keys, so it also goes when the start is refused.
@@ -93,7 +111,12 @@ def command(
             overrides=overrides,
             ssh_key=ssh_key.read_text(errors="replace") if ssh_key else "",
         )
-        run_demo(layout, click.echo)
+        restore = None
+        if restore_from is not None:
+            from quorepo.rpc.cli.restore_cluster import Choice, restore_demo
+
+            restore = functools.partial(restore_demo, Choice(restore_from, at, key_file=key_file))
+        run_demo(layout, click.echo, restore)
     except ConfigError as error:
         raise Failure(error.message, next_step=error.next_step, exit_code=EXIT_FAILED) from error
     except Unavailable as error:

@@ -139,6 +139,11 @@ class ClusterSection(Section):
                 "to its peers (advertise.peer_address or listen.peer)"
             )
 
+    @property
+    def marker(self) -> Path | None:
+        """The file beside the certificates that names the node's cluster."""
+        return None if self.peers else self.tls.certificate_file.with_suffix(".cluster")
+
     def files(self) -> list[tuple[str, Path | None]]:
         """Every file that must outlive an emptied data directory, by its key."""
         return [

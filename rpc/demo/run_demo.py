@@ -44,8 +44,13 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 Say = Callable[[str], None]
 
 
-def run_demo(layout: DemoLayout, say: Say) -> int:
+def run_demo(
+    layout: DemoLayout, say: Say, restore: Callable[[DemoLayout], None] | None = None
+) -> int:
     """Runs the demo in the foreground until it is told to stop.
+
+    Args:
+        restore: Fills the first node's data directory; the other nodes then join that node.
 
     Returns:
         0 when it was told to stop.
@@ -59,7 +64,9 @@ def run_demo(layout: DemoLayout, say: Say) -> int:
         layout.json_path.unlink(missing_ok=True)
         try:
             check_ports_free(layout.nodes)
-            asyncio.run(_Demo(layout, say).run())
+            if restore is not None:
+                restore(layout)
+            asyncio.run(_Demo(layout, say, is_restored=restore is not None).run())
         finally:
             layout.json_path.unlink(missing_ok=True)  # its process ids mean nothing any more
             if layout.ephemeral:
@@ -126,7 +133,8 @@ def _lock(root: Path) -> Iterator[None]:
 
 
 class _Demo:
-    def __init__(self, layout: DemoLayout, say: Say) -> None:
+    def __init__(self, layout: DemoLayout, say: Say, *, is_restored: bool) -> None:
+        self._is_restored = is_restored
         self._layout = layout
         self._say = say
         self._stop = asyncio.Event()
@@ -192,7 +200,8 @@ class _Demo:
             while waiting:
                 done, _pending = await asyncio.wait(
                     (stop, *waiting),
-                    timeout=max(0.0, deadline - time.monotonic()),
+                    # Copying restored data to the other nodes can take any time.
+                    timeout=None if self._is_restored else max(0.0, deadline - time.monotonic()),
                     return_when=asyncio.FIRST_COMPLETED,
                 )
                 if stop in done:
@@ -224,13 +233,19 @@ class _Demo:
             while process.returncode is None:
                 with contextlib.suppress(grpc.aio.AioRpcError):
                     answer = await stub.Check(request, timeout=1.0)
-                    if answer.status == health_pb2.HealthCheckResponse.SERVING:
+                    serves = answer.status == health_pb2.HealthCheckResponse.SERVING
+                    if serves and (not self._is_restored or await self._sees_all_vote(node)):
                         return ""
                     if await self._is_drained(node):
                         return ""
                 await asyncio.sleep(_POLL_INTERVAL_S)
         how = _how(process.returncode)
         return f"{node.name!r} ended with {how} before it was ready{_tail(node)}"
+
+    async def _sees_all_vote(self, node: DemoNode) -> bool:
+        groups = (await self._status(node, this_node_only=True)).groups
+        voters = {sum(replica.votes for replica in group.replicas) for group in groups}
+        return voters == {len(self._layout.nodes)}
 
     async def _is_drained(self, node: DemoNode) -> bool:
         """A node that was drained before the last stop still is: it serves clones, and no

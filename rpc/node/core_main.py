@@ -92,7 +92,7 @@ def _formation_plan(config: NodeConfig) -> FormationPlan:
         expect=cluster.bootstrap_expect or 0,
         contacts=tuple(cluster.join),
         rejoin_empty=cluster.rejoin_empty,
-        marker=None if cluster.peers else cluster.tls.certificate_file.with_suffix(".cluster"),
+        marker=cluster.marker,
     )
 
 
