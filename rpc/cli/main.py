@@ -57,6 +57,7 @@ _COMMANDS = {
     "audit": ("quorepo.rpc.cli.audit_command", "List the changes, refusals and reads of a path."),
     "cluster": ("quorepo.rpc.cli.cluster_command", "Check and repair the whole cluster."),
     "backup": ("quorepo.rpc.cli.backup_command", "Watch, verify and expire the backup."),
+    "restore": ("quorepo.rpc.cli.restore_command", "Bring data back from the backup."),
     "doctor": ("quorepo.rpc.cli.doctor", "Check this machine and the links between the nodes."),
     "config": ("quorepo.rpc.cli.config", "Show, check and describe a node's configuration."),
     "context": ("quorepo.rpc.cli.context", "Choose the cluster that commands talk to."),

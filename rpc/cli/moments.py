@@ -2,11 +2,18 @@
 
 from __future__ import annotations
 
+import re
 from datetime import UTC, datetime, timedelta
+from typing import TYPE_CHECKING
+
+import click
 
 from quorepo.rpc.cli.durations import parse_seconds
 
-__all__ = ["parse_moment"]
+if TYPE_CHECKING:
+    from quorepo.types import Revision
+
+__all__ = ["parse_at", "parse_moment"]
 
 _DAYS_BACK = {"today": 0, "yesterday": 1}
 
@@ -31,3 +38,19 @@ def parse_moment(text: str, now: datetime | None = None) -> datetime:
         raise ValueError(
             f"{text!r} is no time; write 2h, '10m ago', yesterday, 2030-01-31 or 2030-01-31T14:00Z"
         ) from None
+
+
+def parse_at(
+    _context: click.Context, _option: click.Parameter, value: str | None
+) -> datetime | Revision | None:
+    """The option `--at` of a restore: a moment, or the revision in `before:REVISION`."""
+    from quorepo.types import Revision
+
+    if value is None:
+        return None
+    if found := re.fullmatch(r"before:([0-9]{1,18})\.([0-9]{1,18})", value):
+        return Revision(int(found[1]), int(found[2]))
+    try:
+        return parse_moment(value)
+    except ValueError as error:
+        raise click.BadParameter(f"{error}, or a revision as before:1.42") from None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import itertools
-import re
 import shlex
 import uuid
 from datetime import datetime
@@ -16,7 +15,7 @@ from quorepo.rpc.cli.api import api_client, moment, text
 from quorepo.rpc.cli.completers import complete_repository
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.failures import EXIT_UNKNOWN, Failure
-from quorepo.rpc.cli.moments import parse_moment
+from quorepo.rpc.cli.moments import parse_at
 from quorepo.rpc.cli.output import emit, emit_done, note, print_table
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
@@ -72,17 +71,6 @@ def log(repository: str, name: str, limit: int, settings: Settings) -> None:
         note("there are older changes; --limit 0 lists all")
 
 
-def _at(_context: click.Context, _option: click.Parameter, value: str) -> datetime | Revision:
-    from quorepo.types import Revision
-
-    if found := re.fullmatch(r"before:([0-9]{1,18})\.([0-9]{1,18})", value):
-        return Revision(int(found[1]), int(found[2]))
-    try:
-        return parse_moment(value)
-    except ValueError as error:
-        raise click.BadParameter(f"{error}, or a revision as before:1.42") from None
-
-
 @click.command("restore")
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("names", nargs=-1)
@@ -90,7 +78,7 @@ def _at(_context: click.Context, _option: click.Parameter, value: str) -> dateti
     "--at",
     required=True,
     metavar="TIME",
-    callback=_at,
+    callback=parse_at,
     help="ISO 8601, '10m ago', or before:REVISION with a revision from `quorepo ref log`.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")

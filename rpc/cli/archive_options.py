@@ -1,0 +1,131 @@
+"""What the commands share that read an archive themselves: options, scratch folder and errors."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import fcntl
+import functools
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, Failure
+from quorepo.storage.errors import ConfigError, InvalidArgument, QuorepoError, Unavailable
+
+if TYPE_CHECKING:
+    from quorepo.cluster.archive.vault import Archive
+
+__all__ = ["ArchiveOptions", "archive_failures", "archive_options"]
+
+_SCRATCH_PREFIX = "quorepo-scratch-"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ArchiveOptions:
+    """The values of `--from`, `--key-file` and `--scratch`."""
+
+    url: str  # empty: not given
+    key_file: Path | None = None
+    scratch_parent: Path | None = None
+
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[Archive]:
+        """The archive. Errors within the block become a Failure."""
+        from quorepo.cluster.archive.vault import Archive
+
+        if not self.url:
+            raise click.UsageError("Missing option '--from': the backup.url of the cluster.")
+        with archive_failures():
+            try:
+                archive = Archive.open(self.url, self.key_file)
+            except (ConfigError, InvalidArgument) as error:
+                raise _failure(error, EXIT_USAGE) from error
+            yield archive
+
+    @contextlib.contextmanager
+    def scratch(self) -> Iterator[Path]:
+        """A private folder until the block ends. It also removes those of killed commands."""
+        parent = self.scratch_parent or Path(tempfile.gettempdir())
+        for left in parent.glob(f"{_SCRATCH_PREFIX}*"):
+            # An error means that the folder is in use or belongs to another user. An empty folder
+            # may be so new that its command has not locked it yet.
+            with contextlib.suppress(OSError), _locked(left, fcntl.LOCK_NB):
+                if left.lstat().st_uid == os.getuid() and any(left.iterdir()):
+                    shutil.rmtree(left)
+        with (
+            tempfile.TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=parent) as name,
+            _locked(Path(name)),
+        ):
+            yield Path(name).absolute()
+
+
+@contextlib.contextmanager
+def _locked(folder: Path, flags: int = 0) -> Iterator[None]:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | flags)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+@contextlib.contextmanager
+def archive_failures() -> Iterator[None]:
+    """Turns the errors of an archive and of the local disk into a Failure."""
+    import sqlite3
+
+    try:
+        yield
+    except QuorepoError as error:
+        code = EXIT_UNAVAILABLE if isinstance(error, Unavailable) else EXIT_FAILED
+        raise _failure(error, code) from error
+    except BrokenPipeError:
+        raise
+    except (OSError, sqlite3.OperationalError) as error:
+        raise Failure(
+            f"cannot use the local disk: {error}",
+            next_step="make room, or name another folder with --scratch",
+        ) from error
+
+
+def _failure(error: QuorepoError, exit_code: int) -> Failure:
+    step = error.next_step or ""
+    return Failure(str(error).removesuffix(f"; {step}"), next_step=step, exit_code=exit_code)
+
+
+def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """`--from`, `--key-file` and `--scratch`; the function gets `source`, an ArchiveOptions."""
+
+    @click.option(
+        "--from",
+        "url",
+        metavar="URL",
+        default="",
+        help="The archive: the cluster's backup.url, or a folder. The store's credentials come "
+        "from the environment.",
+    )
+    @click.option(
+        "--key-file",
+        type=click.Path(dir_okay=False, path_type=Path),
+        help="The key of an encrypted archive: a copy of backup.key_file.",
+    )
+    @click.option(
+        "--scratch",
+        type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
+        help="Folder for temporary files.  [default: TMPDIR]",
+    )
+    @functools.wraps(function)
+    def wrapper(
+        *args: Any, url: str, key_file: Path | None, scratch: Path | None, **kwargs: Any
+    ) -> Any:
+        if url and ":/" not in url:
+            url = Path(url).expanduser().resolve().as_uri()
+        return function(*args, source=ArchiveOptions(url, key_file, scratch), **kwargs)
+
+    return wrapper

@@ -1,0 +1,67 @@
+"""`quorepo restore`: its options, and the choice between the kinds of restore."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+import click
+
+from quorepo.rpc.cli.archive_options import ArchiveOptions, archive_options
+from quorepo.rpc.cli.moments import parse_at
+from quorepo.rpc.cli.shared_options import Settings, common_options
+
+if TYPE_CHECKING:
+    from quorepo.types import Revision
+
+__all__ = ["command"]
+
+
+@click.command("restore")
+@archive_options
+@click.option(
+    "--at",
+    metavar="TIME",
+    callback=parse_at,
+    help="ISO 8601, '10m ago', or before:REVISION with a revision from `quorepo ref log`.  "
+    "[default: the latest moment]",
+)
+@click.option(
+    "--timeline",
+    type=click.IntRange(1, 10**18),
+    metavar="NUMBER",
+    help="A timeline from `quorepo backup list`.  [default: the one in force at TIME]",
+)
+@click.option("--repository", metavar="PATH", help="The repository that had this path at TIME.")
+@click.option("--below", metavar="PATH", help="All repositories that were below this path.")
+@click.option("--as", "new_path", metavar="NEWPATH", help="Restore to this path instead of PATH.")
+@click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@common_options
+def command(
+    source: ArchiveOptions,
+    at: datetime | Revision | None,
+    timeline: int | None,
+    repository: str | None,
+    below: str | None,
+    new_path: str | None,
+    dry_run: bool,
+    yes: bool,
+    settings: Settings,
+) -> None:
+    """Brings data back from the backup, as it was at any moment.
+
+    With --repository or --below it writes into the running cluster, with your token. A repository
+    that still has the path gets its old refs back, and `quorepo ref restore` can undo that. After
+    a break, repeat the command.
+
+    \b
+    Examples:
+      quorepo restore --from /mnt/backup --at '2h ago' --repository team/app --as team/app-old
+      quorepo restore --from /mnt/backup --at 2030-01-31T14:00Z --below team --dry-run
+    """
+    if repository is None and below is None:
+        raise click.UsageError("Give --repository PATH or --below PATH.")
+
+    if repository is not None and below is not None:
+        raise click.UsageError("--repository and --below exclude each other.")
