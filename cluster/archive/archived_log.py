@@ -36,6 +36,7 @@ class Hole(NamedTuple):
 
     first_index: int
     why: str
+    segment: int = 0  # the first index of the segment that is damaged or missing; 0: a gap
 
 
 def segment_digest(segment: archive_pb2.Segment) -> bytes:
@@ -59,6 +60,11 @@ class ArchivedLog:
     @property
     def folder(self) -> str:
         return f"log/{self.timeline}/{self.group}"
+
+    @property
+    def cut_name(self) -> str:
+        """This object says that the log's beginning has expired, even if segments of it remain."""
+        return f"{self.folder}/cut"
 
     def segment_name(self, first_index: int) -> str:
         return f"{self.folder}/segments/{first_index // _ENTRIES_PER_FOLDER:015}/{first_index:020}"
@@ -126,15 +132,16 @@ class ArchivedLog:
             if isinstance(found, archive_pb2.Segment) and found.last_index < wanted:
                 continue
             if first > wanted and not is_in_hole:
-                yield Hole(wanted, f"{self.folder} lacks the entries {wanted} to {first - 1}")
+                why = f"{self.folder} lacks the entries {wanted} to {first - 1}"
+                yield Hole(wanted, why, wanted)
             wanted = max(wanted, first)
             if isinstance(found, ArchiveDamaged):
                 is_in_hole = True
-                yield Hole(wanted, str(found))
+                yield Hole(wanted, str(found), first)
                 continue
             is_in_hole = False
             if not _follows(found, previous):
-                yield Hole(wanted, f"{self.segment_name(first)} continues another log")
+                yield Hole(wanted, f"{self.segment_name(first)} continues another log", first)
             if found.entries:
                 yield found
             else:

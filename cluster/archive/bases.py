@@ -24,7 +24,7 @@ from quorepo.cluster.archive.timelines import timeline_numbers
 from quorepo.cluster.archive.vault import Archive, side_by_side
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.pack_table import live_additions
+from quorepo.cluster.state.pack_table import live_additions, live_packs
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
@@ -51,6 +51,7 @@ class Stock:
 
     def __init__(self, log: ArchivedLog) -> None:
         self._log = log
+        self.purged = log.archive.purged()
         self._marks = log.archive.marks()
         self._pieces = {one.name for one in log.archive.bucket.listing(PACKS)}
         self._segments: dict[int, set[int]] = {}
@@ -148,7 +149,11 @@ def _fill(
 ) -> list[tuple[str, Source]]:
     """Enters the state's packs; returns those to upload, each with a repository that has it."""
     lacking = []
+    # The cluster may still have a repository that was purged only from the archive.
+    wanted = {one.digest for one in live_packs(state) if one.repository_id not in stock.purged}
     for repository_id, pack in live_additions(state):
+        if pack.digest not in wanted:
+            continue
         sources = known.sources(pack.digest)
         if not 0 < len(sources) <= parts_max or not all(map(stock.has, sources)):
             sources = [Source(pack)]

@@ -21,7 +21,16 @@ from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.vault import Archive, side_by_side
 from quorepo.internal.v1 import archive_pb2, log_pb2
 
-__all__ = ["PACKS", "STATES", "Blob", "download", "has_content", "upload", "write_checked"]
+__all__ = [
+    "PACKS",
+    "STATES",
+    "Blob",
+    "download",
+    "has_content",
+    "stored_copies",
+    "upload",
+    "write_checked",
+]
 
 PACKS, STATES = "packs", "states"
 PIECE_BYTES = 8 * 1024**2  # part of the format
@@ -127,7 +136,7 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> None:
         return piece
 
     faults = []
-    for copy in _copies(archive, blob):
+    for copy in stored_copies(archive, blob):
         try:
             write_checked(blob, side_by_side(read, blob.pieces(copy), _PIECES_AT_ONCE), targets)
         except ArchiveDamaged as fault:
@@ -137,7 +146,8 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> None:
     raise faults[-1]
 
 
-def _copies(archive: Archive, blob: Blob) -> Iterator[str]:
+def stored_copies(archive: Archive, blob: Blob) -> Iterator[str]:
+    """The names of the copies that may exist."""
     first = next(blob.copy_names())
     yield first  # almost always the only copy
     listed = archive.bucket.listing(blob.name.rpartition("/")[0], after=blob.name)

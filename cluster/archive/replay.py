@@ -23,10 +23,20 @@ from quorepo.cluster.state.machine import Position, apply_entries, load_position
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.errors import FatalError, NotFound
 
-__all__ = ["LATEST", "Moment", "Rebuilt", "rebuild", "starts", "time_text", "timeline_at"]
+__all__ = [
+    "EMPTY",
+    "LATEST",
+    "Moment",
+    "Rebuilt",
+    "fetch_base",
+    "rebuild",
+    "starts",
+    "time_text",
+    "timeline_at",
+]
 
 _NEVER = 1 << 62
-_EMPTY = Stamp(0, 0, 0)  # a log that begins at index 1 needs no base
+EMPTY = Stamp(0, 0, 0)  # a log that begins at index 1 needs no base
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -74,10 +84,10 @@ def time_text(time_ms: int) -> str:
 def starts(log: ArchivedLog) -> list[Stamp]:
     """The states from which a replay can start, oldest first."""
     try:
-        first = log.segment(1)
+        first = None if log.archive.bucket.exists(log.cut_name) else log.segment(1)
     except ArchiveDamaged:
         first = None  # the bases remain
-    return [_EMPTY, *log.bases()] if first and first.entries else log.bases()
+    return [EMPTY, *log.bases()] if first and first.entries else log.bases()
 
 
 def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:
@@ -112,7 +122,7 @@ def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
     known, faults = starts(log), []
     for stamp in reversed([one for one in known if moment.includes(one.log_index, one.time_ms)]):
         try:
-            base = _fetch_base(log, stamp, state, catalog)
+            base = fetch_base(log, stamp, state, catalog)
         except ArchiveDamaged as fault:
             faults.append(str(fault))
             continue
@@ -131,10 +141,11 @@ def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
     )
 
 
-def _fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> archive_pb2.Base:
+def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> archive_pb2.Base:
+    """Writes the two files of one of the `starts`. Raises ArchiveDamaged."""
     for leftover in (catalog, *state.parent.glob(f"{state.name}*")):
         leftover.unlink(missing_ok=True)
-    if stamp == _EMPTY:
+    if stamp == EMPTY:
         create_schema(state, log.group)
         return archive_pb2.Base()
     base = log.base(stamp)
@@ -182,7 +193,7 @@ def _judge_end(rebuilt: Rebuilt, moment: Moment) -> None:
     log, position = rebuilt.log, rebuilt.position
     reached, receipts = position.applied_index, log.receipts(position.applied_index)
     confirmed_ms = max((one.made_ms for one in receipts if one.log_index == reached), default=0)
-    furthest = max((*receipts, *log.bases()), default=_EMPTY)
+    furthest = max((*receipts, *log.bases()), default=EMPTY)
     if confirmed_ms > moment.time_ms or reached >= moment.index:
         rebuilt.passed_over += filter(None, [rebuilt.missing])
         rebuilt.missing = ""
