@@ -1,0 +1,1 @@
+"""Listing, verifying, expiring and purging an archive. None of them needs a cluster."""
