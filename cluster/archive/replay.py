@@ -158,7 +158,8 @@ def _replay(rebuilt: Rebuilt, moment: Moment, hint: int) -> None:
     try:
         check_format(rebuilt.state, rebuilt.path, rebuilt.log.group)
         rebuilt.state.execute("BEGIN")
-        is_past = _apply_log(rebuilt, moment, hint)
+        if not _apply_log(rebuilt, moment, hint):
+            _judge_end(rebuilt, moment)
         rebuilt.state.execute("COMMIT")
         if (level := cluster_level(rebuilt.state)) > LEVEL:
             raise FatalError(f"its cluster has level {level}, and this program knows {LEVEL}")
@@ -167,8 +168,6 @@ def _replay(rebuilt: Rebuilt, moment: Moment, hint: int) -> None:
             f"{rebuilt.log.folder} cannot be applied: {error}",
             next_step="use the quorepo that wrote the archive, or a newer one",
         ) from error
-    if not is_past:
-        _judge_end(rebuilt, moment)
 
 
 def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
@@ -190,10 +189,15 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
 
 def _judge_end(rebuilt: Rebuilt, moment: Moment) -> None:
     """Asks the receipts and the bases whether the log really ended where the replay did."""
-    log, position = rebuilt.log, rebuilt.position
-    reached, receipts = position.applied_index, log.receipts(position.applied_index)
-    confirmed_ms = max((one.made_ms for one in receipts if one.log_index == reached), default=0)
+    log, reached = rebuilt.log, rebuilt.position.applied_index
+    receipts = log.receipts(reached)
     furthest = max((*receipts, *log.bases()), default=EMPTY)
+    # A running cluster may have added segments since the replay ended.
+    if furthest.log_index > reached and not rebuilt.missing and _apply_log(rebuilt, moment, 0):
+        return
+    position = rebuilt.position
+    reached = position.applied_index
+    confirmed_ms = max((one.made_ms for one in receipts if one.log_index == reached), default=0)
     if confirmed_ms > moment.time_ms or reached >= moment.index:
         rebuilt.passed_over += filter(None, [rebuilt.missing])
         rebuilt.missing = ""
