@@ -7,6 +7,7 @@ not know what the bytes mean.
 from __future__ import annotations
 
 import contextlib
+import re
 import uuid
 from collections.abc import Iterator
 from datetime import timedelta
@@ -141,8 +142,15 @@ class Bucket:
         try:
             yield
         except (BaseError, OSError, ValueError) as error:
-            cause = " ".join(str(error).partition("\n\nDebug source")[0].split())
+            cause = _cause(error)
             raise ArchiveUnavailable(f"cannot {action} {self.url.location}: {cause}") from error
+
+
+def _cause(error: Exception) -> str:
+    """Keeps only code and message of a store's XML, because the rest may quote a session token."""
+    text = " ".join(str(error).partition("\n\nDebug source")[0].split())
+    start, *answer = re.split(r"<\?xml|<Error>", text, maxsplit=1)
+    return start + ": ".join(re.findall(r"<(?:Code|Message)>([^<]*)", "".join(answer)))
 
 
 def _open_store(url: StoreUrl, create: bool, timeout: timedelta) -> ObjectStore:
