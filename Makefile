@@ -18,7 +18,7 @@ LOWEST_TESTS := $(addprefix tests/unit/, \
     ssh/test_git_over_ssh.py ssh/test_ssh_logins.py peer/test_peer_certificates.py \
     history/test_hunks.py history/test_patterns.py access/test_signed_tokens.py)
 
-.PHONY: demo test test-all test-rest test-lowest clients test-clients promtool check protos clean simulate
+.PHONY: demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs check protos clean simulate
 
 $(VENV)/.runtime: pyproject.toml
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
@@ -70,6 +70,10 @@ test-clients: $(VENV)/.dev clients
 # Prometheus' own check of the alerts, for tests/prometheus. What is there already is used.
 promtool:
 	tests/prometheus/install.sh
+
+# An S3 server, for tests/stores.
+seaweedfs:
+	tests/stores/install_seaweedfs.sh
 
 # Fresh schedules of the simulator on two cores (tests/simulation/README.md). SIMULATE_ARGS="--count 20000".
 simulate: export PYTHONPATH := tests

@@ -86,7 +86,8 @@ def expire(archive: Archive, plan: Expiry) -> None:
 
     for log, stamp in plan.ended:
         archive.bucket.delete(log.base_name(stamp))  # fails first if the credentials cannot delete
-        archive.create(log.cut_name)
+        if stamp == EMPTY or EMPTY not in starts(log):
+            archive.create(log.cut_name)
         archive.bucket.delete(f"{MARKS}/{log.base_name(stamp)}")
     list(side_by_side(delete, plan.to_delete))
     list(side_by_side(lambda name: archive.mark(name, "expired"), plan.to_mark))
@@ -128,7 +129,7 @@ class _Planner:
         }
         for log, stamps in known.items():
             kept = self._kept(log, stamps) if log.timeline in active else []
-            self._plan_log(log, stamps[: len(stamps) - len(kept)], kept)
+            self._plan_log(log, [stamp for stamp in stamps if stamp not in kept], kept)
             if log.timeline == max(whole):
                 self._check_packs(log, kept[-1])
             elif log.timeline > max(whole) and not kept:  # its first base is under way
@@ -146,12 +147,12 @@ class _Planner:
         return plan
 
     def _kept(self, log: ArchivedLog, stamps: list[Stamp]) -> list[Stamp]:
-        """The starts from the last sound start before the horizon on."""
-        for position, stamp in reversed(list(enumerate(stamps))):
-            if stamp.time_ms <= self._plan.horizon_ms:
-                with contextlib.suppress(ArchiveDamaged):  # the start before stands in
-                    fetch_base(log, stamp, *self._files)
-                    return stamps[position:]
+        """The last sound start before the horizon, and all starts after the horizon."""
+        young = [stamp for stamp in stamps if stamp.time_ms > self._plan.horizon_ms]
+        for stamp in reversed(stamps[: len(stamps) - len(young)]):
+            with contextlib.suppress(ArchiveDamaged):  # the start before stands in
+                fetch_base(log, stamp, *self._files)
+                return [stamp, *young]
         return stamps
 
     def _plan_log(self, log: ArchivedLog, old: list[Stamp], kept: list[Stamp]) -> None:

@@ -1,4 +1,7 @@
+import contextlib
+
 import pytest
+from support.archived_cluster import ArchivedCluster
 from support.archives import ArchivedGroup
 
 from quorepo.cluster.archive.vault import Archive
@@ -17,4 +20,10 @@ def archive(root):
 @pytest.fixture
 def group(archive, tmp_path):
     with ArchivedGroup(archive, tmp_path / "disk") as archived:
+        yield archived
+
+
+@pytest.fixture
+def site(archive, root, tmp_path):
+    with contextlib.closing(ArchivedCluster(archive, root, tmp_path / "disk")) as archived:
         yield archived
