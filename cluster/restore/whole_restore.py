@@ -11,7 +11,6 @@ import dataclasses
 import math
 import os
 import shutil
-import tempfile
 import time
 import uuid
 from collections.abc import Callable
@@ -23,8 +22,8 @@ from quorepo.cluster.archive.unpacking import fetch_packs
 from quorepo.cluster.restore.crowded import merge_crowded
 from quorepo.cluster.restore.forecast import absent_packs, fetch_seconds
 from quorepo.cluster.restore.installing import install_packs, install_state
+from quorepo.cluster.restore.own_archive import OwnArchive
 from quorepo.cluster.restore.restore_plan import Plan, Wanted, planned
-from quorepo.cluster.restore.succession import Succession
 from quorepo.cluster.restore.target_disk import Attempt, TargetDisk
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Rejected
@@ -50,20 +49,22 @@ class Order:
     disk: TargetDisk
     backup_url: str
     backup_key_file: Path | None
+    lease_s: float
     limits: StorageLimits
     reserve_bytes: int
     allow_partial: bool
+    say: Callable[[str], None]
 
 
-def dry_run(order: Order) -> Report:
-    """The report, with all refs. Writes only into a temporary folder."""
-    with order.disk.locked(create=False), tempfile.TemporaryDirectory() as folder:
+def dry_run(order: Order, folder: Path) -> Report:
+    """The report, with all refs. Writes only into the scratch `folder`."""
+    with order.disk.locked(create=False):
         started, run = time.monotonic(), _Run(order, may_write=False)
-        with planned(run.wanted, run.attempt.number, Path(folder)) as plan:
-            planning_s = (time.monotonic() - started) * (2 if run.succession.supersedes else 1)
-            run.lost = absent_packs(plan, Path(folder))
+        with planned(run.wanted, run.attempt.number, folder) as plan:
+            planning_s = (time.monotonic() - started) * (2 if run.own_archive.supersedes else 1)
+            run.lost = absent_packs(plan, folder)
             report = run.report(plan) | {"dry_run": True, "cluster_id": None, "refs": _refs(plan)}
-            report["needed_bytes"] += sum(one.stat().st_size for one in Path(folder).glob("*/*"))
+            report["needed_bytes"] += sum(one.stat().st_size for one in folder.glob("*/*"))
             return report | {"estimated_s": math.ceil(planning_s + fetch_seconds(plan))}
 
 
@@ -104,11 +105,11 @@ class _Run:
         if attempt is None:
             disk.refuse_data(wanted.groups, may_write=may_write)
         clusters = attempt.clusters if attempt else list(filter(None, [disk.cluster_id()]))
-        self.succession = Succession(
-            wanted.archive, order.backup_url, order.backup_key_file, clusters
+        self.own_archive = OwnArchive(
+            wanted.archive, order.backup_url, order.backup_key_file, order.lease_s, clusters
         )
         if attempt is None or attempt.asked != order.asked:
-            number, cluster_id = self.succession.next_number, str(uuid.uuid4())
+            number, cluster_id = self.own_archive.next_number, str(uuid.uuid4())
             attempt = Attempt(order.asked, wanted.moment.time_ms, number, [*clusters, cluster_id])
         self.attempt = attempt
         self.wanted = dataclasses.replace(wanted, moment=Moment(attempt.at_ms))
@@ -124,16 +125,15 @@ class _Run:
             disk.save(self.attempt)
             self._fetch(plan, advance)
             failpoint("restore.before_claim")
-            own = self.succession.claim(plan, number, cluster_id)
-            if own and self.succession.supersedes:
-                # LEASE
+            self.own_archive.claim(plan, number, cluster_id, self._order.say)
+            if self.own_archive.supersedes:
                 stack.close()
                 plan = stack.enter_context(planned(self.wanted, number, disk.scratch))
                 self._fetch(plan, advance)
             room = {key: report[key] for key in ("needed_bytes", "free_bytes")}
             report = self.report(plan) | room
             self._install(plan, cluster_id)
-            self.succession.claim(plan, number, cluster_id)  # a later rival may have won meanwhile
+            self.own_archive.refuse_overtaken(number)
             return report
 
     def _scratch(self, group: int) -> GroupLayout:
@@ -176,7 +176,7 @@ class _Run:
             "at": None if self.wanted.moment == LATEST else time_text(self.attempt.at_ms),
             "timeline": plan.timeline,
             "new_timeline": self.attempt.number,
-            "supersedes": self.succession.supersedes or None,
+            "supersedes": self.own_archive.supersedes or None,
             "repositories": repositories,
             "users": directory.execute("SELECT count(*) FROM users").fetchone()[0],
             "whole": is_whole,

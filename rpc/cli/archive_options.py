@@ -21,7 +21,7 @@ from quorepo.storage.errors import ConfigError, InvalidArgument, QuorepoError, U
 if TYPE_CHECKING:
     from quorepo.cluster.archive.vault import Archive
 
-__all__ = ["ArchiveOptions", "archive_failures", "archive_options"]
+__all__ = ["ArchiveOptions", "archive_failures", "archive_options", "as_url"]
 
 _SCRATCH_PREFIX = "quorepo-scratch-"
 
@@ -99,6 +99,11 @@ def _failure(error: QuorepoError, exit_code: int) -> Failure:
     return Failure(str(error).removesuffix(f"; {step}"), next_step=step, exit_code=exit_code)
 
 
+def as_url(text: str) -> str:
+    """A URL stays as it is; a folder becomes a URL."""
+    return Path(text).expanduser().resolve().as_uri() if text and ":/" not in text else text
+
+
 def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """`--from`, `--key-file` and `--scratch`; the function gets `source`, an ArchiveOptions."""
 
@@ -124,8 +129,6 @@ def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
     def wrapper(
         *args: Any, url: str, key_file: Path | None, scratch: Path | None, **kwargs: Any
     ) -> Any:
-        if url and ":/" not in url:
-            url = Path(url).expanduser().resolve().as_uri()
-        return function(*args, source=ArchiveOptions(url, key_file, scratch), **kwargs)
+        return function(*args, source=ArchiveOptions(as_url(url), key_file, scratch), **kwargs)
 
     return wrapper

@@ -4,11 +4,18 @@ from __future__ import annotations
 
 import functools
 import tempfile
+from datetime import datetime
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import click
 
+from quorepo.rpc.cli.archive_options import ArchiveOptions, as_url
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, Failure
+from quorepo.rpc.cli.moments import parse_at
+
+if TYPE_CHECKING:
+    from quorepo.types import Revision
 
 __all__ = ["command"]
 
@@ -57,7 +64,9 @@ _DEFAULT_DATA_DIR = "demo-data"
     metavar="URL",
     help="Begin with everything that this archive holds. The demo only reads the archive.",
 )
-@click.option("--at", metavar="TIME", help="The moment to restore: ISO 8601, or '10m ago'.")
+@click.option(
+    "--at", metavar="TIME", callback=parse_at, help="The moment to restore: ISO 8601, or '10m ago'."
+)
 @click.option(
     "--key-file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
@@ -72,7 +81,7 @@ def command(
     ssh_key: Path | None,
     overrides: tuple[str, ...],
     restore_from: str | None,
-    at: str | None,
+    at: datetime | Revision | None,
     key_file: Path | None,
 ) -> None:
     """Runs a cluster on localhost, each node with real processes and a directory of its own.
@@ -115,7 +124,8 @@ def command(
         if restore_from is not None:
             from quorepo.rpc.cli.restore_cluster import Choice, restore_demo
 
-            restore = functools.partial(restore_demo, Choice(restore_from, at, key_file=key_file))
+            source = ArchiveOptions(as_url(restore_from), key_file)
+            restore = functools.partial(restore_demo, Choice(source, at))
         run_demo(layout, click.echo, restore)
     except ConfigError as error:
         raise Failure(error.message, next_step=error.next_step, exit_code=EXIT_FAILED) from error

@@ -13,8 +13,9 @@ from quorepo.rpc.cli.durations import parse_seconds
 if TYPE_CHECKING:
     from quorepo.types import Revision
 
-__all__ = ["parse_at", "parse_moment"]
+__all__ = ["parse_at", "parse_moment", "typed_at"]
 
+_TYPED_AT = "quorepo.typed_at"
 _DAYS_BACK = {"today": 0, "yesterday": 1}
 
 
@@ -41,11 +42,12 @@ def parse_moment(text: str, now: datetime | None = None) -> datetime:
 
 
 def parse_at(
-    _context: click.Context, _option: click.Parameter, value: str | None
+    context: click.Context, _option: click.Parameter, value: str | None
 ) -> datetime | Revision | None:
     """The option `--at` of a restore: a moment, or the revision in `before:REVISION`."""
     from quorepo.types import Revision
 
+    context.meta[_TYPED_AT] = value
     if value is None:
         return None
     if found := re.fullmatch(r"before:([0-9]{1,18})\.([0-9]{1,18})", value):
@@ -54,3 +56,8 @@ def parse_at(
         return parse_moment(value)
     except ValueError as error:
         raise click.BadParameter(f"{error}, or a revision as before:1.42") from None
+
+
+def typed_at() -> str | None:
+    """The text that `parse_at` got in this command."""
+    return click.get_current_context().meta.get(_TYPED_AT)

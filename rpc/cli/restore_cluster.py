@@ -9,7 +9,8 @@ import functools
 import shlex
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
-from pathlib import Path
+
+import click
 
 from quorepo.cluster.archive.replay import LATEST, Moment
 from quorepo.cluster.archive.store_url import StoreUrl
@@ -22,6 +23,7 @@ from quorepo.cluster.restore.revocations import Narrowing
 from quorepo.cluster.restore.target_disk import TargetDisk
 from quorepo.cluster.restore.whole_restore import Order, Report
 from quorepo.rpc.access.narrowed_records import narrowed_callback, narrowed_issuer
+from quorepo.rpc.cli.archive_options import ArchiveOptions
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.failures import (
     EXIT_FAILED,
@@ -30,7 +32,7 @@ from quorepo.rpc.cli.failures import (
     EXIT_USAGE,
     Failure,
 )
-from quorepo.rpc.cli.moments import parse_moment
+from quorepo.rpc.cli.moments import typed_at
 from quorepo.rpc.cli.output import emit_done, note, say
 from quorepo.rpc.cli.progress import progress
 from quorepo.rpc.config.node_config import NodeConfig, load_config
@@ -38,6 +40,7 @@ from quorepo.rpc.demo.demo_folder import DemoLayout
 from quorepo.rpc.node.enrol import tls_files
 from quorepo.rpc.node.fitness import refuse_unfit
 from quorepo.storage.errors import FatalError, QuorepoError, Rejected, Unavailable
+from quorepo.types import Revision
 
 __all__ = ["Choice", "restore_cluster", "restore_demo"]
 
@@ -48,15 +51,10 @@ _LINES_MAX = 20
 class Choice:
     """The options that say what to restore."""
 
-    url: str
-    at: str | None = None
+    source: ArchiveOptions
+    at: datetime.datetime | Revision | None
     timeline: int | None = None
-    key_file: Path | None = None
     allow_partial: bool = False
-
-    @property
-    def asked(self) -> str:
-        return f"{StoreUrl.parse(self.url).location} at {self.at} in {self.timeline}"
 
 
 def restore_cluster(
@@ -76,7 +74,8 @@ def restore_cluster(
         node = load_config(config)
         order = _order(choice, node)
         if dry_run:
-            report = whole_restore.dry_run(order)
+            with choice.source.scratch() as folder:
+                report = whole_restore.dry_run(order, folder)
             emit_done(report, output, "\n".join([*_summary(report), *_forecast(report)]))
             whole_restore.refuse_hopeless(order, report)
             note("dry run: nothing was changed")
@@ -111,7 +110,7 @@ def restore_demo(choice: Choice, layout: DemoLayout) -> None:
         if any(node.log.exists() for node in layout.nodes):
             raise Rejected(
                 f"the demo in {layout.root} has run before; nothing was changed",
-                next_step="leave out --restore-from to start it again, or choose another --data-dir",
+                next_step="leave out --restore-from to start it, or choose another --data-dir",
             )
         report = _restore(_order(choice, load_config(layout.nodes[0].config)), consent)
     say("\n".join(_summary(report)))
@@ -131,38 +130,39 @@ def _as_failure() -> Iterator[None]:
 
 
 def _order(choice: Choice, node: NodeConfig) -> Order:
-    backup, location = node.backup, StoreUrl.parse(choice.url).location
+    backup, source = node.backup, choice.source
+    if not source.url:
+        raise click.UsageError("Missing option '--from': the backup.url of the cluster.")
+    location = StoreUrl.parse(source.url).location
     has_its_key = not backup.url or StoreUrl.parse(backup.url).location == location
-    archive = Archive.open(
-        choice.url, choice.key_file or (backup.key_file if has_its_key else None)
-    )
+    key_file = source.key_file or (backup.key_file if has_its_key else None)
+    archive = Archive.open(source.url, key_file)
     narrowing = Narrowing(narrowed_issuer, narrowed_callback)
     address = node.advertise.peer_address
     return Order(
         wanted=Wanted(archive, tuple(GROUPS), narrowing, _moment(choice.at), choice.timeline),
-        asked=choice.asked,
+        asked=f"{location} at {typed_at()} in {choice.timeline}",
         disk=TargetDisk(node.node.data_dir, node.node.name, address, node.cluster.marker),
         backup_url=backup.url,
         backup_key_file=backup.key_file,
+        lease_s=backup.lease_s,
+        say=note,
         limits=node.limits,
         reserve_bytes=node.storage.reserve_bytes,
         allow_partial=choice.allow_partial,
     )
 
 
-def _moment(at: str | None) -> Moment:
+def _moment(at: datetime.datetime | Revision | None) -> Moment:
     if at is None:
         return LATEST
-    if at.startswith("before:"):
+    if isinstance(at, Revision):
         raise Failure(
             "a revision belongs to one repository; nothing was changed",
             next_step="add --repository PATH, or give a time from quorepo ref log PATH",
             exit_code=EXIT_USAGE,
         )
-    try:
-        return Moment(round(parse_moment(at).timestamp() * 1e6) // 1000)
-    except ValueError as error:
-        raise Failure(str(error), exit_code=EXIT_USAGE) from None
+    return Moment(round(at.timestamp() * 1e6) // 1000)
 
 
 def _restore(order: Order, consent: Callable[[Report], None]) -> Report:
@@ -199,7 +199,7 @@ def _summary(report: Report) -> Iterator[str]:
         f"the new timeline is {report['new_timeline']}"
     )
     if report["supersedes"]:
-        yield f"backup.url names this archive: the restore supersedes cluster {report['supersedes']}"
+        yield f"backup.url names this archive, so this supersedes cluster {report['supersedes']}"
     yield from (f"NOT WHOLE: {text}" for text in report["missing"])
     yield from (f"NOT WHOLE: {path}: {why}" for path, why in report["damaged"].items())
     yield from (f"note: {text}" for text in report["notes"])

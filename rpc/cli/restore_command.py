@@ -9,7 +9,7 @@ import click
 
 from quorepo.rpc.cli.archive_options import ArchiveOptions, archive_options
 from quorepo.rpc.cli.moments import parse_at
-from quorepo.rpc.cli.shared_options import Settings, common_options
+from quorepo.rpc.cli.shared_options import Settings, common_options, config_option
 
 if TYPE_CHECKING:
     from quorepo.types import Revision
@@ -35,6 +35,12 @@ __all__ = ["command"]
 @click.option("--repository", metavar="PATH", help="The repository that had this path at TIME.")
 @click.option("--below", metavar="PATH", help="All repositories that were below this path.")
 @click.option("--as", "new_path", metavar="NEWPATH", help="Restore to this path instead of PATH.")
+@config_option(required=False)
+@click.option(
+    "--allow-partial",
+    is_flag=True,
+    help="In a restore of everything, take what there is if the archive lacks entries or packs.",
+)
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @common_options
@@ -45,6 +51,8 @@ def command(
     repository: str | None,
     below: str | None,
     new_path: str | None,
+    config: str | None,
+    allow_partial: bool,
     dry_run: bool,
     yes: bool,
     settings: Settings,
@@ -55,13 +63,27 @@ def command(
     that still has the path gets its old refs back, and `quorepo ref restore` can undo that. After
     a break, repeat the command.
 
+    Without them it restores everything into the empty data directory of the stopped node of
+    --config, which becomes the only member of a new cluster. What was revoked or purged since
+    stays so. If that node's backup.url names the archive, the old cluster is superseded and takes
+    no more writes; otherwise the archive is only read.
+
     \b
     Examples:
+      quorepo restore --from /mnt/backup --config /var/lib/quorepo/quorepo.toml --dry-run
       quorepo restore --from /mnt/backup --at '2h ago' --repository team/app --as team/app-old
       quorepo restore --from /mnt/backup --at 2030-01-31T14:00Z --below team --dry-run
     """
     if repository is None and below is None:
-        raise click.UsageError("Give --repository PATH or --below PATH.")
+        from quorepo.rpc.cli.restore_cluster import Choice, restore_cluster
+
+        if new_path is not None:
+            raise click.UsageError("--as needs --repository PATH or --below PATH.")
+        choice = Choice(source, at, timeline, allow_partial)
+        restore_cluster(choice, config, dry_run=dry_run, yes=yes, output=settings.output)
+        return
+    if allow_partial:
+        raise click.UsageError("--allow-partial is only for a restore of everything.")
 
     if repository is not None and below is not None:
         raise click.UsageError("--repository and --below exclude each other.")

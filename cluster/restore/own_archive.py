@@ -3,29 +3,34 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from quorepo.cluster.archive.archived_log import ArchivedLog
-from quorepo.cluster.archive.faults import ArchiveUnusable
 from quorepo.cluster.archive.store_url import StoreUrl
-from quorepo.cluster.archive.timelines import claim, groups_of, timeline_name, timeline_numbers
+from quorepo.cluster.archive.timelines import groups_of, timeline_name, timeline_numbers
 from quorepo.cluster.archive.vault import Archive
 from quorepo.cluster.restore.restore_plan import CAUSE, Plan, cluster_of
+from quorepo.cluster.site.succession import supersede
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.errors import Rejected
 
-__all__ = ["Succession"]
+__all__ = ["OwnArchive"]
 
 
-class Succession:
+class OwnArchive:
     """Only `claim` writes, and never to the source unless `url` names it."""
 
     def __init__(
-        self, source: Archive, url: str, key_file: Path | None, own_clusters: Collection[str]
+        self,
+        source: Archive,
+        url: str,
+        key_file: Path | None,
+        lease_s: float,
+        own_clusters: Collection[str],
     ) -> None:
         """`own_clusters` may have timelines at `url` already. Raises Rejected for any other."""
-        self._url, self._key_file = url, key_file
+        self._url, self._key_file, self._lease_s = url, key_file, lease_s
         self.next_number = max(timeline_numbers(source), default=0) + 1
         self.supersedes = ""  # the cluster that takes no writes after the claim
         folder = StoreUrl.parse(url).folder if url else None
@@ -46,10 +51,10 @@ class Succession:
                 next_step="set backup.url to an empty place, or to the archive of --from",
             )
 
-    def claim(self, plan: Plan, number: int, cluster_id: str) -> Archive | None:
-        """Creates the timeline, or checks that it is still the newest. Returns its archive."""
+    def claim(self, plan: Plan, number: int, cluster_id: str, say: Callable[[str], None]) -> None:
+        """Creates the timeline, and waits until the old cluster's leases have ended."""
         if not self._url:
-            return None
+            return
         own = Archive.open(self._url, self._key_file, create=True)
         record = archive_pb2.Timeline(
             number=number,
@@ -59,20 +64,16 @@ class Succession:
             cause=CAUSE,
             parent=plan.timeline,
         )
-        try:
-            claim(own, record)
-        except ArchiveUnusable:
-            if not own.bucket.exists(timeline_name(number)):
-                raise
-        newest = max([number, *timeline_numbers(own)])
-        if (winner := cluster_of(own, newest)) != cluster_id:
+        supersede(own, record, say, self._lease_s if self.supersedes else 0.0)
+
+    def refuse_overtaken(self, number: int) -> None:
+        """Raises Rejected if a rival that started later has superseded the claimed timeline."""
+        own = Archive.open(self._url, self._key_file) if self._url else None
+        if own and own.bucket.exists(timeline_name(number + 1)):
             raise Rejected(
-                f"another restore or recovery has won: timeline {newest} of "
-                f"{own.bucket.url.location} belongs to cluster {winner}",
-                next_step="empty this data directory; then join that cluster, or restore again to "
-                "supersede it",
+                f"cluster {cluster_of(own, number + 1)} has begun timeline {number + 1} meanwhile",
+                next_step="go on with that cluster: empty this directory and add the node there",
             )
-        return own
 
 
 def _traces(archive: Archive) -> set[object]:
