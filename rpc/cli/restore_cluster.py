@@ -85,7 +85,7 @@ def restore_cluster(
             if not yes:
                 note("\n".join(_summary(plan)))
             confirm(_question(plan, node), yes=yes, again="run this again with --yes")
-            _provide_certificate(node)
+            _make_startable(node)
 
         refuse_unfit(node.node.data_dir)
         report = _restore(order, consent)
@@ -172,8 +172,14 @@ def _restore(order: Order, consent: Callable[[Report], None]) -> Report:
         return whole_restore.restore(order, consent, lambda *step: bar()(*step))
 
 
-def _provide_certificate(node: NodeConfig) -> None:
-    """A founder makes its certificate when it starts. Any other node would wait for a member."""
+def _make_startable(node: NodeConfig) -> None:
+    """A founder makes its certificate when it starts. A node that joins expects its certificate
+    and its tokens from a member, and no member is left."""
+    if not node.auth.tokens_file.exists():
+        raise Rejected(
+            f"the node could not start without {node.auth.tokens_file}; nothing was changed",
+            next_step="bring that file back, or restore into a folder of quorepo init --bootstrap",
+        )
     cluster, files = node.cluster, tls_files(node)
     if files.certificate.exists() or cluster.bootstrap or cluster.bootstrap_expect:
         return

@@ -2,6 +2,7 @@
 
 import contextlib
 import datetime
+import shutil
 import subprocess
 import sys
 
@@ -85,3 +86,49 @@ def test_an_empty_cluster_takes_a_repository_of_many_parts_and_the_archive(tmp_p
         eventually(lambda: packs() <= 4, timeout_s=60, what="consolidation")
     report = NewNode(tmp_path / "third", lost.root).restore("--dry-run")
     assert (report["timeline"], report["refs"]) == (2, {"app": {"refs/heads/main": head}})
+
+
+@contextlib.contextmanager
+def serving(node):
+    node.config.write_text(node.config.read_text().replace("0.0.0.0:", "127.0.0.1:"))
+    with subprocess.Popen([*QUOREPO, "serve", "--config", node.config]) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+@pytest.mark.parametrize("way", ["bootstrap", "bootstrap_expect", "join"])
+def test_the_printed_steps_work_for_every_way_of_founding(tmp_path, way):
+    with contextlib.closing(LostCluster(tmp_path)) as lost:
+        lost.create_with_commits("app", 1)
+        lost.save()
+    port = free_base_port(2)
+    peers = [f"127.0.0.1:{port + 3}", f"127.0.0.1:{port + 13}"]
+    joins = [f"--join={peer}" for peer in peers]
+    together = ["--bootstrap-expect=2", *joins]
+    ways = {"bootstrap": ["--bootstrap"], "bootstrap_expect": together, "join": joins[1:]}
+    first = NewNode(tmp_path / "n1", lost.root, f"--base-port={port}", *ways[way])
+    other = together if way == "bootstrap_expect" else joins[:1]
+    second = NewNode(tmp_path / "n2", lost.root, f"--base-port={port + 10}", *other)
+    secrets = tmp_path / "n1/secrets"
+    if way == "join":
+        assert "secrets/tokens" in first.refusal("--yes")
+        NewNode(tmp_path / "kept", lost.root)
+        shutil.copytree(tmp_path / "kept/secrets", secrets, dirs_exist_ok=True)
+    first.restore()
+
+    def ask(*arguments, at=port):
+        client = [*QUOREPO, f"--endpoint=127.0.0.1:{at + 1}", f"--token-file={secrets}/admin-token"]
+        command = [*client, f"--ca-file={tmp_path}/n1/tls/ca.pem", *arguments]
+        eventually(lambda: subprocess.call(command) == 0, timeout_s=90, what=" ".join(arguments))
+
+    with serving(first):
+        if way == "bootstrap_expect":
+            shutil.copytree(secrets, tmp_path / "n2/secrets", dirs_exist_ok=True)
+        else:
+            ask("node", "token", f"--file={tmp_path}/n2/secrets/join-token")
+        with serving(second):
+            if way == "bootstrap_expect":
+                ask("node", "add", "n2", "--peer-address", peers[1], "--yes")
+            ask("ref", "list", "app", at=port + 10)

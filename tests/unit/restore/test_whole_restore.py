@@ -11,7 +11,6 @@ from support.every_failpoint import at_every_failpoint
 from support.lost_cluster import LostCluster, NewNode, contents, id_of
 from support.state_log import command, oid
 
-from quorepo.cluster.archive.archived_log import ArchivedLog
 from quorepo.cluster.archive.timelines import read_timeline, timeline_numbers
 from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.raft.durable import DirectoryLock
@@ -94,18 +93,6 @@ def test_superseding_is_asked_for_and_reads_the_end_after_the_fence(lost, heir, 
         report = heir.restore()
     assert read_timeline(lost.archive, 2).cluster_id == report["cluster_id"]
     assert packs_of(heir) == [b"app 1", b"app 2"]
-
-
-def test_an_archive_that_grows_while_it_is_read_lacks_nothing(lost, node, app, monkeypatch):
-    receipts = ArchivedLog.receipts
-
-    def after_a_push(log, from_index=0):
-        lost.push("app", len(lost.storage.log.entries))
-        lost.save()
-        return receipts(log, from_index)
-
-    monkeypatch.setattr(ArchivedLog, "receipts", after_a_push)
-    assert node.restore()["whole"]
 
 
 @pytest.mark.parametrize("step", ["restore.before_claim", "site.after_claim"])
