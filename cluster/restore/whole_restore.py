@@ -111,6 +111,8 @@ class _Run:
         if attempt is None or attempt.asked != order.asked:
             number, cluster_id = self.own_archive.next_number, str(uuid.uuid4())
             attempt = Attempt(order.asked, wanted.moment.time_ms, number, [*clusters, cluster_id])
+        if not order.backup_url:  # nothing is claimed, and the source may have a new timeline
+            attempt.number = self.own_archive.next_number
         self.attempt = attempt
         self.wanted = dataclasses.replace(wanted, moment=Moment(attempt.at_ms))
         self.lost: dict[bytes, str] = {}

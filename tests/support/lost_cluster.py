@@ -25,9 +25,9 @@ def id_of(path):
 class LostCluster:
     """Two groups with real state machines."""
 
-    def __init__(self, folder, timeline=1):
+    def __init__(self, folder, timeline=1, key_file=None):
         self.folder, self.root = folder, folder / "archive"
-        self.archive = Archive.open(self.root.as_uri(), create=True)
+        self.archive = Archive.open(self.root.as_uri(), key_file, create=True)
         self.directory, self.storage = self.groups = [
             ArchivedGroup(self.archive, folder / f"disk{timeline}-{group}", group, timeline)
             for group in (0, 1)

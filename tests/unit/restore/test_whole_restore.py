@@ -191,3 +191,16 @@ def test_a_repository_that_only_the_journal_has_is_not_overwritten(node, app):
     with contextlib.closing(Journal.open(node.data / "journal")) as journal:
         journal.restart_at(0, 2, 1, encode_entry(COMMAND, 1, data))
     assert "holds repositories or users" in node.refusal("--yes")
+
+
+def test_the_key_comes_from_the_option_or_from_the_configuration(tmp_path):
+    key = tmp_path / "key"
+    key.touch(0o600)
+    key.write_text(bytes(range(32)).hex())
+    with contextlib.closing(LostCluster(tmp_path, key_file=key)) as sealed:
+        sealed.save()
+    node = NewNode(tmp_path / "new", sealed.root)
+    assert "encrypted" in node.refusal("--dry-run")
+    assert node.restore("--dry-run", "--key-file", key)["whole"]
+    node.environment["QUOREPO_BACKUP__KEY_FILE"] = str(key)
+    assert node.restore("--dry-run")["whole"]
