@@ -1,0 +1,134 @@
+"""Real nodes on restored data directories, with real git."""
+
+import contextlib
+import datetime
+import shutil
+import subprocess
+import sys
+
+import pytest
+from support.demo import Demo, free_base_port
+from support.demo_access import PATH, git_status, new_user, push_app
+from support.git import WorkTree, clone, git, refs_in, refs_of
+from support.lost_cluster import LostCluster, NewNode, contents
+from support.waiting import eventually
+
+pytestmark = pytest.mark.system
+
+QUOREPO = [sys.executable, "-m", "quorepo"]
+
+
+def test_the_rehearsal(tmp_path):
+    archive = tmp_path / "archive"
+    backup = ["--set", f'backup.url="{archive.as_uri()}"']
+    with Demo(tmp_path / "old", *backup, nodes=1) as old:
+        push_app(old, tmp_path / "work")
+        kept, gone = new_user(old), new_user(old)
+        refs = refs_of(old.url("n1", PATH))
+        moment = datetime.datetime.now(datetime.UTC).isoformat()
+        old.cli("repo", "delete", PATH, "--yes")
+        old.cli("user", "disable", gone.user)
+        old.cli("backup", "now")
+    before, restore = contents(archive), ["--restore-from", str(archive), "--at", moment]
+
+    port = ["--base-port", str(free_base_port(3))]
+    fencing = [*QUOREPO, "demo", "--ephemeral", *port, *restore, *backup]
+    refused = subprocess.run(fencing, capture_output=True, text=True, timeout=120, check=False)
+    assert "would supersede" in refused.stderr
+
+    with Demo(tmp_path / "new", *restore) as new:
+        for group in new.status()["groups"]:
+            assert sorted(one["role"] for one in group["replicas"]) == ["leader", "voter", "voter"]
+        assert refs_of(new.url("n2", PATH)) == refs
+        git("fsck", cwd=clone(new.url("n3", PATH), tmp_path / "clone"))
+        assert [git_status(new, "n2", user.token) for user in (kept, gone)] == [200, 401]
+        work = WorkTree(tmp_path / "more", "more")
+        work.commit("after the restore")
+        work.git("push", "-q", new.url("n2", PATH), "more")
+        eventually(
+            lambda: new.cli("cluster", "health", check=False).returncode == 0,
+            timeout_s=60,
+            what="health",
+        )
+    assert contents(archive) == before
+
+
+def test_an_empty_cluster_takes_a_repository_of_many_parts_and_the_archive(tmp_path):
+    with contextlib.closing(LostCluster(tmp_path)) as lost:
+        head = lost.create_with_commits("app", 120)
+        lost.save()
+    settings = [
+        "limits.open_packs_max=16",
+        "storage.packs_max=4",
+        "storage.consolidation_interval_s=0.2",
+    ]
+    with Demo(tmp_path / "demo", *(f"--set={one}" for one in settings), nodes=1) as demo:
+        demo.kill("n1")
+        backup = {"QUOREPO_BACKUP__URL": lost.root.as_uri()}
+        config = demo.directory / "config/n1.toml"
+        restore = ["restore", "--from", str(lost.root), "--config", str(config), "--yes"]
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv(*next(iter(backup.items())))
+            demo.cli(*restore)
+
+        def packs():
+            return len(list(demo.directory.glob("n1/groups/1/repositories/*/objects/pack/*.pack")))
+
+        assert 4 < packs() <= 16
+        demo.restart("n1", **backup)
+        eventually(
+            lambda: demo.cli("backup", "now", check=False).returncode == 0,
+            timeout_s=60,
+            what="a base",
+        )
+        cloned = clone(demo.url("n1", "app"), tmp_path / "clone")
+        assert refs_in(cloned)["refs/heads/main"] == head
+        eventually(lambda: packs() <= 4, timeout_s=60, what="consolidation")
+    report = NewNode(tmp_path / "third", lost.root).restore("--dry-run")
+    assert (report["timeline"], report["refs"]) == (2, {"app": {"refs/heads/main": head}})
+
+
+@contextlib.contextmanager
+def serving(node):
+    node.config.write_text(node.config.read_text().replace("0.0.0.0:", "127.0.0.1:"))
+    with subprocess.Popen([*QUOREPO, "serve", "--config", node.config]) as process:
+        try:
+            yield
+        finally:
+            process.terminate()
+
+
+@pytest.mark.parametrize("way", ["bootstrap", "bootstrap_expect", "join"])
+def test_the_printed_steps_work_for_every_way_of_founding(tmp_path, way):
+    with contextlib.closing(LostCluster(tmp_path)) as lost:
+        lost.create_with_commits("app", 1)
+        lost.save()
+    port = free_base_port(2)
+    peers = [f"127.0.0.1:{port + 3}", f"127.0.0.1:{port + 13}"]
+    joins = [f"--join={peer}" for peer in peers]
+    together = ["--bootstrap-expect=2", *joins]
+    ways = {"bootstrap": ["--bootstrap"], "bootstrap_expect": together, "join": joins[1:]}
+    first = NewNode(tmp_path / "n1", lost.root, f"--base-port={port}", *ways[way])
+    other = together if way == "bootstrap_expect" else joins[:1]
+    second = NewNode(tmp_path / "n2", lost.root, f"--base-port={port + 10}", *other)
+    secrets = tmp_path / "n1/secrets"
+    if way == "join":
+        assert "secrets/tokens" in first.refusal("--yes")
+        NewNode(tmp_path / "kept", lost.root)
+        shutil.copytree(tmp_path / "kept/secrets", secrets, dirs_exist_ok=True)
+    first.restore()
+
+    def ask(*arguments, at=port):
+        client = [*QUOREPO, f"--endpoint=127.0.0.1:{at + 1}", f"--token-file={secrets}/admin-token"]
+        command = [*client, f"--ca-file={tmp_path}/n1/tls/ca.pem", *arguments]
+        eventually(lambda: subprocess.call(command) == 0, timeout_s=90, what=" ".join(arguments))
+
+    with serving(first):
+        if way == "bootstrap_expect":
+            shutil.copytree(secrets, tmp_path / "n2/secrets", dirs_exist_ok=True)
+        else:
+            ask("node", "token", f"--file={tmp_path}/n2/secrets/join-token")
+        with serving(second):
+            if way == "bootstrap_expect":
+                ask("node", "add", "n2", "--peer-address", peers[1], "--yes")
+            ask("ref", "list", "app", at=port + 10)
