@@ -58,6 +58,8 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.self_view import SelfView
+from quorepo.cluster.site.fence import Fence
+from quorepo.cluster.site.standing import Standing
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.errors import FatalError, Unavailable
@@ -168,7 +170,10 @@ class _Core:
                 log.critical("wrong disk", extra=fields(why=wrong.text(settings.node)))
                 await stopping.wait()
             elif await form_before(self._formation.run(), stopping):
+                cluster_id = self._formation.identity.cluster_id
+                standing = await asyncio.to_thread(Standing.read, settings.data_dir, cluster_id)
                 await self._start_groups(stack, peers)
+                self._raise_fence(standing)  # no await in between, or a write could slip through
                 stack.push_async_callback(self._background.cancel)
                 await stopping.wait()
                 # Hand over the leadership before stopping, so that no write waits for an election.
@@ -246,6 +251,11 @@ class _Core:
 
         self._background.spawn(self._register(driver), "register")
         self._begin_work(contact, upkeep, host, boot)
+
+    def _raise_fence(self, standing: Standing) -> None:
+        fence = Fence(self._settings.data_dir, standing, self._settings.fence)
+        self._service.fence = self._view.fence = fence
+        self._background.spawn(fence.run(self._members.ask_peers), "fence")
 
     def _begin_work(
         self, contact: Contact, upkeep: ReplicaUpkeep, host: RaftHost, boot: peer_pb2.BootRecord

@@ -28,6 +28,7 @@ from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.proposals import Answer, ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome, PackNeed
+from quorepo.cluster.site.fence import Fence
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
@@ -112,6 +113,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self._packs: PackExchange | None = None
         self._checks: ReplacementChecks | None = None
         self._stores: Mapping[int, StateStore] = {}
+        self.fence: Fence | None = None
         self._reported = core_pb2.ReportAccessRequest()
         self.admission: Admission | None = None
 
@@ -162,7 +164,14 @@ class CoreService(core_pb2_grpc.CoreServicer):
         if command.HasField("prune") and (why := await self._why_wrong(request.group, command)):
             return _not_applied(why, "", core_pb2.OBSTACLE_NEEDED_AGAIN)
         timeout_s = min(request.timeout_ms / 1000, self._deadline_s_max)
-        return _response(await self._driver.propose(request.group, command, timeout_s, payload))
+        deadline = time.monotonic() + timeout_s
+        if self.fence and (refusal := await self.fence.admit(timeout_s)):
+            return _not_applied(refusal.message, refusal.next_step)
+        left_s = deadline - time.monotonic()
+        answer = await self._driver.propose(request.group, command, left_s, payload)
+        if answer.outcome is Outcome.APPLIED and self.fence and (late := self.fence.obstacle()):
+            answer = Answer(Outcome.UNKNOWN, reason=late.message)  # the successor may lack it
+        return _response(answer)
 
     async def _why_wrong(self, group: int, command: log_pb2.Command) -> str:
         """Checks a prune on this node; returns why it is wrong, or "". The check runs right before
@@ -315,6 +324,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
         try:
             if self.admission is None:
                 raise Unavailable(self._not_serving(0))
+            if self.fence and (refusal := await self.fence.admit(self._deadline_s_max)):
+                raise refusal
             return await self.admission.create_token(request)
         except QuorepoError as error:
             await _refuse(context, grpc.StatusCode[error.grpc_code], error)

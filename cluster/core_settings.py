@@ -11,6 +11,7 @@ from quorepo.cluster.members.formation import FormationPlan
 from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.raft.interface import RaftConfig
+from quorepo.cluster.site.fence import FenceSettings
 from quorepo.storage.limits import StorageLimits
 
 __all__ = ["CoreSettings"]
@@ -40,4 +41,5 @@ class CoreSettings:
     retention: Retention
     limits: StorageLimits
     serve_without_majority: bool  # git.serve_without_majority
+    fence: FenceSettings = dataclasses.field(default_factory=FenceSettings)
     on_change: Callable[[], None] = lambda: None  # announces changes to the edge

@@ -19,6 +19,7 @@ from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
+from quorepo.cluster.site.fence import Fence
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 
@@ -43,6 +44,7 @@ class SelfView:
     host: RaftHost | None = None
     membership: Membership | None = None
     upkeep: ReplicaUpkeep | None = None
+    fence: Fence | None = None
     registered: bool = False
 
     def describe(self) -> core_pb2.CoreStatus:
@@ -78,7 +80,7 @@ class SelfView:
         )
 
     def _condition(self) -> core_pb2.CoreCondition:
-        return core_pb2.CoreCondition(
+        condition = core_pb2.CoreCondition(
             disk_free_bytes=self.space.free_bytes(),
             disk_free_inodes=self.space.free_inodes(),
             disk_lacks=self.space.lack(),
@@ -86,12 +88,17 @@ class SelfView:
             write_stalled_ms=int(self.probe.stalled_s() * 1000),
             clock_ms=time.time_ns() // 1_000_000,
         )
+        if self.fence is not None:
+            self.fence.describe(condition)
+        return condition
 
     def _phase(self) -> str:
         if self.wrong_disk is not None:
             return "wrong disk"
         if self.host is None:
             return self.formation.phase
+        if self.fence is not None and self.fence.superseded_by:
+            return "superseded"
         if self._is_removed():
             return "removed"
         if self._is_draining():

@@ -1,15 +1,8 @@
 """A majority that is lost for good: one survivor becomes the first node of a new cluster.
 
-Works on the data directory of a stopped node. Owns what a survivor knows and cannot know, and the
-steps that make it a cluster of one; must not know its callers or how results are shown.
-
-The new cluster has another id, and every other replica is on record as removed: should the old
-majority come back, neither side talks to the other. Each group's log gets one entry, in a term
-above every term that this disk has seen, with this replica as the only voter; the start after that
-commits it with everything before it, so everything in the log, acknowledged or not, is kept.
-
-Crashes: `recovering` is written first and removed last, and no node starts while it exists. In a
-second run, each step detects what is already done.
+Reads the data directory of a stopped node: what a survivor knows, and what it cannot know.
+cluster/site/takeover.py then changes the directory. It writes the file `recovering` first and
+removes it last, and no node starts while that file exists.
 """
 
 from __future__ import annotations
@@ -17,10 +10,9 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-import time
-import uuid
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from pathlib import Path
+from typing import Any
 
 from google.protobuf.message import DecodeError
 from prometheus_client import CollectorRegistry
@@ -28,30 +20,28 @@ from prometheus_client import CollectorRegistry
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
 from quorepo.cluster.disk.wrong_disk import read_wrong_disk
-from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.raft.entries import (
-    CONFIGURATION,
     decode_configuration,
     decode_entry,
-    encode_entry,
     is_configuration,
 )
-from quorepo.cluster.raft.votes import VoteFile
+from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import current_timeline
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import fsync_dir, write_durably
 from quorepo.storage.errors import FatalError, Rejected
-from quorepo.storage.failpoints import failpoint
 
 __all__ = [
     "GroupLook",
     "Pending",
+    "Recovering",
     "Survivor",
+    "copy_states",
     "furthest",
     "look",
-    "recover",
     "refuse_unfinished",
 ]
 
@@ -96,6 +86,8 @@ class Survivor:
     cluster_id: str
     groups: tuple[GroupLook, ...]
     repositories: tuple[tuple[str, int], ...]  # (path, revision counter)
+    timeline: int
+    others: tuple[tuple[str, str], ...]  # (replica id, peer address) of the other members
 
     @property
     def access_as_of_ms(self) -> int:
@@ -156,7 +148,9 @@ async def look(data_dir: Path, groups: Sequence[int]) -> Survivor:
 
     Raises Rejected, FatalError.
     """
-    identity = _identity(data_dir)
+    identity, begun = _identity(data_dir), Recovering.read(data_dir)
+    if begun and begun.survivor:
+        return begun.survivor  # the states may already be those of the new cluster
     async with _opened(data_dir, groups) as disk:
         directory = StateReader(disk.layouts[groups[0]])
         try:
@@ -164,9 +158,32 @@ async def look(data_dir: Path, groups: Sequence[int]) -> Survivor:
             repositories = _repositories(disk, groups, directory)
         finally:
             directory.close()
-    begun = _begun(data_dir)
-    cluster_id = identity.cluster_id if begun is None else begun["former"]
-    return Survivor(data_dir, identity.node, identity.replica_id, cluster_id, looks, repositories)
+        timeline = max(s.read("reading", current_timeline) for s in disk.stores.values())
+        replicas = (r for group in groups for r in _in_force(disk, identity, group).replicas)
+        others = {r.replica_id: r.peer_address for r in replicas}
+    others.pop(identity.replica_id, None)
+    cluster_id = begun.former if begun else identity.cluster_id
+    return Survivor(
+        data_dir,
+        identity.node,
+        identity.replica_id,
+        cluster_id,
+        looks,
+        repositories,
+        timeline,
+        tuple(others.items()),
+    )
+
+
+async def copy_states(data_dir: Path, paths: Mapping[int, Path]) -> dict[int, list[Entry]]:
+    """Copies each group's state to its path, in a new folder. Returns the entries that follow."""
+    tails = {}
+    async with _opened(data_dir, list(paths)) as disk:
+        for group, path in paths.items():
+            path.parent.mkdir()
+            start = disk.stores[group].copy_to(path).applied_index + 1
+            tails[group] = [decode_entry(group, *one) for one in _entries(disk, group, start)]
+    return tails
 
 
 def _repositories(
@@ -201,7 +218,7 @@ def _look_at(
     pending, last_time_ms = [], store.log_time_ms
     for index, term, data in _entries(disk, group, store.applied_index + 1):
         entry = decode_entry(group, index, term, data)
-        # The entry of an interrupted recovery says nothing about the age of this disk.
+        # An older program's interrupted recovery says nothing about the age of this disk.
         if not (is_configuration(data) and decode_configuration(data).actor.startswith(_ACTOR)):
             last_time_ms = max(last_time_ms, entry.time_ms)
         if entry.kind == "command":
@@ -264,83 +281,44 @@ def _in_force(disk: NodeDisk, identity: NodeIdentity, group: int) -> log_pb2.Con
     return found
 
 
-# ---- making it the only voter
+@dataclasses.dataclass(slots=True)
+class Recovering:
+    """The file `recovering`, from which a second run goes on."""
+
+    cluster_id: str
+    former: str
+    timeline: int = 0
+    survivor: Survivor | None = None  # as it was before the first run
+    report: dict[str, Any] | None = None  # set once the new states are prepared
+
+    @classmethod
+    def read(cls, data_dir: Path) -> Recovering | None:
+        path = data_dir / _RECOVERING
+        try:
+            stored = json.loads(path.read_bytes())
+            if "survivor" in stored:
+                stored["survivor"] = _stored_survivor(stored["survivor"], data_dir)
+            return cls(**stored)
+        except FileNotFoundError:
+            return None
+        except (ValueError, KeyError, TypeError) as error:
+            raise Rejected(f"{path} is damaged ({error}); nothing was changed") from error
+
+    def save(self, data_dir: Path) -> None:
+        text = json.dumps(dataclasses.asdict(self), default=str)
+        write_durably(data_dir / _RECOVERING, f"{text}\n".encode())
+
+    @staticmethod
+    def remove(data_dir: Path) -> None:
+        (data_dir / _RECOVERING).unlink()
+        fsync_dir(data_dir)
 
 
-async def recover(
-    data_dir: Path, groups: Sequence[int], peer_address: str, marker: Path | None
-) -> str:
-    """Makes the node in `data_dir` the only voter of every group of a new cluster.
-
-    Args:
-        peer_address: where its peers will reach it.
-        marker: the file beside the certificates that names the cluster; None: there is none.
-
-    Returns:
-        The id of the new cluster.
-    """
-    identity = _identity(data_dir)
-    cluster_id = _begin(data_dir, identity.cluster_id)
-    failpoint("recover.after_begin")
-    me = voter(identity.node, identity.replica_id, peer_address)
-    async with _opened(data_dir, groups) as disk:
-        for group in groups:
-            _take_over(disk, identity, group, me, cluster_id)
-            failpoint("recover.after_group")
-        disk.journal.sync()
-    failpoint("recover.before_identity")
-    identity.joined(cluster_id, log_pb2.Configuration(replicas=[me])).save(data_dir)
-    failpoint("recover.after_identity")
-    if marker is not None:
-        write_durably(marker, f"{cluster_id}\n".encode())
-    (data_dir / "known-disks.json").unlink(missing_ok=True)
-    failpoint("recover.before_end")
-    (data_dir / _RECOVERING).unlink()
-    fsync_dir(data_dir)
-    return cluster_id
-
-
-def _begin(data_dir: Path, former: str) -> str:
-    """The id of the new cluster; an earlier run that did not end gave one already."""
-    begun = _begun(data_dir)
-    if begun is not None:
-        return begun["cluster_id"]
-    content = {"cluster_id": str(uuid.uuid4()), "former": former}
-    write_durably(data_dir / _RECOVERING, (json.dumps(content) + "\n").encode())
-    return content["cluster_id"]
-
-
-def _begun(data_dir: Path) -> dict[str, str] | None:
-    path = data_dir / _RECOVERING
-    try:
-        stored = json.loads(path.read_bytes())
-        return {name: str(stored[name]) for name in ("cluster_id", "former")}
-    except FileNotFoundError:
-        return None
-    except (ValueError, KeyError, TypeError) as error:
-        raise Rejected(f"{path} is damaged ({error}); nothing was changed") from error
-
-
-def _take_over(
-    disk: NodeDisk, identity: NodeIdentity, group: int, me: log_pb2.Replica, cluster_id: str
-) -> None:
-    """One entry as the leader of a new term would append it: this replica is all there is."""
-    actor = f"{_ACTOR}{cluster_id}"
-    before = _in_force(disk, identity, group)
-    if before.actor == actor:
-        return  # an earlier run was here
-    gone = {r.replica_id for r in before.replicas} | set(before.removed_replica_ids)
-    configuration = log_pb2.Configuration(
-        replicas=[me], removed_replica_ids=sorted(gone - {me.replica_id}), actor=actor
-    )
-    votes = VoteFile(disk.votes_dir / f"group-{group}.vote")
-    last = disk.journal.last_index(group)
-    term = max(votes.term, disk.journal.term_at(group, last) or 0) + 1
-    votes.store(term, me.replica_id)  # before an entry of that term
-    payload = configuration.SerializeToString(deterministic=True)
-    now_ms = time.time_ns() // 1_000_000
-    disk.journal.append(group, last + 1, term, encode_entry(CONFIGURATION, now_ms, payload))
-    disk.journal.sync()
+def _stored_survivor(stored: dict[str, Any], data_dir: Path) -> Survivor:
+    for group in stored["groups"]:
+        group["pending"] = tuple(Pending(**one) for one in group["pending"])
+    stored.update(data_dir=data_dir, groups=tuple(GroupLook(**one) for one in stored["groups"]))
+    return Survivor(**stored)
 
 
 def refuse_unfinished(data_dir: Path) -> None:
@@ -348,6 +326,6 @@ def refuse_unfinished(data_dir: Path) -> None:
     if (data_dir / _RECOVERING).exists():
         raise FatalError(
             f"a recovery of {data_dir} was begun and did not end; run quorepo cluster recover "
-            "again, with the same configuration",
+            "again (or promote, if that began it), with the same configuration",
             exit_code=FatalError.EXIT_CONFIG,
         )

@@ -10,13 +10,15 @@ import contextlib
 import os
 from collections.abc import Container
 from pathlib import Path
+from sqlite3 import Connection
+from typing import Protocol
 
-from quorepo.cluster.archive.replay import Rebuilt
 from quorepo.cluster.archive.unpacking import fetched_paths
 from quorepo.cluster.raft.entries import NO_OP, encode_entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.generations import install
+from quorepo.cluster.state.machine import Position
 from quorepo.cluster.state.pack_table import live_packs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repositories, fsync_dir, promote_packs
 from quorepo.storage.disk.syncing import sync_file_system
@@ -25,8 +27,20 @@ from quorepo.storage.failpoints import failpoint
 __all__ = ["install_packs", "install_state"]
 
 
+class Installable(Protocol):
+    """An open state in a scratch file, such as a `Rebuilt`."""
+
+    path: Path
+    state: Connection
+
+    @property
+    def position(self) -> Position: ...
+
+    def close(self) -> None: ...
+
+
 def install_packs(
-    data_dir: Path, rebuilt: Rebuilt, fetched: Path, lost: Container[bytes] = ()
+    data_dir: Path, rebuilt: Installable, fetched: Path, lost: Container[bytes] = ()
 ) -> None:
     """Links the state's packs into their repositories, durably, except the `lost` packs.
 
@@ -34,7 +48,7 @@ def install_packs(
     quarantine, where a node trusts every file. It keeps its files, for a second run. A pack that is
     not there must be somewhere in the group. Raises PackNowhere.
     """
-    layout = GroupLayout(data_dir, rebuilt.log.group)
+    layout = GroupLayout(data_dir, rebuilt.position.group)
     layout.create()
     places = list(live_packs(rebuilt.state))
     if not places:
@@ -56,9 +70,9 @@ def install_packs(
     sync_file_system(layout.state_dir)
 
 
-def install_state(data_dir: Path, rebuilt: Rebuilt) -> None:
+def install_state(data_dir: Path, rebuilt: Installable) -> None:
     """Closes `rebuilt`, moves its file into force, and begins the group's log anew behind it."""
-    position, layout = rebuilt.position, GroupLayout(data_dir, rebuilt.log.group)
+    position, layout = rebuilt.position, GroupLayout(data_dir, rebuilt.position.group)
     rebuilt.close()
     layout.create()
     layout.state_dir.chmod(0o700)  # the directory's state holds secrets

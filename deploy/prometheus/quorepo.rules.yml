@@ -86,7 +86,7 @@ groups:
           and on (job) max by (job) (quorepo_ready) == 1
           unless on (job, instance) (
             quorepo_node_draining == 1 or quorepo_disk_low == 1 or quorepo_wrong_disk == 1
-            or quorepo_health_problems{kind=~"no_group|disk_stalled|clock_off|learner"} > 0
+            or quorepo_health_problems{kind=~"no_group|disk_stalled|clock_off|no_lease|learner"} > 0
           )
         for: 5m
         labels: {severity: warning}
@@ -149,6 +149,19 @@ groups:
         annotations:
           summary: "the clock of a node of {{ $labels.job }} is off by more than a minute; by hours, and pushes there are refused"
           action: "quorepo cluster health names it; timedatectl on it: is chrony or systemd-timesyncd running?"
+      - alert: QuorepoSuperseded
+        expr: max by (job) (quorepo_health_problems{kind="superseded"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "nodes of {{ $labels.job }} take no writes: a promotion, recovery or restore has superseded their cluster"
+          action: "send clients to the new cluster; clone what only the old nodes have, then empty their data directories and run quorepo node add there"
+      - alert: QuorepoNoLease
+        expr: max by (job) (quorepo_health_problems{kind="no_lease"}) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "nodes of {{ $labels.job }} refuse writes: they have not reached the archive within backup.lease_s"
+          action: "quorepo cluster health names the nodes and the cause; writes go on when backup.url is reachable again"
       - alert: QuorepoWrongDisk
         expr: quorepo_wrong_disk == 1
         labels: {severity: warning}

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import datetime
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,14 +12,21 @@ import click
 from quorepo.rpc.cli.confirm import confirm_by_name
 from quorepo.rpc.cli.failures import EXIT_REFUSED, Failure
 from quorepo.rpc.cli.shared_options import config_option, output_option
+from quorepo.rpc.cli.takeover_dialog import (
+    access_line,
+    iso_time,
+    report_lines,
+    stopped_node,
+    takeover_settings,
+    without_archive_option,
+)
 
 if TYPE_CHECKING:
     from quorepo.cluster.members.lost_majority import GroupLook, Survivor
+    from quorepo.cluster.site.takeover import Report
     from quorepo.rpc.config.node_config import NodeConfig
 
 __all__ = ["recover"]
-
-_LOCK_WAIT_S = 0.5
 
 
 @click.command("recover")
@@ -36,6 +41,7 @@ _LOCK_WAIT_S = 0.5
 @click.option("--dry-run", is_flag=True, help="Show what would be lost, change nothing.")
 @click.option("--force", is_flag=True, help="Recover, after you have typed the cluster's name.")
 @click.option("--cluster-name", help="The cluster's id, so that the command does not ask for it.")
+@without_archive_option
 @output_option
 def recover(
     config: str,
@@ -43,6 +49,7 @@ def recover(
     dry_run: bool,
     force: bool,
     cluster_name: str | None,
+    without_archive: bool,
     output: str,
 ) -> None:
     """Recovers from a surviving node when the majority of a cluster is lost for good.
@@ -54,6 +61,9 @@ def recover(
     and since when writes may be missing. With --compare it continues only if this disk's log is the
     longest.
 
+    With backup.url, the command also supersedes the old cluster in the archive, waits until its
+    lease has ended, and takes from the archive what this disk lacks.
+
     If you can still start a majority, do that instead. Members of the old cluster must stay off;
     empty their data directories and add them again.
 
@@ -63,115 +73,70 @@ def recover(
       quorepo cluster recover --force
       quorepo cluster recover --compare /mnt/n2-data --dry-run -o json
     """
-    from quorepo.rpc.cli.output import emit
-    from quorepo.rpc.config.node_config import load_config
-    from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
+    from quorepo.cluster.core import GROUPS
+    from quorepo.cluster.members.lost_majority import furthest, look
+    from quorepo.cluster.site.takeover import Takeover
+    from quorepo.rpc.cli.output import emit, note
 
-    try:
-        node = load_config(Path(config))
-    except ConfigError as error:
-        raise Failure(error.message, next_step=error.next_step) from error
-    own = node.node.data_dir
-    with contextlib.ExitStack() as stack:
-        for data_dir in (own, *compare):
-            _lock(data_dir, stack)
-        try:
-            document, best = _show((own, *compare), output, dry_run=dry_run)
-            if dry_run:
-                return
-            confirm_by_name(
-                "what the lost members acknowledged and this disk never received is lost for good",
-                best.cluster_id,
-                force=force,
-                typed=cluster_name,
-                again=f"quorepo cluster recover --config {config} --force",
-            )
-            document["new_cluster_id"] = new_id = _recover(node)
-        except FatalError as error:
-            raise Failure(str(error), exit_code=EXIT_REFUSED) from error
-        except QuorepoError as error:
-            raise Failure(
-                error.message, next_step=error.next_step, exit_code=EXIT_REFUSED
-            ) from error
+    with stopped_node(config, compare) as node:
+        survivors = [asyncio.run(look(path, GROUPS)) for path in (node.node.data_dir, *compare)]
+        best = furthest(survivors)
+        settings = takeover_settings(node, "recover", without_archive=without_archive)
+        takeover = Takeover(best, settings)
+        _show(node, survivors, best, takeover.preview({}), output if dry_run else None)
+        if dry_run:
+            note("dry run: nothing was changed")
+            return
+        confirm_by_name(
+            "what the lost members acknowledged and this disk never received is lost for good"
+            + (", unless the archive has it" if takeover.logs else ""),
+            best.cluster_id,
+            force=force,
+            typed=cluster_name,
+            again=f"quorepo cluster recover --config {config} --force"
+            + (" --without-archive" if without_archive else ""),
+        )
+        takeover.claim(note)
+        report = takeover.complete({})
 
     def lines() -> None:
+        new_id = report["new_cluster_id"]
+        if report["archive"] or report["damaged"]:  # it may differ from the preview
+            note("\n  ".join(["result:", *report_lines(report, node)]))
         click.echo(f"done: {best.node} is the only member of the new cluster {new_id}")
         click.echo(f"next: start {best.node}; empty the other data directories; quorepo node add")
 
-    emit(document, output, lines)
+    emit(_document(best, survivors, report), output, lines)
 
 
 def _show(
-    data_dirs: Sequence[Path], output: str, *, dry_run: bool
-) -> tuple[dict[str, Any], Survivor]:
-    """Says what would be lost. Raises Failure unless the first directory's log is the longest."""
-    from quorepo.cluster.core import GROUPS
-    from quorepo.cluster.members import lost_majority
+    node: NodeConfig,
+    survivors: Sequence[Survivor],
+    best: Survivor,
+    report: Report,
+    output: str | None,
+) -> None:
+    """Says what would be lost; without `output`, on standard error. Raises Failure unless the
+    node's own log is the longest."""
     from quorepo.rpc.cli.output import emit, note
 
-    survivors = [asyncio.run(lost_majority.look(path, GROUPS)) for path in data_dirs]
-    best = lost_majority.furthest(survivors)
-    document, text = _document(best, survivors), _preview(best, survivors)
-    if dry_run:
-        emit(document, output, lambda: click.echo(text))
-    else:
+    document = _document(best, survivors, report)
+    lines = [*_preview(best, survivors, report), *report_lines(report, node)]
+    text = "\n".join([*lines, access_line(document["access_as_of_ms"])])
+    if output is None:
         note(text)
-    if best.data_dir != data_dirs[0]:
+    else:
+        emit(document, output, lambda: click.echo(text))
+    if best.data_dir != node.node.data_dir:
         raise Failure(
             f"the log in {best.data_dir} (node {best.node}) goes further than the one in "
-            f"{data_dirs[0]}; nothing was changed",
+            f"{node.node.data_dir}; nothing was changed",
             next_step=f"run this on {best.node}'s machine, with its configuration",
             exit_code=EXIT_REFUSED,
         )
-    if dry_run:
-        note("dry run: nothing was changed")
-    return document, best
 
 
-def _recover(node: NodeConfig) -> str:
-    from quorepo.cluster.core import GROUPS
-    from quorepo.cluster.members import lost_majority
-
-    address = node.advertise.peer_address
-    return asyncio.run(lost_majority.recover(node.node.data_dir, GROUPS, address, _marker(node)))
-
-
-def _marker(node: NodeConfig) -> Path | None:
-    """As rpc/node/core_main.py has it."""
-    if node.cluster.peers:
-        return None
-    return node.cluster.tls.certificate_file.with_suffix(".cluster")
-
-
-def _lock(data_dir: Path, stack: contextlib.ExitStack) -> None:
-    from quorepo.cluster.raft.durable import DirectoryLock
-    from quorepo.storage.errors import Unavailable
-
-    if not data_dir.is_dir():
-        raise Failure(
-            f"{data_dir} is not there; nothing was changed",
-            next_step="run this on a survivor's machine, with its configuration",
-            exit_code=EXIT_REFUSED,
-        )
-    try:
-        lock = DirectoryLock(data_dir / "lock", _LOCK_WAIT_S)
-    except Unavailable as error:
-        raise Failure(
-            f"a node runs on {data_dir}; nothing was changed",
-            next_step="stop it first; if it still finds a majority, nothing needs recovering",
-            exit_code=EXIT_REFUSED,
-        ) from error
-    stack.callback(lock.release)
-
-
-def _time(time_ms: int) -> str:
-    if not time_ms:
-        return "its beginning"
-    moment = datetime.datetime.fromtimestamp(time_ms / 1000, datetime.UTC)
-    return moment.isoformat(timespec="milliseconds")
-
-
-def _preview(best: Survivor, survivors: Sequence[Survivor]) -> str:
+def _preview(best: Survivor, survivors: Sequence[Survivor], report: Report) -> list[str]:
     lines = [f"cluster {best.cluster_id}"]
     for survivor in survivors:
         ends = ", ".join(
@@ -183,16 +148,13 @@ def _preview(best: Survivor, survivors: Sequence[Survivor]) -> str:
         )
     for group in best.groups:
         lines += _group_lines(group, best.node)
+    beyond = "this and the archive" if report["archive"] else "this"
     lines.append(
-        "what the lost members had beyond this, in any repository, is lost. "
+        f"what the lost members had beyond {beyond}, in any repository, is lost. "
         f"This disk has {len(best.repositories)} repositories:"
     )
     lines += [f"  {path} at revision {counter}" for path, counter in best.repositories]
-    lines.append(
-        f"users, grants and revocations are as of {_time(best.access_as_of_ms)}: tokens, keys and "
-        "grants that were revoked later work again, so revoke them again"
-    )
-    return "\n".join(lines)
+    return lines
 
 
 def _group_lines(group: GroupLook, node: str) -> list[str]:
@@ -207,17 +169,18 @@ def _group_lines(group: GroupLook, node: str) -> list[str]:
     for entry in group.pending:
         refs = f" {' '.join(entry.refs)}" if entry.refs else ""
         lines.append(
-            f"    entry {entry.index} of term {entry.term}, {_time(entry.time_ms)}: {entry.what} "
-            f"{entry.repository}{refs} (request {entry.request_id or '-'})"
+            f"    entry {entry.index} of term {entry.term}, {iso_time(entry.time_ms)}: "
+            f"{entry.what} {entry.repository}{refs} (request {entry.request_id or '-'})"
         )
     lines.append(
-        f"  not known: anything after {_time(group.last_time_ms)} (entry {group.last_index}), the "
-        "last that this disk has of any leader"
+        f"  not known: anything after {iso_time(group.last_time_ms)} (entry {group.last_index}), "
+        "the last that this disk has of any leader"
     )
     return lines
 
 
-def _document(best: Survivor, survivors: Sequence[Survivor]) -> dict[str, Any]:
+def _document(best: Survivor, survivors: Sequence[Survivor], report: Report) -> dict[str, Any]:
+    archived_ms = report["result"][0]["not_known_after_ms"] if report["archive"] else 0
     return {
         "cluster_id": best.cluster_id,
         "goes_on": best.node,
@@ -248,6 +211,6 @@ def _document(best: Survivor, survivors: Sequence[Survivor]) -> dict[str, Any]:
             for g in best.groups
         ],
         "repositories": [{"path": p, "revision": c} for p, c in best.repositories],
-        "access_as_of_ms": best.access_as_of_ms,
-        "new_cluster_id": None,
+        "access_as_of_ms": archived_ms or best.access_as_of_ms,
+        **report,
     }

@@ -148,6 +148,8 @@ def _condition(condition: Any) -> dict[str, Any]:
         "disk_full": condition.disk_full,
         "write_stalled_ms": condition.write_stalled_ms,
         "clock_offset_ms": condition.clock_offset_ms,
+        "superseded_by": condition.superseded_by or None,
+        "lease_problem": condition.lease_problem or None,
     }
 
 
@@ -240,6 +242,8 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
         state = "no leader" if leaderless else "catching up"
     if node.get("serves_without_majority"):
         state = "no majority: old clones only"
+    if (node.get("condition") or {}).get("lease_problem"):
+        state += ", no lease: no writes"
     if node.get("file_users_only"):
         state += ", file users only"
     if node["draining"] and node["phase"] not in ("draining", "drained"):

@@ -77,6 +77,7 @@ class ServingStatus:
     access_age_ms: int = added(0)  # how old users and grants may be; 0 with a majority
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class NodeCondition:
     """The disk and the clock of a node, as it measures them."""
@@ -87,6 +88,8 @@ class NodeCondition:
     disk_full: bool
     write_stalled_ms: int
     clock_offset_ms: int
+    superseded_by: int = added(0)  # a later timeline; the cluster takes no writes any more
+    lease_problem: str = added("")  # why the node has no lease and refuses writes
 
 
 @with_added_fields

@@ -67,6 +67,8 @@ def condition_message(
         disk_free_inodes=own.disk_free_inodes if own.HasField("disk_free_inodes") else None,
         disk_lacks=own.disk_lacks,
         disk_full=own.disk_full,
+        superseded_by=own.superseded_by,
+        lease_problem=own.lease_problem,
         write_stalled_ms=own.write_stalled_ms,
         clock_offset_ms=own.clock_offset_ms,
     )

@@ -11,6 +11,7 @@ import dataclasses
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
+from quorepo.cluster.site.standing import SUPERSEDED_STEP, superseded_text
 from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.access.loopback import stays_here
 from quorepo.v1 import cluster_pb2
@@ -34,13 +35,16 @@ Severity = Literal["critical", "warning", "info"]
 # What a problem is called by programs: the field `kind`, the label of quorepo_health_problems.
 KINDS = (
     *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
+    *("superseded", "no_lease"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "disconnected", "versions"),
     *("users_files_differ", "users_file_unusable", "file_users_only"),
     *("removed_member", "drained", "learner"),
 )
 _ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
-_NOT_SERVED = frozenset({"no_group", "no_majority", "no_leader", "out_of_service"})
+_NOT_SERVED = frozenset(
+    {"no_group", "no_majority", "no_leader", "out_of_service", "superseded", "no_lease"}
+)
 
 LAG_ENTRIES_MAX = 1000
 WAITS_FOR_REPLACE = "waiting to be replaced"  # the phase that cluster/members/formation.py tells
@@ -112,6 +116,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
     offsets_s = clock_offsets_s(status.nodes)
     found = [
         *_of_the_cluster(status),
+        *_of_fences([node for node in status.nodes if _member(node)]),
         *_of_clocks(offsets_s),
         *(problem for node in status.nodes for problem in _of_node(node, status)),
         *_of_groups(status),
@@ -159,6 +164,8 @@ def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Ser
         why = "it is drained"
     elif node.condition.disk_lacks:
         why = f"its disk is full: too few free {node.condition.disk_lacks}"
+    elif node.condition.lease_problem:
+        why = "it has no lease from the archive"
     elif is_refused(clock_offset_s):
         why = f"its clock is {clock_text(clock_offset_s)}"
     return Service(node.name, clones=True, pushes=not why, why=why)
@@ -170,6 +177,8 @@ def _is_unfit(node: cluster_pb2.NodeStatus) -> str:
         return "it does not answer"
     if node.problem:
         return "it is out of service"
+    if node.condition.superseded_by:
+        return "its cluster was superseded"
     if node.other_cluster_id:
         return "it belongs to another cluster"
     if node.condition.write_stalled_ms:
@@ -220,6 +229,19 @@ def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             "warning",
             f"nodes run different versions ({listed})",
             "finish the upgrade: the same version on every node, one node at a time",
+        )
+
+
+def _of_fences(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    if later := max((node.condition.superseded_by for node in nodes), default=0):
+        yield Problem("superseded", "critical", superseded_text(later), SUPERSEDED_STEP)
+    elif without := [node for node in nodes if node.condition.lease_problem]:
+        yield Problem(
+            "no_lease",
+            "warning" if any(service_of(node).pushes for node in nodes) else "critical",
+            f"no lease, and so no writes, at {', '.join(node.name for node in without)}: "
+            f"{without[0].condition.lease_problem}",
+            "make backup.url reachable from the node; writes then go on by themselves",
         )
 
 
@@ -319,7 +341,7 @@ def _of_node(
             else f"is it running? On {node.name}: systemctl status quorepo, then "
             "systemctl start quorepo; its log says why it ended",
         )
-    else:
+    elif not node.condition.superseded_by:
         yield from _of_disk(node)
         yield from _of_part(node, status)
 

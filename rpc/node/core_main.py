@@ -14,6 +14,7 @@ from quorepo.rpc.node.process import run_child
 
 if TYPE_CHECKING:
     from quorepo.cluster.members.formation import FormationPlan
+    from quorepo.cluster.site.fence import FenceSettings
     from quorepo.rpc.config.node_config import NodeConfig
 
 __all__ = ["main"]
@@ -76,9 +77,21 @@ def _run() -> int:
             ),
             limits=config.limits,
             serve_without_majority=config.git.serve_without_majority,
+            fence=_fence_settings(config),
             on_change=changes.count if changes else lambda: None,
         )
     )
+
+
+def _fence_settings(config: NodeConfig) -> FenceSettings:
+    from quorepo.cluster.site.fence import FenceSettings
+
+    backup = config.backup
+    if not backup.url:
+        return FenceSettings()
+    from quorepo.cluster.site.inquiry import Inquiry  # loads the store's library
+
+    return FenceSettings(Inquiry(backup.url, backup.key_file, backup.lease_s), backup.lease_s)
 
 
 def _formation_plan(config: NodeConfig) -> FormationPlan:

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
 
-__all__ = ["held_packs", "repository_ids", "repository_packs", "retired_packs"]
+__all__ = ["held_packs", "packs_anywhere", "repository_ids", "repository_packs", "retired_packs"]
 
 
 def retired_packs(layout: GroupLayout) -> set[bytes]:
@@ -55,6 +55,12 @@ def held_packs(layout: GroupLayout) -> set[bytes]:
     for folder in layout.repositories.glob("*.git/objects/pack"):
         held |= _complete_pairs(folder, "pack-")
     return held
+
+
+def packs_anywhere(layout: GroupLayout) -> set[bytes]:
+    """`held_packs`, and the packs of deleted repositories that are still in retired/."""
+    folders = layout.retired.glob("*.git/objects/pack")
+    return held_packs(layout).union(*(_complete_pairs(folder, "pack-") for folder in folders))
 
 
 def _complete_pairs(folder: Path, prefix: str) -> set[bytes]:

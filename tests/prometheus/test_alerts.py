@@ -51,6 +51,13 @@ def test_two_clusters_in_two_jobs_are_two_clusters_and_one_that_is_down_is_one(t
     check_alerts(tmp_path, series, {"QuorepoClusterDown": (MINUTE, None)})
 
 
+def test_fenced_nodes_are_told(tmp_path):
+    series = node("n1") | problem("n1", "superseded") | problem("n1", "no_lease")
+    check_alerts(
+        tmp_path, series, {"QuorepoSuperseded": (0, None), "QuorepoNoLease": (MINUTE, None)}
+    )
+
+
 def test_pushes_that_fail_again_and_again_are_told(tmp_path):
     series = {**node("n1"), **pushes("ok", "0+9x100"), **pushes("failed", "0+1x100")}
     check_alerts(tmp_path, series, {"QuorepoPushesFail": (3 * MINUTE + 15, None)})

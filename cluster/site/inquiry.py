@@ -1,0 +1,68 @@
+"""Asks the archive whether a cluster was superseded.
+
+The cluster id finds the timeline, because the state of a node that catches up may still be in an
+earlier timeline.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+from pathlib import Path
+
+from quorepo.cluster.archive.bucket import Bucket
+from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnavailable
+from quorepo.cluster.archive.sealing import Sealer, read_keys
+from quorepo.cluster.archive.timelines import read_timeline, timeline_numbers
+from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.site.standing import Standing
+from quorepo.cluster.site.succession import lease_name
+
+__all__ = ["Inquiry", "ask_standing", "owner_of"]
+
+_TIMEOUT_S = 3.0
+
+
+def owner_of(archive: Archive, timeline: int) -> str | None:
+    """The id of the timeline's cluster; None if its record is lost or damaged."""
+    try:
+        record = read_timeline(archive, timeline)
+    except ArchiveDamaged:
+        return None
+    return record.cluster_id if record else None
+
+
+def ask_standing(archive: Archive, known: Standing) -> Standing:
+    """Raises ArchiveUnavailable also for an empty folder and for another cluster's archive."""
+    location, numbers = archive.bucket.url.location, timeline_numbers(archive)
+    for number in reversed(numbers):
+        owner = owner_of(archive, number)
+        was_seen = (known.location, known.timeline) == (location, number)
+        if owner == known.cluster_id or (owner is None and was_seen):
+            later = numbers[-1] if numbers[-1] > number else 0
+            return Standing(known.cluster_id, location, number, later or known.superseded_by)
+    raise ArchiveUnavailable(f"{location} holds no timeline of this cluster")
+
+
+@dataclasses.dataclass(slots=True)
+class Inquiry:
+    """A node's repeated question, with short timeouts. It blocks."""
+
+    url: str
+    key_file: Path | None
+    lease_s: float
+    _archive: Archive | None = None
+
+    def __call__(self, known: Standing) -> Standing:
+        if self._archive is None:
+            keys = read_keys(self.key_file) if self.key_file else ()
+            self._archive = Archive(Bucket(self.url, timeout_s=_TIMEOUT_S), Sealer(keys))
+        archive, lease_ms = self._archive, math.ceil(self.lease_s * 1000)
+        # The answer counts for a lease only if the announcement existed before the question.
+        if not lease_ms or archive.bucket.exists(lease_name(known.timeline, lease_ms)):
+            return ask_standing(archive, known)
+        found = ask_standing(archive, known)
+        if found.superseded_by:
+            return found
+        archive.create(lease_name(found.timeline, lease_ms))
+        return ask_standing(archive, found)
