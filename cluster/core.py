@@ -20,6 +20,7 @@ import uvloop
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.apply import ApplyThread
+from quorepo.cluster.archive.core_feed import ArchiveFeed
 from quorepo.cluster.background import Background
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.core_service import CoreService, serve_edge
@@ -271,6 +272,10 @@ class _Core:
             ),
             "compare states",
         )
+        if settings.backup is not None:
+            feed = ArchiveFeed(settings.backup, host, GROUPS, self._space, identity.cluster_id)
+            self._service.feed, upkeep.archive_pin = feed, feed.pinned_index
+            self._background.spawn(feed.run(), "measure the backup")
         for name, work in upkeep.work(host).items():
             self._background.spawn(work, name)
 
@@ -436,4 +441,4 @@ class _Core:
         return await self._admission.join(request, token_digest)
 
     async def get_status(self, request: core_pb2.CoreStatusRequest) -> core_pb2.CoreStatus:
-        return self._service.own_status(request.file_user)
+        return self._service.own_status(request)

@@ -6,13 +6,14 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, NoReturn
 
 import grpc
 
+from quorepo.cluster.archive.core_feed import ArchiveFeed
 from quorepo.cluster.core_calls import (
     MESSAGE_BYTES_MAX,
     NEXT_STEP_KEY,
@@ -30,7 +31,7 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome, PackNeed
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.store import StateStore
-from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
+from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.storage.errors import (
     CorruptPack,
     InvalidArgument,
@@ -114,6 +115,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self._stores: Mapping[int, StateStore] = {}
         self._reported = core_pb2.ReportAccessRequest()
         self.admission: Admission | None = None
+        self.feed: ArchiveFeed | None = None  # only with a backup.url
 
     def serve(
         self,
@@ -264,9 +266,11 @@ class CoreService(core_pb2_grpc.CoreServicer):
     async def GetStatus(
         self, request: core_pb2.CoreStatusRequest, context: Context
     ) -> core_pb2.CoreStatus:
-        status = self.own_status(request.file_user)
+        status = self.own_status(request)
         if status.groups and not request.this_node_only:
-            peers = await self._members.ask_peers(request.file_user)
+            peers = await self._members.ask_peers(request)
+            if self.feed is not None:
+                self.feed.hear(peers)
             status.views.extend(node_view(view) for view in (status, *peers))
             merge_peers(status, peers)
         return status
@@ -276,6 +280,34 @@ class CoreService(core_pb2_grpc.CoreServicer):
     ) -> core_pb2.ReportAccessResponse:
         self._reported = request
         return core_pb2.ReportAccessResponse()
+
+    async def AwaitBackup(
+        self, request: archiver_pb2.AwaitBackupRequest, context: Context
+    ) -> archiver_pb2.CoreBackup:
+        async with self._feeding(context) as feed:
+            return await feed.wait(request.timeout_ms / 1000)
+
+    async def ReadApplied(
+        self, request: archiver_pb2.ReadAppliedRequest, context: Context
+    ) -> archiver_pb2.ReadAppliedResponse:
+        async with self._feeding(context) as feed:
+            return await feed.read(request)
+
+    async def ReportBackup(
+        self, request: archiver_pb2.ArchiverReport, context: Context
+    ) -> archiver_pb2.ReportBackupResponse:
+        async with self._feeding(context) as feed:
+            await feed.report(request)
+        return archiver_pb2.ReportBackupResponse()
+
+    @contextlib.asynccontextmanager
+    async def _feeding(self, context: Context) -> AsyncIterator[ArchiveFeed]:
+        try:
+            if self.feed is None:
+                raise Unavailable("this core has no cluster yet, or no backup.url")
+            yield self.feed
+        except Unavailable as error:
+            await _refuse(context, grpc.StatusCode.UNAVAILABLE, error)
 
     async def IdentifyNode(
         self, request: core_pb2.IdentifyNodeRequest, context: Context
@@ -295,12 +327,16 @@ class CoreService(core_pb2_grpc.CoreServicer):
         except QuorepoError as error:
             await _refuse(context, grpc.StatusCode[error.grpc_code], error)
 
-    def own_status(self, file_user: str = "") -> core_pb2.CoreStatus:
+    def own_status(self, request: core_pb2.CoreStatusRequest) -> core_pb2.CoreStatus:
         """This node's own status; it asks no peer."""
         status = self._describe()
         status.access.CopyFrom(self._reported.access)
-        if file_user:
-            status.access.has_file_user = file_user in self._reported.file_users
+        if request.file_user:
+            status.access.has_file_user = request.file_user in self._reported.file_users
+        if self.feed is not None:
+            if request.HasField("backup_wish"):
+                self.feed.wish(request.backup_wish)
+            status.backup.CopyFrom(self.feed.describe())
         if self._host is not None:
             groups = [self._host.status(group) for group in sorted(self._stores)]
             status.groups.extend(group_status_message(g, status.replica_id) for g in groups)

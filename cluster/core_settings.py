@@ -6,6 +6,7 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
+from quorepo.cluster.archive.core_feed import FeedSettings
 from quorepo.cluster.members.admission import AuthorityFiles
 from quorepo.cluster.members.formation import FormationPlan
 from quorepo.cluster.packs.sweep import Retention
@@ -35,6 +36,7 @@ class CoreSettings:
     ssh_address: str
     version: str
     raft: RaftConfig
+    backup: FeedSettings | None = None
     reserve_bytes: int
     reserve_inodes: int
     retention: Retention

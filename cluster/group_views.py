@@ -68,6 +68,8 @@ def node_view(status: core_pb2.CoreStatus) -> core_pb2.CoreNodeView:
     )
     if status.HasField("condition"):
         view.condition.CopyFrom(status.condition)
+    if status.HasField("backup"):
+        view.backup.CopyFrom(status.backup)
     for group in status.groups:
         own = view.groups.add()
         own.CopyFrom(group)

@@ -10,7 +10,7 @@ from typing import Any
 
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.disk.compaction import Compactor
+from quorepo.cluster.disk.compaction import ArchivePin, Compactor
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.disk_watch import DiskWatch
 from quorepo.cluster.disk.divergence import Doubts, fingerprints
@@ -65,6 +65,7 @@ class ReplicaUpkeep:
         self._retention, self._metrics = retention, metrics
         self._node, self._packs, self._sources = replica_id.partition("@")[0], packs, pack_sources
         self._scrub: Scrubber | None = None
+        self.archive_pin: ArchivePin | None = None  # set it before `work`
         self.compare_now = Doubts()  # a pass was asked for: the states are compared too
         self._comparing: asyncio.TimerHandle | None = None
         self._loop = asyncio.get_running_loop()
@@ -120,6 +121,7 @@ class ReplicaUpkeep:
             stores=self._stores,
             locks=self._locks,
             pinned_index=self.source.pinned_index,
+            archive_pin=self.archive_pin,
             config=self._raft,
             metrics=self._metrics,
         )

@@ -1,8 +1,17 @@
 """What calls of `quorepo.Client` take and return (docs/client.md)."""
 
-from quorepo.rpc.client import access_types, audit_types, cluster_types, literals, types, undo_types
+from quorepo.rpc.client import (
+    access_types,
+    audit_types,
+    backup_types,
+    cluster_types,
+    literals,
+    types,
+    undo_types,
+)
 from quorepo.rpc.client.access_types import *  # noqa: F403
 from quorepo.rpc.client.audit_types import *  # noqa: F403
+from quorepo.rpc.client.backup_types import *  # noqa: F403
 from quorepo.rpc.client.cluster_types import *  # noqa: F403
 from quorepo.rpc.client.literals import *  # noqa: F403
 from quorepo.rpc.client.types import *  # noqa: F403
@@ -12,6 +21,7 @@ __all__ = [
     *types.__all__,
     *access_types.__all__,
     *audit_types.__all__,
+    *backup_types.__all__,
     *cluster_types.__all__,
     *literals.__all__,
     *undo_types.__all__,

@@ -38,6 +38,7 @@ class Chain:
         self._places = places
         self.last_index = 0
         self.last_segment = 0  # its first index
+        self.last_entry: tuple[int, int] | None = None  # its term and time; None after a gap
         self._digest = b""
 
     def find_end(self) -> None:
@@ -52,6 +53,7 @@ class Chain:
     def begin_after(self, index: int) -> None:
         """Goes on without a link, behind a segment that is unreadable. A base must follow."""
         self.last_index, self.last_segment, self._digest = index, 0, b""
+        self.last_entry = None
 
     def skip_to(self, index: int) -> None:
         """Records that the entries up to `index` will never come. A base must follow."""
@@ -88,6 +90,7 @@ class Chain:
     def _note(self, segment: archive_pb2.Segment) -> None:
         self.last_index, self.last_segment = segment.last_index, segment.first_index
         self._digest = segment_digest(segment)
+        self.last_entry = next(((one.term, one.time_ms) for one in segment.entries[-1:]), None)
 
 
 def _segment_of(entries: Sequence[Entry]) -> archive_pb2.Segment:

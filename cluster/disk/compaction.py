@@ -20,11 +20,14 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.logs import fields
 
-__all__ = ["Compactor"]
+__all__ = ["ArchivePin", "Compactor"]
 
 log = logging.getLogger(__name__)
 
 _LOOK_INTERVAL_S = 1.0
+
+# The oldest entry of a group that the backup still needs.
+ArchivePin = Callable[[int, LogExtent], int | None]
 
 
 class Compactor:
@@ -40,6 +43,7 @@ class Compactor:
         pinned_index: Callable[[int], int | None],
         config: RaftConfig,
         metrics: ClusterMetrics,
+        archive_pin: ArchivePin | None = None,
         interval_s: float = _LOOK_INTERVAL_S,
     ) -> None:
         """`pinned_index(group)` is the oldest entry that another replica still needs here."""
@@ -48,6 +52,7 @@ class Compactor:
         self._stores = stores
         self._locks = locks
         self._pinned_index = pinned_index
+        self._archive_pin = archive_pin
         self._config = config
         self._metrics = metrics
         self._interval_s = interval_s
@@ -69,8 +74,11 @@ class Compactor:
         """Cuts the logs that have grown enough, and removes what the journal has too much then."""
         for group, extent in (await asyncio.wrap_future(self._host.extents())).items():
             self._metrics.observe_log(group, extent)
+            kept = self._archive_pin(group, extent) if self._archive_pin else None
+            if kept is not None and kept <= extent.first_index:
+                continue  # a cut would sync the state every second and drop nothing
             if self._is_due(extent) or await self._holds_back(group, extent):
-                await self._cut(group, extent)
+                await self._cut(group, extent, kept)
         # Between two of these errands the Raft thread has a turn, with heartbeats and all else.
         while await asyncio.wrap_future(
             self._host.run_on(min(self._stores), lambda raft: raft.log.free_segment())
@@ -84,11 +92,12 @@ class Compactor:
             self._host.run_on(group, lambda raft: raft.log.holds_back(left_bytes))
         )
 
-    async def _cut(self, group: int, extent: LogExtent) -> None:
+    async def _cut(self, group: int, extent: LogExtent, kept: int | None) -> None:
         async with self._locks[group]:
             loop = asyncio.get_running_loop()
             durable = await loop.run_in_executor(None, self._stores[group].sync)
-            pinned = self._pinned_index(group)
+            pins = (self._pinned_index(group), kept)
+            pinned = min((pin for pin in pins if pin is not None), default=None)
             first = await asyncio.wrap_future(
                 self._host.run_on(group, lambda raft: raft.snapshots.compact(durable, pinned))
             )

@@ -78,10 +78,10 @@ class MemberCalls:
         found = {r.node: r.peer_address for c in configurations for r in c.replicas}
         return [PeerAddress(n, a) for n, a in sorted(found.items()) if n != self._node]
 
-    async def ask_peers(self, file_user: str = "") -> list[core_pb2.CoreStatus]:
+    async def ask_peers(self, request: core_pb2.CoreStatusRequest) -> list[core_pb2.CoreStatus]:
         """The other nodes' own views; a node that does not answer in a second is left out."""
         answers = await asyncio.gather(
-            *(self._ask_peer(other, file_user) for other in self.others()), return_exceptions=True
+            *(self._ask_peer(other, request) for other in self.others()), return_exceptions=True
         )
         unexpected = [
             a for a in answers if isinstance(a, BaseException) and not isinstance(a, grpc.RpcError)
@@ -90,10 +90,11 @@ class MemberCalls:
             raise unexpected[0]
         return [answer for answer in answers if isinstance(answer, core_pb2.CoreStatus)]
 
-    async def _ask_peer(self, other: PeerAddress, file_user: str) -> core_pb2.CoreStatus:
+    async def _ask_peer(
+        self, other: PeerAddress, request: core_pb2.CoreStatusRequest
+    ) -> core_pb2.CoreStatus:
         """One node's view, with what its clock showed against this one's."""
         asked_ms = _clock_ms()
-        request = core_pb2.CoreStatusRequest(file_user=file_user)
         answer = await self._clients.status(other, request, _STATUS_TIMEOUT_S)
         if answer.HasField("condition"):  # said in the middle between question and answer
             middle_ms = (asked_ms + _clock_ms()) // 2

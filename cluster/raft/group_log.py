@@ -140,6 +140,10 @@ class GroupLog:
         first = self._journal.first_within(self._group, bytes_max)
         return max(first, self._first_let_go(bytes_max))
 
+    def exceeds(self, start: int, bytes_max: int) -> bool:
+        """Whether the entries from `start` on take more than `bytes_max`."""
+        return self._journal.exceeds(self._group, start, bytes_max)
+
     def holds_back(self, bytes_max: int) -> bool:
         """Whether this log keeps too many old segments alive. A cut leaves `bytes_max` of it."""
         return self._first_let_go(bytes_max) > self.first_index

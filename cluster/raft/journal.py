@@ -314,6 +314,9 @@ class Journal:
         """The first entry of the longest end of the log that takes at most `bytes_max`."""
         return self._logs.get(group, _EMPTY).first_within(bytes_max)
 
+    def exceeds(self, group: int, start: int, bytes_max: int) -> bool:
+        return self._logs.get(group, _EMPTY).exceeds(start, bytes_max)
+
     def first_copied(self, group: int) -> int:
         """Where a log, which has entries, must begin so as not to keep the oldest segment."""
         log, oldest = self._logs[group], min(self._segments)

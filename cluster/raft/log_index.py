@@ -10,6 +10,7 @@ of different moments.
 
 from __future__ import annotations
 
+import itertools
 from array import array
 from dataclasses import dataclass
 
@@ -98,6 +99,11 @@ class LogIndex:
                 break
             index -= 1
         return index
+
+    def exceeds(self, start: int, bytes_max: int) -> bool:
+        """Whether the entries from `start` on have more data. Looks at no entry before them."""
+        sizes = itertools.islice(reversed(self._sizes), max(0, self.last_index + 1 - start))
+        return any(total > bytes_max for total in itertools.accumulate(sizes))
 
     def __contains__(self, index: int) -> bool:
         return 0 < self.first_index <= index <= self.last_index

@@ -8,7 +8,10 @@ from quorepo.rpc.cli.groups import LazyGroup
 
 __all__ = ["command"]
 
-_COMMANDS: dict[str, tuple[str, str]] = {}
+_COMMANDS: dict[str, tuple[str, str]] = {
+    "status": ("quorepo.rpc.cli.backup_status", "Show how far the archive is behind."),
+    "now": ("quorepo.rpc.cli.backup_now", "Wait until the archive has everything."),
+}
 
 
 @click.group("backup", cls=LazyGroup, lazy=_COMMANDS)

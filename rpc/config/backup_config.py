@@ -67,6 +67,13 @@ class BackupSection(Section):
         "and `quorepo cluster promote` waits as long. 0: writes go on without the archive.",
     )
 
+    def check_key(self) -> None:
+        """Raises ConfigError if the backup cannot use its key_file."""
+        if self.url and self.key_file:
+            from quorepo.cluster.archive.sealing import read_keys
+
+            read_keys(self.key_file)
+
     @field_validator("url")
     @classmethod
     def _names_a_store(cls, url: str) -> str:

@@ -20,7 +20,7 @@ import grpc
 import grpc.aio
 
 from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, NEXT_STEP_KEY, NO_MAJORITY_STEP, CoreCalls
-from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
+from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.rpc.config.proposals_config import ProposalsSection
 from quorepo.rpc.core.core_batches import ProposalBatches
 from quorepo.rpc.core.rejections import (
@@ -101,7 +101,12 @@ class Core(Protocol):
         """Copies a pack to a majority; see `CoreClient.replicate_pack`."""
 
     async def status(
-        self, timeout_s: float = 5.0, *, this_node_only: bool = False, file_user: str = ""
+        self,
+        timeout_s: float = 5.0,
+        *,
+        this_node_only: bool = False,
+        file_user: str = "",
+        backup_wish: archiver_pb2.BackupWish | None = None,
     ) -> core_pb2.CoreStatus:
         """What the core says of itself and of every group, see `CoreClient.status`."""
 
@@ -271,12 +276,18 @@ class CoreClient:
         return tuple(response.replicas)
 
     async def status(
-        self, timeout_s: float = 5.0, *, this_node_only: bool = False, file_user: str = ""
+        self,
+        timeout_s: float = 5.0,
+        *,
+        this_node_only: bool = False,
+        file_user: str = "",
+        backup_wish: archiver_pb2.BackupWish | None = None,
     ) -> core_pb2.CoreStatus:
         """Returns the status of the core and of every group.
 
         The core also asks the other nodes for their views, unless `this_node_only` is set.
         Each view says whether that node's file of users has the name `file_user`.
+        Each node passes `backup_wish` on to its archiver.
 
         Raises:
             Unavailable: no core within `timeout_s`.
@@ -284,7 +295,9 @@ class CoreClient:
 
         async def call(deadline: _Deadline) -> core_pb2.CoreStatus:
             answer: core_pb2.CoreStatus = await self._stub.GetStatus(
-                core_pb2.CoreStatusRequest(this_node_only=this_node_only, file_user=file_user),
+                core_pb2.CoreStatusRequest(
+                    this_node_only=this_node_only, file_user=file_user, backup_wish=backup_wish
+                ),
                 timeout=deadline.left_s(),
             )
             return answer

@@ -31,7 +31,7 @@ __all__ = ["DEFAULT_BASE_PORT", "NODES_MAX", "DemoLayout", "DemoNode", "prepare"
 
 DEFAULT_BASE_PORT = 7420
 NODES_MAX = 9
-_OVERRIDABLE = ("raft", "storage", "limits", "workers", "git", "callbacks")
+_OVERRIDABLE = ("raft", "storage", "limits", "workers", "git", "callbacks", "backup")
 _PORTS_PER_NODE = 10
 _LAST_PORT = 5  # of a node, counted from its first
 _SPARES = 2
@@ -335,6 +335,8 @@ def _override_toml(overrides: Sequence[str]) -> str:
                 f"cannot set {name.strip()!r}: expected SECTION.KEY=VALUE with a section of "
                 f"{', '.join(_OVERRIDABLE)}; nothing was changed"
             )
+        if section == "backup" and key in ("url", "key_file") and value[:1] not in ('"', "'"):
+            value = json.dumps(value, ensure_ascii=False)  # a shell removes the quotes
         try:
             tomllib.loads(f"{key} = {value}")
         except tomllib.TOMLDecodeError as error:

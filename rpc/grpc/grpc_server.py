@@ -21,6 +21,7 @@ from quorepo.rpc.callbacks.service import CallbackService
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.access_service import AccessService
 from quorepo.rpc.grpc.audit_service import AuditService
+from quorepo.rpc.grpc.backup_service import BackupService
 from quorepo.rpc.grpc.blob_service import BlobService
 from quorepo.rpc.grpc.cluster_service import ClusterService
 from quorepo.rpc.grpc.commit_service import CommitService
@@ -42,6 +43,8 @@ from quorepo.v1 import (
     access_pb2_grpc,
     audit_pb2,
     audit_pb2_grpc,
+    backup_pb2,
+    backup_pb2_grpc,
     blob_pb2,
     blob_pb2_grpc,
     callback_pb2,
@@ -210,6 +213,7 @@ class GrpcServer:
         operation_pb2_grpc.add_OperationServiceServicer_to_server(self._operations, server)
         event_pb2_grpc.add_EventServiceServicer_to_server(self._events, server)
         audit_pb2_grpc.add_AuditServiceServicer_to_server(self._audit, server)
+        backup_pb2_grpc.add_BackupServiceServicer_to_server(BackupService(edge), server)
         import_pb2_grpc.add_ImportServiceServicer_to_server(self._imports, server)
         transfer_pb2_grpc.add_TransferServiceServicer_to_server(self._transfers, server)
         cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self._cluster, server)
@@ -229,6 +233,7 @@ class GrpcServer:
                 (operation_pb2, "OperationService"),
                 (event_pb2, "EventService"),
                 (audit_pb2, "AuditService"),
+                (backup_pb2, "BackupService"),
                 (transfer_pb2, "TransferService"),
                 (import_pb2, "ImportService"),
                 (cluster_pb2, "ClusterService"),

@@ -53,7 +53,11 @@ _OPEN_SERVICES = frozenset(
 )
 # Monitoring polls the cluster, and an audit that recorded its own pages might never end.
 _UNAUDITED_READS = frozenset(
-    {"ListAuditRecords", *cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].methods_by_name}
+    {
+        "ListAuditRecords",
+        "GetBackupStatus",
+        *cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].methods_by_name,
+    }
 )
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
 

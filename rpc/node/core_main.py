@@ -31,6 +31,8 @@ def _run() -> int:
 
     from quorepo import __version__
     from quorepo.cluster import core
+    from quorepo.cluster.archive.core_feed import FeedSettings
+    from quorepo.cluster.archive.store_url import StoreUrl
     from quorepo.cluster.core_settings import CoreSettings
     from quorepo.cluster.members.admission import AuthorityFiles
     from quorepo.cluster.packs.sweep import Retention
@@ -43,6 +45,7 @@ def _run() -> int:
     start_logging("core", config.node.name, config.log)
     spare_what_stays()
     changes = None if arguments.changes_fd is None else Changes(arguments.changes_fd)
+    url = config.backup.url and StoreUrl.parse(config.backup.url).location
     return core.run(
         CoreSettings(
             node=config.node.name,
@@ -64,6 +67,7 @@ def _run() -> int:
             ssh_address=config.advertise.ssh_address,
             version=__version__,
             raft=config.raft,
+            backup=FeedSettings(url, config.backup.journal_bytes_max) if url else None,
             reserve_bytes=config.storage.reserve_bytes,
             reserve_inodes=config.storage.reserve_inodes,
             retention=Retention(

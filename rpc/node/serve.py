@@ -21,7 +21,7 @@ from quorepo.rpc.node.fitness import refuse_unfit
 from quorepo.rpc.node.pid_file import AlreadyRunning, pid_file
 from quorepo.rpc.node.process import EXIT_ALREADY_RUNNING, EXIT_OK, run_process
 from quorepo.rpc.node.runtime_dir import runtime_directory
-from quorepo.rpc.node.supervisor import Supervisor, node_children
+from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
 from quorepo.storage.errors import FatalError
 
 __all__ = ["serve"]
@@ -82,6 +82,7 @@ def _serve(config_argument: str) -> int:
     start_logging("supervisor", name, config.log)
     for warning in warnings:
         log.warning(f"{warning.what}; {warning.next_step}")
+    config.backup.check_key()
     enrol(config, path)
     load_peer_credentials(config)
     load_tokens(config.auth.tokens_file)
@@ -96,7 +97,10 @@ def _serve(config_argument: str) -> int:
                 return EXIT_ALREADY_RUNNING
         runtime_dir = stack.enter_context(runtime_directory())
         changes = stack.enter_context(_shared_file())
-        code = asyncio.run(_supervise(path, runtime_dir, changes.fileno()))
+        children = node_children(path, runtime_dir, changes.fileno())
+        if config.backup.url:
+            children += (archiver_child(path, runtime_dir),)
+        code = asyncio.run(Supervisor(children).run())
     if code in _WHY:
         _say(f"node {name!r}: {_WHY[code]}")
     return code
@@ -113,10 +117,6 @@ def _shared_file() -> IO[bytes]:
     if hasattr(os, "memfd_create"):
         return open(os.memfd_create("quorepo-changes"), "r+b")
     return tempfile.TemporaryFile()  # not Linux
-
-
-async def _supervise(config: Path, runtime_dir: Path, changes: int) -> int:
-    return await Supervisor(node_children(config, runtime_dir, changes)).run()
 
 
 def _say(text: str) -> None:

@@ -1,4 +1,4 @@
-"""The parent of a node's processes: starts core and edge, restarts what dies, stops them in order.
+"""The parent of a node's processes: starts them, restarts what dies, stops them in order.
 
 Owns when a process is started, restarted or given up, and the node's exit code. Must not know
 Raft, git or sockets; it imports nothing heavy and touches no data, so that it has no reason to
@@ -25,12 +25,13 @@ from quorepo.rpc.node.process import EXIT_OK, PARENT_VARIABLE
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields
 
-__all__ = ["ChildSpec", "RestartPolicy", "Supervisor", "node_children"]
+__all__ = ["ChildSpec", "RestartPolicy", "Supervisor", "archiver_child", "node_children"]
 
 log = logging.getLogger(__name__)
 
 _NEVER_RESTARTED = frozenset({FatalError.EXIT_IO_ERROR, FatalError.EXIT_CONFIG})
 _REAP_AGAIN_S = 0.1
+_REAP_WAIT_S = 0.2  # for a killed process, which a hung network file system can hold for ever
 _STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 
@@ -41,6 +42,7 @@ class ChildSpec:
     name: str
     argv: tuple[str, ...]
     descriptors: tuple[int, ...] = ()  # that it inherits
+    expendable: bool = False  # the node neither ends with it nor waits for it
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -80,6 +82,13 @@ def node_children(config: Path, runtime_dir: Path, changes: int) -> tuple[ChildS
     return (child("core"), child("edge"))
 
 
+def archiver_child(config: Path, runtime_dir: Path) -> ChildSpec:
+    """The process that a node with a backup.url starts after the others."""
+    module = "quorepo.rpc.node.archiver_main"
+    arguments = ("--config", str(config), "--runtime-dir", str(runtime_dir))
+    return ChildSpec("archiver", (sys.executable, "-P", "-m", module, *arguments), expendable=True)
+
+
 class Supervisor:
     """Keeps a node's processes running until it is told to stop or one of them must not run
     again."""
@@ -110,8 +119,10 @@ class Supervisor:
             await asyncio.wait((stopping, *keepers.values()), return_when=asyncio.FIRST_COMPLETED)
             self._stopping.set()
             for spec in reversed(self._children):
-                await self._end(spec.name)
-                await keepers[spec.name]
+                await self._end(spec)
+                if not spec.expendable:
+                    await keepers[spec.name]
+            await asyncio.wait(keepers.values(), timeout=_REAP_WAIT_S)
         finally:
             self._kill_all()
             for number in _STOP_SIGNALS:
@@ -129,13 +140,20 @@ class Supervisor:
         backoff_s = 0.0
         while not self._stopping.is_set():
             started = loop.time()
-            process = await self._start(spec)
+            try:
+                process = await self._start(spec)
+            except OSError as error:
+                if not spec.expendable:
+                    raise
+                log.error("process did not start", extra=fields(child=spec.name, error=str(error)))
+                await self._pause(self._policy.backoff_s_max)
+                continue
             if self._stopping.is_set():  # told to stop while the process was being started
-                await self._end(spec.name)
+                await self._end(spec)
             code = await process.wait()
             if self._stopping.is_set():
                 return
-            if code in _NEVER_RESTARTED:
+            if code in _NEVER_RESTARTED and not spec.expendable:
                 log.error("process gave up", extra=fields(child=spec.name, exit_code=code))
                 self._exit_code = code
                 self._stopping.set()
@@ -145,8 +163,11 @@ class Supervisor:
                 "process ended, restarting",
                 extra=fields(child=spec.name, ended=_describe(code), backoff_s=backoff_s),
             )
-            with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._stopping.wait(), backoff_s)
+            await self._pause(backoff_s)
+
+    async def _pause(self, pause_s: float) -> None:
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(self._stopping.wait(), pause_s)
 
     def _reap_orphans(self) -> None:
         """Process 1 of a container inherits orphans, such as the workers of a killed edge. They
@@ -180,12 +201,14 @@ class Supervisor:
         log.info("process started", extra=fields(child=spec.name, pid=process.pid))
         return process
 
-    async def _end(self, name: str) -> None:
-        process = self._processes.get(name)
+    async def _end(self, spec: ChildSpec) -> None:
+        process = self._processes.get(spec.name)
         if process is None or process.returncode is not None:
             return
         with contextlib.suppress(ProcessLookupError):
-            process.terminate()
+            process.send_signal(signal.SIGKILL if spec.expendable else signal.SIGTERM)
+        if spec.expendable:
+            return
         ended = asyncio.create_task(process.wait())
         hurry = asyncio.create_task(self._kill_now.wait())
         await asyncio.wait(
@@ -195,7 +218,7 @@ class Supervisor:
         )
         hurry.cancel()
         if not ended.done():
-            log.warning("process did not end in time, killing", extra=fields(child=name))
+            log.warning("process did not end in time, killing", extra=fields(child=spec.name))
             with contextlib.suppress(ProcessLookupError):
                 process.kill()
         await ended

@@ -188,7 +188,12 @@ class FakeCore:
         return ("n1",)
 
     async def status(
-        self, timeout_s: float = 5.0, *, this_node_only: bool = False, file_user: str = ""
+        self,
+        timeout_s: float = 5.0,
+        *,
+        this_node_only: bool = False,
+        file_user: str = "",
+        backup_wish: object = None,
     ) -> core_pb2.CoreStatus:
         role = "leader" if self.has_leader else "follower"
         groups = [core_pb2.CoreGroupStatus(group=group, role=role) for group in self._stores]

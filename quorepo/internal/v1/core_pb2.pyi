@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorepo.internal.v1 import archiver_pb2 as _archiver_pb2
 from quorepo.internal.v1 import log_pb2 as _log_pb2
 import builtins as _builtins
 import sys
@@ -345,19 +346,25 @@ class CoreStatusRequest(_message.Message):
 
     THIS_NODE_ONLY_FIELD_NUMBER: _builtins.int
     FILE_USER_FIELD_NUMBER: _builtins.int
+    BACKUP_WISH_FIELD_NUMBER: _builtins.int
     this_node_only: _builtins.bool
     """do not ask the other nodes for their own views"""
     file_user: _builtins.str
     """each node tells whether its file of users has this name"""
+    @_builtins.property
+    def backup_wish(self) -> _archiver_pb2.BackupWish:
+        """each node passes it on to its archiver"""
+
     def __init__(
         self,
         *,
         this_node_only: _builtins.bool = ...,
         file_user: _builtins.str = ...,
+        backup_wish: _archiver_pb2.BackupWish | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["backup_wish", b"backup_wish"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_user", b"file_user", "this_node_only", b"this_node_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backup_wish", b"backup_wish", "file_user", b"file_user", "this_node_only", b"this_node_only"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -669,6 +676,7 @@ class CoreStatus(_message.Message):
     CONDITION_FIELD_NUMBER: _builtins.int
     SERVES_WITHOUT_MAJORITY_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     replica_id: _builtins.str
     cluster_id: _builtins.str
@@ -704,6 +712,8 @@ class CoreStatus(_message.Message):
 
     @_builtins.property
     def access(self) -> Global___CoreAccess: ...
+    @_builtins.property
+    def backup(self) -> _archiver_pb2.CoreBackup: ...
     def __init__(
         self,
         *,
@@ -724,10 +734,11 @@ class CoreStatus(_message.Message):
         condition: Global___CoreCondition | None = ...,
         serves_without_majority: _builtins.bool = ...,
         access: Global___CoreAccess | None = ...,
+        backup: _archiver_pb2.CoreBackup | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "condition", b"condition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version", "views", b"views"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version", "views", b"views"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -750,6 +761,7 @@ class CoreNodeView(_message.Message):
     CONDITION_FIELD_NUMBER: _builtins.int
     SERVES_WITHOUT_MAJORITY_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
+    BACKUP_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     replica_id: _builtins.str
     phase: _builtins.str
@@ -766,6 +778,8 @@ class CoreNodeView(_message.Message):
     def condition(self) -> Global___CoreCondition: ...
     @_builtins.property
     def access(self) -> Global___CoreAccess: ...
+    @_builtins.property
+    def backup(self) -> _archiver_pb2.CoreBackup: ...
     def __init__(
         self,
         *,
@@ -782,10 +796,11 @@ class CoreNodeView(_message.Message):
         condition: Global___CoreCondition | None = ...,
         serves_without_majority: _builtins.bool = ...,
         access: Global___CoreAccess | None = ...,
+        backup: _archiver_pb2.CoreBackup | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "condition", b"condition"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -3,6 +3,7 @@
 import grpc
 import warnings
 
+from quorepo.internal.v1 import archiver_pb2 as quorepo_dot_internal_dot_v1_dot_archiver__pb2
 from quorepo.internal.v1 import core_pb2 as quorepo_dot_internal_dot_v1_dot_core__pb2
 
 GRPC_GENERATED_VERSION = '1.85.1'
@@ -63,6 +64,21 @@ class CoreStub:
                 '/quorepo.internal.v1.Core/ReportAccess',
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessResponse.FromString,
+                _registered_method=True)
+        self.AwaitBackup = channel.unary_unary(
+                '/quorepo.internal.v1.Core/AwaitBackup',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.AwaitBackupRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.CoreBackup.FromString,
+                _registered_method=True)
+        self.ReadApplied = channel.unary_unary(
+                '/quorepo.internal.v1.Core/ReadApplied',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReadAppliedRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReadAppliedResponse.FromString,
+                _registered_method=True)
+        self.ReportBackup = channel.unary_unary(
+                '/quorepo.internal.v1.Core/ReportBackup',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ArchiverReport.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReportBackupResponse.FromString,
                 _registered_method=True)
         self.CreateJoinToken = channel.unary_unary(
                 '/quorepo.internal.v1.Core/CreateJoinToken',
@@ -136,6 +152,27 @@ class CoreServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def AwaitBackup(self, request, context):
+        """For the archiver: what the core knows of the backup, after the timeout or a new wish.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReadApplied(self, request, context):
+        """For the archiver: committed entries that this node has applied.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReportBackup(self, request, context):
+        """Tells how far the archiver is. The core shows it in its status until the next report.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def CreateJoinToken(self, request, context):
         """Makes a token with which one node may join, and records it in the directory.
         """
@@ -203,6 +240,21 @@ def add_CoreServicer_to_server(servicer, server):
                     servicer.ReportAccess,
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessResponse.SerializeToString,
+            ),
+            'AwaitBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.AwaitBackup,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.AwaitBackupRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.CoreBackup.SerializeToString,
+            ),
+            'ReadApplied': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReadApplied,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReadAppliedRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReadAppliedResponse.SerializeToString,
+            ),
+            'ReportBackup': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReportBackup,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ArchiverReport.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReportBackupResponse.SerializeToString,
             ),
             'CreateJoinToken': grpc.unary_unary_rpc_method_handler(
                     servicer.CreateJoinToken,
@@ -392,6 +444,87 @@ class Core:
             '/quorepo.internal.v1.Core/ReportAccess',
             quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessRequest.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_core__pb2.ReportAccessResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def AwaitBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/AwaitBackup',
+            quorepo_dot_internal_dot_v1_dot_archiver__pb2.AwaitBackupRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_archiver__pb2.CoreBackup.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReadApplied(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/ReadApplied',
+            quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReadAppliedRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReadAppliedResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReportBackup(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/ReportBackup',
+            quorepo_dot_internal_dot_v1_dot_archiver__pb2.ArchiverReport.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_archiver__pb2.ReportBackupResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -5,6 +5,7 @@ What a node's edge asks its core, on a private unix socket."""
 
 from collections import abc as _abc
 from grpc import aio as _aio
+from quorepo.internal.v1 import archiver_pb2 as _archiver_pb2
 from quorepo.internal.v1 import core_pb2 as _core_pb2
 import abc as _abc_1
 import grpc as _grpc
@@ -44,6 +45,12 @@ class CoreStub:
     GetStatus: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]
     ReportAccess: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
+    AwaitBackup: _grpc.UnaryUnaryMultiCallable[_archiver_pb2.AwaitBackupRequest, _archiver_pb2.CoreBackup]
+    """For the archiver: what the core knows of the backup, after the timeout or a new wish."""
+    ReadApplied: _grpc.UnaryUnaryMultiCallable[_archiver_pb2.ReadAppliedRequest, _archiver_pb2.ReadAppliedResponse]
+    """For the archiver: committed entries that this node has applied."""
+    ReportBackup: _grpc.UnaryUnaryMultiCallable[_archiver_pb2.ArchiverReport, _archiver_pb2.ReportBackupResponse]
+    """Tells how far the archiver is. The core shows it in its status until the next report."""
     CreateJoinToken: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreJoinTokenRequest, _core_pb2.CoreJoinTokenResponse]
     """Makes a token with which one node may join, and records it in the directory."""
     IdentifyNode: _grpc.UnaryUnaryMultiCallable[_core_pb2.IdentifyNodeRequest, _core_pb2.IdentifyNodeResponse]
@@ -71,6 +78,12 @@ class CoreAsyncStub(CoreStub):
     GetStatus: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]  # type: ignore[assignment]
     ReportAccess: _aio.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]  # type: ignore[assignment]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
+    AwaitBackup: _aio.UnaryUnaryMultiCallable[_archiver_pb2.AwaitBackupRequest, _archiver_pb2.CoreBackup]  # type: ignore[assignment]
+    """For the archiver: what the core knows of the backup, after the timeout or a new wish."""
+    ReadApplied: _aio.UnaryUnaryMultiCallable[_archiver_pb2.ReadAppliedRequest, _archiver_pb2.ReadAppliedResponse]  # type: ignore[assignment]
+    """For the archiver: committed entries that this node has applied."""
+    ReportBackup: _aio.UnaryUnaryMultiCallable[_archiver_pb2.ArchiverReport, _archiver_pb2.ReportBackupResponse]  # type: ignore[assignment]
+    """Tells how far the archiver is. The core shows it in its status until the next report."""
     CreateJoinToken: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreJoinTokenRequest, _core_pb2.CoreJoinTokenResponse]  # type: ignore[assignment]
     """Makes a token with which one node may join, and records it in the directory."""
     IdentifyNode: _aio.UnaryUnaryMultiCallable[_core_pb2.IdentifyNodeRequest, _core_pb2.IdentifyNodeResponse]  # type: ignore[assignment]
@@ -131,6 +144,30 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.ReportAccessResponse, _abc.Awaitable[_core_pb2.ReportAccessResponse]]:
         """Tells which users the edge lets in. The core shows it in its status until the next report."""
+
+    @_abc_1.abstractmethod
+    def AwaitBackup(
+        self,
+        request: _archiver_pb2.AwaitBackupRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_archiver_pb2.CoreBackup, _abc.Awaitable[_archiver_pb2.CoreBackup]]:
+        """For the archiver: what the core knows of the backup, after the timeout or a new wish."""
+
+    @_abc_1.abstractmethod
+    def ReadApplied(
+        self,
+        request: _archiver_pb2.ReadAppliedRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_archiver_pb2.ReadAppliedResponse, _abc.Awaitable[_archiver_pb2.ReadAppliedResponse]]:
+        """For the archiver: committed entries that this node has applied."""
+
+    @_abc_1.abstractmethod
+    def ReportBackup(
+        self,
+        request: _archiver_pb2.ArchiverReport,
+        context: _ServicerContext,
+    ) -> _typing.Union[_archiver_pb2.ReportBackupResponse, _abc.Awaitable[_archiver_pb2.ReportBackupResponse]]:
+        """Tells how far the archiver is. The core shows it in its status until the next report."""
 
     @_abc_1.abstractmethod
     def CreateJoinToken(

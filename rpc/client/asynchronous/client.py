@@ -8,6 +8,7 @@ from typing import Self
 
 from quorepo.rpc.client.asynchronous.access import Access
 from quorepo.rpc.client.asynchronous.audit import Audit
+from quorepo.rpc.client.asynchronous.backup import Backup
 from quorepo.rpc.client.asynchronous.blobs import Blobs
 from quorepo.rpc.client.asynchronous.callbacks import Callbacks
 from quorepo.rpc.client.asynchronous.cluster import Cluster
@@ -35,7 +36,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, rules, callbacks, audit, cluster: the calls.
+        users, access, rules, callbacks, audit, backup, cluster: the calls.
     """
 
     def __init__(
@@ -85,6 +86,7 @@ class Client:
         self.callbacks = Callbacks(self._transport, session)
         self.access = Access(self._transport, session)
         self.audit = Audit(self._transport)
+        self.backup = Backup(self._transport)
         self.cluster = Cluster(self._transport)
 
     async def close(self) -> None:

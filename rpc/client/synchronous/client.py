@@ -12,6 +12,7 @@ from quorepo.rpc.client.options import make_options
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.access import Access
 from quorepo.rpc.client.synchronous.audit import Audit
+from quorepo.rpc.client.synchronous.backup import Backup
 from quorepo.rpc.client.synchronous.blobs import Blobs
 from quorepo.rpc.client.synchronous.callbacks import Callbacks
 from quorepo.rpc.client.synchronous.cluster import Cluster
@@ -36,7 +37,7 @@ class Client:
 
     Attributes:
         repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, rules, callbacks, audit, cluster: the calls.
+        users, access, rules, callbacks, audit, backup, cluster: the calls.
     """
 
     def __init__(
@@ -86,6 +87,7 @@ class Client:
         self.callbacks = Callbacks(self._transport, session)
         self.access = Access(self._transport, session)
         self.audit = Audit(self._transport)
+        self.backup = Backup(self._transport)
         self.cluster = Cluster(self._transport)
 
     def close(self) -> None:

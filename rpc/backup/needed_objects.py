@@ -1,0 +1,85 @@
+"""Checks that the archive has what a restore of a group's newest moment needs: a base, the segments
+after it, and their packs. It reads segments, but only looks for packs; a verification reads those.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Container
+from pathlib import Path
+
+from quorepo.cluster.archive.archived_log import ArchivedLog, Hole, Stamp
+from quorepo.cluster.archive.blob_copies import PACKS, Blob, download
+from quorepo.cluster.archive.catalog import Catalog
+from quorepo.cluster.archive.chain import is_blob
+from quorepo.cluster.archive.faults import ArchiveDamaged
+from quorepo.cluster.archive.vault import side_by_side
+
+__all__ = ["NeededObjects"]
+
+_SINGLE_LOOKS_MAX = 200  # for more names, listings are cheaper
+
+
+class NeededObjects:
+    """The objects of one base and its log. Every method raises ArchiveDamaged for a lack."""
+
+    def __init__(
+        self, log: ArchivedLog, stamp: Stamp, scratch: Path, lost: Container[bytes]
+    ) -> None:
+        """`lost` has the digests of packs that the base could not upload."""
+        self._log, self.stamp = log, stamp
+        base = log.base(stamp)
+        self.base_bytes = base.state.size_bytes + base.catalog.size_bytes
+        self.log_bytes = 0  # of the segments and packs since
+        self.index, self.time_ms, self._next_segment = base.index, base.time_ms, base.segment
+        self._seen: set[str] = set()
+        self._unseen = {log.base_name(stamp)}
+        marks = log.archive.marks()
+        for file in (base.state, base.catalog):
+            self._need(Blob.of_base(file), marks)
+        download(log.archive, Blob.of_base(base.catalog), [scratch / "needed.sqlite3"])
+        with contextlib.closing(Catalog(scratch / "needed.sqlite3")) as catalog:
+            for source in catalog:
+                if source.segment:
+                    part = dataclasses.replace(log, timeline=source.timeline)
+                    self._unseen.add(part.segment_name(source.segment))
+                elif source.pack.digest not in lost:
+                    self._need(Blob.of_pack(source.pack), marks)
+
+    def check(self, index: int, *, again: bool) -> None:
+        """Checks the log up to `index`. `again` also looks for what earlier checks have seen."""
+        if again:
+            self._unseen, self._seen = self._unseen | self._seen, set()
+        if self.index < index:
+            self._follow(index)
+        bucket, unlisted = self._log.archive.bucket, set(self._unseen)
+        if len(unlisted) > _SINGLE_LOOKS_MAX and (again or not self._seen):
+            for folder in (PACKS, f"{self._log.folder}/segments"):
+                unlisted.difference_update(one.name for one in bucket.listing(folder))
+        for name, exists in zip(unlisted, side_by_side(bucket.exists, unlisted), strict=True):
+            if not exists:
+                raise ArchiveDamaged(f"{name} is missing")
+        self._seen |= self._unseen
+        self._unseen = set()
+
+    def _follow(self, index: int) -> None:
+        log, marks = self._log, self._log.archive.marks()
+        with contextlib.closing(log.walk(self.index, self._next_segment)) as segments:
+            for segment in segments:
+                if isinstance(segment, Hole):
+                    raise ArchiveDamaged(segment.why)
+                self._unseen.add(log.segment_name(segment.first_index))
+                self.log_bytes += segment.ByteSize()
+                for blob in (Blob.of_pack(one.pack) for one in segment.packs if is_blob(one)):
+                    self._need(blob, marks)
+                    self.log_bytes += blob.size_bytes
+                self.index, self._next_segment = segment.last_index, segment.last_index + 1
+                self.time_ms = segment.entries[-1].time_ms
+                if self.index >= index:
+                    return
+        raise ArchiveDamaged(f"{log.folder} lacks the entries {self.index + 1} to {index}")
+
+    def _need(self, blob: Blob, marks: Container[str]) -> None:
+        copy = next(name for name in blob.copy_names() if name not in marks)
+        self._unseen.update(blob.pieces(copy))

@@ -1,0 +1,74 @@
+"""`quorepo backup status`: how far the archive is, and what is wrong with the backup."""
+
+from __future__ import annotations
+
+import dataclasses
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorepo.rpc.cli.api import api_client, moment
+from quorepo.rpc.cli.output import emit, emit_one, say
+from quorepo.rpc.cli.shared_options import Settings, common_options
+
+if TYPE_CHECKING:
+    from quorepo.rpc.client.backup_types import BackupStatus
+
+__all__ = ["backup_document", "command"]
+
+
+@click.command("status")
+@common_options
+def command(settings: Settings) -> None:
+    """Shows how far the archive is behind, what it holds, and the backup's problems.
+
+    "behind" is the age of the oldest change that the archive cannot restore yet. Only admins see
+    the archive's URL and the store's errors. Problems do not change the exit code; quorepo cluster
+    health has an exit code for them.
+
+    \b
+    Examples:
+      quorepo backup status
+      quorepo backup status -o json
+    """
+    with api_client(settings) as client:
+        document = backup_document(client.backup.status())
+    emit(document, settings.output, lambda: _print(document))
+
+
+def backup_document(status: BackupStatus) -> dict[str, Any]:
+    """The status as `-o json` shows it."""
+
+    def plain(value: Any) -> Any:
+        if isinstance(value, datetime):
+            return moment(value)
+        return list(value) if isinstance(value, tuple) else value
+
+    return dataclasses.asdict(status, dict_factory=lambda items: {k: plain(v) for k, v in items})
+
+
+def _print(status: dict[str, Any]) -> None:
+    if not status["enabled"]:
+        say("There is no backup. Set backup.url on every node, and restart them one at a time.")
+        return
+    verdict = "passed" if status["verification_passed"] else "FAILED"
+    verified, behind_s = status["verification_time"], status["behind_s"]
+    lines = {
+        "archive": status["url"],
+        "key file": status["key_file"],
+        "timeline": status["timeline"] or "not known",
+        "behind": "not known" if behind_s is None else f"{behind_s:.1f} s",
+        "size": f"{status['size_bytes']:,} bytes" if status["size_bytes"] else "not known",
+        "oldest moment": status["oldest_time"] or "none known",
+        "last verification": f"{verdict} at {verified}" if verified else "none known",
+    }
+    for group in status["groups"]:
+        lines[f"group {group['group']}"] = (
+            f"archived up to entry {group['archived_index']} by {group['node'] or 'no node'}, "
+            f"{group['behind_entries']} waiting, base: {group['base_time'] or 'none'}"
+        )
+    emit_one({name: value for name, value in lines.items() if value}, "table")
+    for problem in status["problems"]:
+        detail = f": {problem['detail']}" if problem["detail"] else ""
+        say(f"{problem['severity']}: {problem['what']}{detail}\n  next: {problem['next_step']}")

@@ -1,0 +1,38 @@
+"""`client.backup`: the continuous backup."""
+
+from __future__ import annotations
+
+from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.backup_types import BackupStatus
+from quorepo.rpc.client.by_name import taken
+from quorepo.v1 import backup_pb2 as pb
+
+__all__ = ["Backup"]
+
+
+class Backup:
+    """Calls of BackupService. All raise `quorepo.errors.ApiError`."""
+
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
+
+    async def status(self) -> BackupStatus:
+        """How far the archive is behind, and what is wrong with the backup."""
+        method, request = "BackupService/GetBackupStatus", pb.GetBackupStatusRequest()
+        answer = await self._transport.unary(pb.BackupStatus, method, request, unready_will_do=True)
+        return taken(BackupStatus, answer)
+
+    async def now(self, *, base: bool = False, timeout_s: float = 600.0) -> BackupStatus:
+        """Returns when the archive can restore everything that was acknowledged before the call.
+
+        Args:
+            base: also write a new base of every group.
+        """
+        answer = await self._transport.unary(
+            pb.BackupStatus,
+            "BackupService/BackupNow",
+            pb.BackupNowRequest(base=base),
+            timeout_s=timeout_s,
+            unready_will_do=True,
+        )
+        return taken(BackupStatus, answer)

@@ -1,0 +1,49 @@
+"""Entry point of the archiver process, which a node has only with a backup.url.
+
+A process of its own keeps a slow store, hashing and encryption away from pushes. It keeps no state,
+so the supervisor may kill it at any moment.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from pathlib import Path
+
+from quorepo.rpc.node.process import run_child
+
+__all__ = ["main"]
+
+_NICENESS = 5  # pushes come first, but a busy node must still get its backup
+
+
+def _run() -> int:
+    parser = argparse.ArgumentParser(prog="quorepo archiver")
+    parser.add_argument("--config", type=Path, required=True)
+    parser.add_argument("--runtime-dir", type=Path, required=True)
+    arguments = parser.parse_args()
+
+    from quorepo.rpc.backup.archiver_node import OwnNode
+    from quorepo.rpc.backup.archiver_tasks import Archiver
+    from quorepo.rpc.config.log_config import start_logging
+    from quorepo.rpc.config.node_config import load_config
+    from quorepo.storage.disk.disk_space import DiskReserve
+
+    os.nice(_NICENESS)  # before the first thread, because each thread has its own value
+    config = load_config(arguments.config)
+    start_logging("archiver", config.node.name, config.log)
+    data_dir, storage = config.node.data_dir, config.storage
+    space = DiskReserve(data_dir, storage.reserve_bytes, storage.reserve_inodes)
+    node = OwnNode(arguments.runtime_dir / "core.sock", data_dir, space)
+    archiver = Archiver(config.backup, node)
+    archiver.run()
+
+
+def main() -> int:
+    """Runs the archiver until it is killed; returns the exit code of a failed start."""
+    return run_child("quorepo archiver", _run)
+
+
+if __name__ == "__main__":
+    sys.exit(main())
