@@ -256,7 +256,8 @@ class _Core:
     def _raise_fence(self, standing: Standing) -> None:
         fence = Fence(self._settings.data_dir, standing, self._settings.fence)
         self._service.fence = self._view.fence = fence
-        self._background.spawn(fence.run(self._members.ask_peers), "fence")
+        request = core_pb2.CoreStatusRequest()
+        self._background.spawn(fence.run(lambda: self._members.ask_peers(request)), "fence")
 
     def _begin_work(
         self, contact: Contact, upkeep: ReplicaUpkeep, host: RaftHost, boot: peer_pb2.BootRecord
