@@ -1,0 +1,87 @@
+"""`quorepo backup expire`: frees what only old moments need."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+
+from quorepo.rpc.cli.archive_options import ArchiveOptions
+from quorepo.rpc.cli.backup_source import backup_options
+from quorepo.rpc.cli.confirm import confirm
+from quorepo.rpc.cli.durations import Duration, parse_seconds
+from quorepo.rpc.cli.output import emit_done, note
+from quorepo.rpc.cli.shared_options import Settings
+
+__all__ = ["command"]
+
+
+@click.command("expire")
+@click.option(
+    "--keep", "keep_s", type=Duration(), required=True, help="How far back a restore must reach."
+)
+@click.option(
+    "--wait",
+    metavar="TIME",
+    default="1d",
+    show_default=True,
+    help="Delete only what was marked this long ago. Less can harm a running upload or restore.",
+)
+@click.option("--dry-run", is_flag=True, help="Only say what would happen.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@backup_options
+def command(
+    source: ArchiveOptions, settings: Settings, keep_s: float, wait: str, dry_run: bool, yes: bool
+) -> None:
+    """Removes what no moment within --keep needs. Run it daily, from one machine.
+
+    A run marks such objects. A run at least a day later looks again, and deletes those that are
+    still not needed. The newest sound base always stays. Nothing expires while the kept log or
+    bases are damaged. The store's credentials must allow deleting. Without --from and --config the
+    command asks the cluster where the archive is.
+
+    \b
+    Examples:
+      quorepo backup expire --keep 30d --dry-run
+      quorepo backup expire --keep 30d --from file:///mnt/backup --yes
+    """
+    from quorepo.cluster.archive.replay import time_text
+    from quorepo.cluster.archive.upkeep.expiry import WAIT_MS, expire, plan_expiry
+
+    if (wait_s := parse_seconds(wait)) is None:
+        raise click.BadParameter(f"{wait!r} is no time; write 0, 6h or 2d", param_hint="--wait")
+    now_ms, wait_ms = time.time_ns() // 1_000_000, int(wait_s * 1000)
+    keep_ms = min(int(keep_s * 1000), now_ms)
+    if wait_ms < WAIT_MS:
+        note("warning: with a --wait below a day, a running upload or restore can lose objects")
+    with source.opened() as archive, source.scratch() as scratch:
+        plan = plan_expiry(archive, scratch, now_ms=now_ms, keep_ms=keep_ms, wait_ms=wait_ms)
+        document = {
+            "dry_run": dry_run,
+            "keep_from": time_text(plan.horizon_ms),
+            "deleted": len(plan.ended) + len(plan.to_delete) + len(plan.records),
+            "deleted_bytes": plan.size_bytes(plan.to_delete),
+            "marked": len(plan.to_mark),
+            "marked_bytes": plan.size_bytes(plan.to_mark),
+            "waiting": len(plan.waiting),
+            "waiting_bytes": plan.size_bytes(plan.waiting),
+        }
+        if not dry_run and (document["deleted"] or document["marked"]):
+            if not yes:
+                note(_lines(document, wait, is_done=False))
+            question = f"Give up the moments before {document['keep_from']} in {source.url}?"
+            confirm(question, yes=yes, again="repeat the command with --yes")
+            expire(archive, plan)
+    emit_done(document, settings.output, _lines(document, wait, is_done=not dry_run))
+
+
+def _lines(document: dict[str, Any], wait: str, *, is_done: bool) -> str:
+    verbs = ("deleted", "marked") if is_done else ("would delete", "would mark")
+    labels = zip(("deleted", "marked", "waiting"), (*verbs, "marked before"), strict=True)
+    lines = [f"the moments from {document['keep_from']} on are kept"]
+    for key, label in labels:
+        lines.append(f"{label}: {document[key]:,} objects, {document[f'{key}_bytes']:,} bytes")
+    if document["marked"] or document["waiting"]:
+        lines.append(f"a later run deletes the marked objects, after --wait {wait}")
+    return "\n".join(lines)
