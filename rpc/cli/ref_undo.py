@@ -6,6 +6,7 @@ import functools
 import itertools
 import shlex
 import uuid
+from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -22,7 +23,7 @@ from quorepo.rpc.cli.shared_options import Settings, common_options
 if TYPE_CHECKING:
     from quorepo.types import RefChange, RefLogEntry, RefRestore, Revision
 
-__all__ = ["log", "restore"]
+__all__ = ["change_document", "change_lines", "log", "restore"]
 
 
 @click.command("log")
@@ -50,7 +51,12 @@ def log(repository: str, name: str, limit: int, settings: Settings) -> None:
     with api_client(settings) as client:
         entries = client.refs.log(repository, name)
         found = [
-            {"revision": str(e.revision), "time": moment(e.time), "actor": e.actor, **_change(e)}
+            {
+                "revision": str(e.revision),
+                "time": moment(e.time),
+                "actor": e.actor,
+                **change_document(e),
+            }
             for e in itertools.islice(entries, limit or None)
         ]
         has_more = next(entries, None) is not None
@@ -127,7 +133,7 @@ def restore(
             if dry_run or not planned.changes:
                 _emit(planned, settings, f"nothing was changed; to do it: {again}", undo=None)
                 return
-            note(_lines(planned))
+            note(change_lines(planned.changes, planned.change_count))
             confirm(f"Change these refs of {repository!r}?", yes=False, again=again)
         try:
             done = call(expected_plan=plan)
@@ -142,28 +148,29 @@ def _emit(result: RefRestore, settings: Settings, last_line: str, *, undo: str |
     document = {
         "restored": undo is not None,
         "revision": str(result.revision),
-        "changes": [_change(change) for change in result.changes],
+        "changes": [change_document(change) for change in result.changes],
         "change_count": result.change_count,
         "plan": result.plan,
         "undo": undo,
     }
-    told = f"{_lines(result)}\n{last_line}"
+    told = f"{change_lines(result.changes, result.change_count)}\n{last_line}"
     unchanged = "the refs are as they were then; nothing was changed"
     emit_done(document, settings.output, told if result.changes else unchanged)
 
 
-def _lines(result: RefRestore) -> str:
+def change_lines(changes: Sequence[RefChange], count: int) -> str:
+    """A line for each change; `count` includes the changes that are not given."""
     lines = []
-    for change in result.changes:
+    for change in changes:
         old, new = change.old_oid, change.new_oid
         verb = "move" if old and new else "create" if new else "delete"
         lines.append(f"{verb:6}  {_short(old):12} -> {_short(new):12}  {text(change.name)}")
-    if more := result.change_count - len(lines):
+    if more := count - len(lines):
         lines.append(f"and {more} more")
     return "\n".join(lines)
 
 
-def _change(change: RefChange | RefLogEntry) -> dict[str, str | None]:
+def change_document(change: RefChange | RefLogEntry) -> dict[str, str | None]:
     return {
         "name": text(change.name),
         "old_oid": change.old_oid or None,

@@ -33,7 +33,7 @@ __all__ = ["command"]
     help="A timeline from `quorepo backup list`.  [default: the one in force at TIME]",
 )
 @click.option("--repository", metavar="PATH", help="The repository that had this path at TIME.")
-@click.option("--below", metavar="PATH", help="All repositories that were below this path.")
+@click.option("--below", metavar="PATH", help="All repositories at or below this path.")
 @click.option("--as", "new_path", metavar="NEWPATH", help="Restore to this path instead of PATH.")
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
@@ -65,3 +65,13 @@ def command(
 
     if repository is not None and below is not None:
         raise click.UsageError("--repository and --below exclude each other.")
+
+    from quorepo.rpc.cli.restore_repositories import restore_repositories
+    from quorepo.rpc.restoring.wanted import Wanted
+    from quorepo.storage.errors import InvalidArgument
+
+    try:
+        wanted = Wanted(repository or below or "", new_path, below is not None, at, timeline)
+    except InvalidArgument as error:
+        raise click.UsageError(str(error)) from error
+    restore_repositories(source, wanted, settings, dry_run=dry_run, yes=yes)

@@ -20,6 +20,8 @@ from quorepo.storage.objectformat import ObjectFormat
 
 __all__ = [
     "ATOMIC_FAILURE",
+    "DELETE_CURRENT",
+    "HIDDEN_REF",
     "Change",
     "conflict_reason",
     "early_refusals",
@@ -27,8 +29,8 @@ __all__ = [
 ]
 
 ATOMIC_FAILURE = "atomic push failure"  # git's words, receive-pack.c execute_commands_atomic()
-_HIDDEN = "deny updating a hidden ref"  # git's words, reject_updates_to_hidden()
-_DELETE_CURRENT = "deletion of the current branch prohibited"  # git's words, update()
+HIDDEN_REF = "deny updating a hidden ref"  # git's words, reject_updates_to_hidden()
+DELETE_CURRENT = "deletion of the current branch prohibited"  # git's words, update()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -63,9 +65,9 @@ def early_refusals(
         is_new = change.new is not None and change.name not in refs
         reason = _name_reason(change, repeated, limits, is_new=is_new)
         if reason is None and is_hidden(change.name, hidden_prefixes):
-            reason = _HIDDEN
+            reason = HIDDEN_REF
         if reason is None and change.new is None and deny_delete_current and change.name == head:
-            reason = _DELETE_CURRENT if change.name in refs else None
+            reason = DELETE_CURRENT if change.name in refs else None
         if reason is None:
             reason = _stale(change, refs, object_format)
         if reason is not None:

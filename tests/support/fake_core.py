@@ -77,6 +77,7 @@ class FakeCore:
         self.read_indexes = 0
         self._access = core_pb2.CoreAccess()
         self.commands: list[log_pb2.Command] = []
+        self.entries: list[Entry] = []
         self.replicated: list[log_pb2.PackAddition] = []
         self._layouts = {group: GroupLayout(data_dir, group) for group in (0, 1)}
         for layout in self._layouts.values():
@@ -143,6 +144,7 @@ class FakeCore:
             data=data,
         )
         (result,) = store.apply_batch([entry], DiskActions(self._layouts[group]))
+        self.entries.append(entry)
         return result
 
     async def read_index(self, groups: Sequence[int], timeout_s: float) -> Mapping[int, Position]:

@@ -1,0 +1,195 @@
+"""`quorepo restore --repository|--below`: the plan, the question and the report."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+from rich.filesize import decimal
+
+from quorepo import Client, errors
+from quorepo.rpc.cli.api import api_client, text
+from quorepo.rpc.cli.archive_options import ArchiveOptions
+from quorepo.rpc.cli.confirm import confirm
+from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.output import emit, note, say
+from quorepo.rpc.cli.progress import progress
+from quorepo.rpc.cli.ref_undo import change_document, change_lines
+from quorepo.rpc.cli.shared_options import Settings
+from quorepo.rpc.restoring.past import Former
+from quorepo.rpc.restoring.present import head_of
+from quorepo.rpc.restoring.restore_plan import Plan, plan_restore
+from quorepo.rpc.restoring.restorer import Restorer
+from quorepo.rpc.restoring.wanted import Wanted
+from quorepo.storage.errors import QuorepoError, Rejected, Unavailable
+
+__all__ = ["restore_repositories"]
+
+_SHOWN_MAX = 50  # refs of one repository; -o json has all
+_REPEAT = "repeat the command; it goes on where it stopped"
+
+
+@dataclasses.dataclass(slots=True)
+class _Item:
+    """One repository and what became of it."""
+
+    former: Former
+    new_path: str | None
+    plan: Plan | None = None
+    restored: bool = False
+    undo: str | None = None
+    failure: Failure | None = None
+
+
+def restore_repositories(
+    source: ArchiveOptions, wanted: Wanted, settings: Settings, *, dry_run: bool, yes: bool
+) -> None:
+    """A repository that is refused does not hold up the others."""
+    with (
+        source.opened() as archive,
+        api_client(settings) as client,
+        source.scratch() as scratch,
+        contextlib.ExitStack() as stack,
+    ):
+        found, purged, items = wanted.find(archive, scratch, stack), archive.purged(), []
+        for former in found:
+            if former.row.repository_id not in purged:
+                items.append(_Item(former, wanted.destination(former)))
+            elif wanted.is_below:
+                note(f"{former.path} was purged and is left out")
+        if not items:
+            raise Failure(f"{wanted.path!r} was purged for good; no restore brings it back")
+        for item in items:
+            try:
+                item.plan = plan_restore(client, item.former, item.new_path)
+            except (Rejected, errors.PermissionDenied) as error:
+                item.failure = _failure(error)
+        due = [item for item in items if item.plan and item.plan.action != "none"]
+        if due and not dry_run:
+            if not yes:
+                note(_told(items, with_cost=True))
+                confirm("Restore this?", yes=False, again="repeat the command with --yes")
+            _run(client, due, scratch)
+    _report(items, settings, dry_run=dry_run)
+
+
+def _run(client: Client, items: Sequence[_Item], scratch: Path) -> None:
+    done, total = 0, _cost(items)[0]
+    with progress("restore", in_bytes=True) as advance:
+
+        def on_bytes(count: int) -> None:
+            nonlocal done
+            done += count
+            advance("bytes fetched", done, total)
+
+        for item in items:
+            assert item.plan is not None
+            restorer = Restorer(client, item.plan, scratch, on_bytes)
+            try:
+                restorer.run()
+                item.restored = True
+            except (QuorepoError, errors.ApiError) as error:
+                item.failure = _failure(error)
+            if restorer.revision:
+                path = shlex.quote(item.plan.path)
+                item.undo = f"quorepo ref restore {path} --at before:{restorer.revision}"
+            if item.failure and item.failure.exit_code != EXIT_FAILED:
+                return
+
+
+def _failure(error: QuorepoError | errors.ApiError) -> Failure:
+    """Replaces the advice that is meant for a git client or for a caller of the API."""
+    step = error.next_step or "repeat the command when the cause is gone"
+    cause = str(error).removesuffix(f"; {step}").partition("; nothing was changed")[0]
+    if error.conclusion == "unknown":
+        return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNKNOWN)
+    if isinstance(error, Unavailable | errors.Unavailable):
+        return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNAVAILABLE)
+    if isinstance(error, errors.ReferenceMismatch) or "stale info" in cause:
+        step = "a ref moved meanwhile; repeat the command for a new plan"
+    elif re.search(r"refs_per_transaction_max|command_bytes_max", cause):
+        step = "one transaction cannot change so many refs; give a free path with --as"
+    elif key := re.search(r"\b(limits\.\w+_max|git\.fsck)\b", cause):
+        step = f"change {key[0]} on the nodes, and repeat the command"
+    return Failure(cause, next_step=step)
+
+
+def _report(items: Sequence[_Item], settings: Settings, *, dry_run: bool) -> None:
+    fetch_bytes, estimated_s = _cost(items)
+    document = {
+        "dry_run": dry_run,
+        "fetch_bytes": fetch_bytes,
+        "estimated_s": estimated_s,
+        "repositories": [_document(item) for item in items],
+    }
+    ending = "\nnothing was changed" if dry_run else ""
+    emit(document, settings.output, lambda: say(_told(items, with_cost=dry_run) + ending))
+    failures = [item.failure for item in items if item.failure]
+    if failures:
+        worst = max(failures, key=lambda failure: failure.exit_code)
+        if len(items) > 1:
+            restored = sum(item.restored for item in items)
+            counts = f"of {len(items)} repositories, {restored} restored and {len(failures)} failed"
+            raise Failure(
+                f"{counts}: {worst.message}", next_step=worst.next_step, exit_code=worst.exit_code
+            )
+        raise worst
+
+
+def _cost(items: Sequence[_Item]) -> tuple[int, int]:
+    """Bytes to fetch, and seconds."""
+    plans = [item.plan for item in items if item.plan]
+    return sum(p.fetch_bytes for p in plans), math.ceil(sum(p.estimated_s for p in plans))
+
+
+def _document(item: _Item) -> dict[str, Any]:
+    former, plan = item.former, item.plan
+    return {
+        "path": item.new_path or former.path,
+        "source_path": former.path,
+        "source_revision": f"{former.row.incarnation}.{former.row.counter}",
+        "action": plan.action if plan else "none",
+        "restored": item.restored,
+        "head": text(former.head),
+        "changes": [change_document(change) for change in plan.changes] if plan else [],
+        "notes": plan.notes if plan else [],
+        "undo": item.undo,
+        "error": item.failure.message if item.failure else None,
+    }
+
+
+def _told(items: Sequence[_Item], *, with_cost: bool) -> str:
+    lines = ["\n".join(_lines(item)).replace("\n", "\n  ") for item in items]
+    if with_cost:
+        size, seconds = _cost(items)
+        room = f", up to about {decimal(2 * max(_cost([one])[0] for one in items))} of scratch"
+        lines.append(f"{decimal(size)} to fetch{room if size else ''}, roughly {seconds} s")
+    return "\n".join(lines)
+
+
+def _lines(item: _Item) -> Iterator[str]:
+    former, plan = item.former, item.plan
+    path = item.new_path or former.path
+    origin = f"{former.path} at revision {former.row.incarnation}.{former.row.counter}"
+    if item.failure or not plan:
+        yield f"{path}: failed: {item.failure}"
+    elif plan.action == "none":
+        yield f"{path}: already equals {origin}"
+    else:
+        how = "as a new repository" if plan.action == "create" else "in place"
+        yield f"{path}: {'restored' if item.restored else 'to restore'} {how} from {origin}"
+        # Refs that go or move come first, because they matter most to the question.
+        changes = sorted(plan.changes, key=lambda one: (not one.old_oid, bool(one.new_oid)))
+        if changes and (plan.live or not item.restored):
+            yield change_lines(changes[:_SHOWN_MAX], len(changes))
+        if plan.live and plan.moves_head:
+            yield f"HEAD    {text(head_of(plan.live))} -> {text(former.head)}"
+    yield from plan.notes if plan else ()
+    if item.undo:
+        yield f"to undo the change of the refs: {item.undo}"

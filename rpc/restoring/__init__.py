@@ -1,0 +1,1 @@
+"""Restores single repositories from an archive through the public API. Runs in the CLI."""

@@ -1,0 +1,39 @@
+"""A repository comes back from the archive into three running nodes."""
+
+import json
+import os
+from datetime import UTC, datetime
+
+import pytest
+from support.demo import Demo
+from support.git import clone, refs_of
+
+pytestmark = pytest.mark.system
+
+PATH = "team/app"
+
+
+def test_a_moment_comes_back_after_a_consolidation_and_a_prune(tmp_path, work):
+    archive = (tmp_path / "archive").as_uri()
+    with Demo(tmp_path / "demo", "--set", f"backup.url={archive}") as demo:
+        url = demo.url("n1", PATH)
+        for content in ("small", os.urandom(200_000), "small again"):
+            work.commit("change", {"file": content})
+            work.git("push", url, "main")
+        demo.cli("repo", "optimize", PATH)
+        demo.cli("backup", "now")
+        then, at = refs_of(url), datetime.now(UTC).isoformat()
+        work.git("push", "--force", url, "main~2:main")
+        work.git("push", url, "main~2:refs/heads/later")
+        demo.cli("repo", "prune", PATH, "--grace", "0")
+        demo.cli("backup", "now")
+        now = refs_of(url)
+
+        restore = "restore", "--from", archive, "--repository", PATH, "--yes"
+        demo.cli(*restore, "--at", at, "--as", "team/old")
+        demo.cli(*restore, "--as", "team/pruned")
+        assert refs_of(url) == now
+        assert json.loads(demo.cli(*restore, "--at", at, "-o", "json").stdout)["fetch_bytes"]
+        for path, refs in (("team/old", then), ("team/pruned", now), (PATH, then)):
+            assert refs_of(demo.url("n2", path)) == refs
+            clone(demo.url("n3", path), tmp_path / path)

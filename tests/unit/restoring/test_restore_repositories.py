@@ -1,0 +1,359 @@
+"""`quorepo restore --repository|--below` against an edge, with real git."""
+
+import json
+import os
+import re
+import shlex
+from datetime import datetime
+
+import pytest
+from support.access import add_user
+from support.git import WorkTree, clone
+
+from quorepo.cluster.archive.blob_copies import Blob
+from quorepo.rpc.cli import restore_repositories
+from quorepo.rpc.cli.archive_options import ArchiveOptions
+from quorepo.rpc.client.synchronous.refs import Refs
+from quorepo.rpc.client.synchronous.repositories import Repositories
+from quorepo.rpc.client.synchronous.transfers import Transfers
+from quorepo.rpc.restoring import fetched_objects
+
+MAIN, HIDDEN = "refs/heads/main", "refs/internal/keep"
+
+
+@pytest.fixture
+def app(path):
+    return f"{path}/app"
+
+
+@pytest.fixture
+def oids(site, work, app):
+    """Two commits on main. The first is too large to travel in the log."""
+    made = []
+    for content in (os.urandom(150_000), "small"):
+        made.append(work.commit("change", {f"file{len(made)}": content}))
+        site.push(work, app)
+    return made
+
+
+def rewind(site, app, oids, *, prune):
+    site.set(app, MAIN, oids[0])
+    site.moment()
+    if prune:
+        site.client.repositories.create(f"{app}-tick")  # the grace is measured in log time
+        site.client.repositories.prune(app, grace_s=0)
+        assert not site.has(app, oids[1])
+
+
+def sent_packs(site, since):
+    return [pack for one in site.core.commands[since:] for pack in one.transaction.packs_added]
+
+
+def advised_moment(told):
+    return re.search(r"next: .*--at (\S+)", told)[1]
+
+
+def interrupt(patch, owner, method):
+    def stop(*_args, **_kwargs):
+        raise KeyboardInterrupt
+
+    patch.setattr(owner, method, stop)
+
+
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_a_copy_has_all_of_the_moment_and_nothing_else(site, tmp_path, app, object_format):
+    work, tips = WorkTree(tmp_path / "work", object_format=object_format), {}
+    first = work.commit("first")
+    work.git("tag", "-a", "-m", "v1", "v1")
+    for name in ("secret", "hidden", "detached", "kept"):
+        work.git("reset", "--hard", first)
+        tips[name] = work.commit(name, {name: name})
+        site.push(work, app)
+    site.push(work, app, "v1", "main^{tree}:refs/trees/ä", *(f"main:refs/x/{n}" for n in range(20)))
+    for number in range(10):
+        site.set(app, f"{HIDDEN}{number}", tips["hidden"])
+    site.client.refs.set_head(app, oid=tips["detached"])
+    site.client.repositories.update(app, description="old", read_only=True)
+    then, at = site.picture(app), site.moment()
+    site.client.repositories.update(app, description="new", read_only=False)
+    later = work.commit("later")
+    site.push(work, app)
+    now, _ = site.picture(app), site.moment()
+
+    done = site.restore(app, at, "--as", f"{app}-old")
+    assert (done["action"], done["restored"], done["notes"]) == ("create", True, [])
+    assert (site.picture(f"{app}-old"), site.picture(app)) == (then, now)
+    assert not any(site.has(f"{app}-old", oid) for oid in (later, tips["secret"]))
+    clone(site.url(f"{app}-old"), tmp_path / "clone", "--mirror")
+    assert site.restore(app, at, "--as", f"{app}-old")["action"] == "none"
+
+
+@pytest.mark.parametrize(("branch", "head"), [("", b"dev"), ("unborn", b"unborn")])
+def test_an_empty_repository_keeps_its_kind_of_head(site, work, app, branch, head):
+    site.client.repositories.create(app, default_branch=branch)
+    then, at = site.picture(app), site.moment()
+    site.client.repositories.delete(app)
+    site.restore(app, at)
+    assert site.picture(app) == then
+    work.commit("first")
+    site.push(work, app, "main:dev")
+    assert site.client.repositories.get(app).head == b"refs/heads/" + head
+
+
+def test_only_hidden_refs_come_back_without_being_shown(site, app, oids):
+    site.set(app, HIDDEN, oids[1])
+    site.set(app, MAIN, "")
+    site.restore(app, site.moment(), "--as", f"{app}2")
+    assert site.picture(f"{app}2") == site.picture(app)
+    log = site.client.refs.log(f"{app}2")
+    assert [one.name.decode() for one in log if one.new_oid in oids] == [HIDDEN]
+
+
+@pytest.mark.parametrize("prune", [False, True])
+@pytest.mark.parametrize("extra", ["refs/heads/new", HIDDEN])
+def test_in_place_sends_only_the_rest_and_can_be_undone(site, app, oids, prune, extra):
+    then, at = site.picture(app), site.moment()
+    site.set(app, extra, oids[0])
+    rewind(site, app, oids, prune=prune)
+    now, count = site.picture(app), len(site.core.commands)
+    if prune:
+        done = site.restore(app, at)
+    else:
+        with site.without("packs"):
+            done = site.restore(app, at)
+    assert site.picture(app) == then
+    assert [pack.pack_bytes < 2000 for pack in sent_packs(site, count)] == [True] * prune
+    assert len({one.revision for one in list(site.client.refs.log(app))[:2]}) == 1
+    assert site.run(*shlex.split(done["undo"])[1:], "--yes").exit_code == 0
+    assert site.picture(app) == now
+
+
+def test_in_place_head_leaves_a_branch_that_goes(site, app, oids):
+    then, at = site.picture(app), site.moment()
+    site.set(app, "refs/heads/new", oids[0])
+    site.client.refs.set_default_branch(app, "new")
+    rewind(site, app, oids, prune=True)
+    site.restore(app, at)
+    assert site.picture(app) == then
+
+
+@pytest.mark.parametrize("prune", [False, True])
+def test_a_write_during_the_question_is_not_overwritten(site, app, oids, monkeypatch, prune):
+    at = site.moment()
+    site.set(app, "refs/heads/new", oids[0])
+    rewind(site, app, oids, prune=prune)
+    monkeypatch.setattr(restore_repositories, "confirm", lambda *_, **__: site.set(app, MAIN, ""))
+    assert "moved meanwhile" in site.command("--repository", app, "--at", at, code=1).stderr
+    assert [ref.name for ref in site.picture(app)[0]] == [b"refs/heads/new"]
+
+
+def test_the_question_and_a_dry_run_show_the_plan_and_change_nothing(site, app, oids):
+    options = "--repository", app, "--at", site.moment()
+    site.set(app, "refs/heads/new", oids[0])
+    rewind(site, app, oids, prune=True)
+    count = len(site.core.commands)
+    for told in site.command(*options, code=5).stderr, site.command(*options, "--dry-run").stdout:
+        assert f"move    {oids[0][:12]} -> {oids[1][:12]}  {MAIN}" in told
+        assert re.search(r"delete .* refs/heads/new", told)
+        assert re.search(r"15\d\.\d kB to fetch.* roughly 1 s", told)
+    assert len(site.core.commands) == count
+
+
+def test_no_other_repository_is_overwritten(site, app, oids):
+    at = site.moment()
+    rewind(site, app, oids, prune=False)
+    assert "different repository" in site.refusal(app, at, "--as", app)
+    site.client.repositories.update(app, read_only=True)
+    assert "is read-only" in site.refusal(app, at)
+    site.client.repositories.rename(app, f"{app}2")
+    site.client.repositories.create(app)
+    assert "different repository" in site.refusal(app, at)
+    assert not site.picture(app)[0]
+
+
+def test_a_path_means_what_it_meant_then(site, path, app):
+    repositories, new = site.client.repositories, f"{path}/new"
+    repositories.create(f"{path}/other")
+    before = site.moment()
+    repositories.create(app)
+    created = site.moment()
+    repositories.rename(app, new)
+    renamed = site.moment()
+    repositories.delete(new)
+    deleted = site.moment()
+    assert "it existed from" in site.refusal(app, before)
+    assert f"it was called '{app}' then" in site.refusal(new, created)
+    assert f"it was called '{new}' then" in site.refusal(app, renamed)
+    assert site.restore(new, advised_moment(site.refusal(new, deleted)))["restored"]
+    assert site.restore(app, created)["restored"]
+
+
+def test_a_moment_within_a_creation_or_deletion_has_no_repository(site, app, monkeypatch):
+    apply, moments = site.core.apply, []
+    site.client.repositories.create(f"{app}2")
+
+    def apply_and_pause(group, command):
+        result = apply(group, command)
+        moments.append(site.moment())
+        return result
+
+    with monkeypatch.context() as patch:
+        patch.setattr(site.core, "apply", apply_and_pause)
+        site.client.repositories.create(app)
+        site.client.repositories.delete(app)
+    assert "it existed from" in site.refusal(app, moments[0])
+    assert "it was deleted at" in site.refusal(app, moments[2])
+
+
+def test_before_a_revision(site, app, oids):
+    then = site.picture(app)
+    deletion = site.client.repositories.delete(app).revision
+    site.moment()
+    assert "did not exist before" in site.refusal(app, "before:1.1")
+    assert "no revision 1.99" in site.refusal(app, "before:1.99")
+    assert "no timeline 2" in site.refusal(app, "before:2.1")
+    assert site.restore(app, "before:1.2", "--as", f"{app}2")["changes"][0]["new_oid"] == oids[0]
+    site.restore(app, f"before:{deletion}")
+    assert site.picture(app) == then
+    site.moment()
+    assert "2 repositories had the path" in site.refusal(app, "before:1.1")
+
+
+@pytest.mark.parametrize(
+    "step", [(Transfers, "receive_pack"), (Refs, "update"), (Repositories, "rename")]
+)
+def test_a_repeat_goes_on_after_a_break(site, path, app, oids, monkeypatch, step):
+    site.set(app, HIDDEN, oids[0])
+    site.client.repositories.update(app, read_only=True)
+    at, count = site.moment(), len(site.core.commands)
+    with monkeypatch.context() as patch:
+        interrupt(patch, *step)
+        site.refusal(app, at, "--as", f"{app}2")
+    assert not site.client.repositories.exists(f"{app}2")
+    site.restore(app, at, "--as", f"{app}2")
+    assert site.picture(f"{app}2") == site.picture(app)
+    assert site.paths(f"{path}/") == [app, f"{app}2"]
+    assert len(sent_packs(site, count)) == 1
+
+
+def test_an_unfinished_copy_of_another_moment_is_dropped(site, path, app, oids):
+    at = site.moment()
+    site.core.answers_lost = 1
+    assert "repeat the command" in site.refusal(app, at, "--as", f"{app}2", code=4)
+    site.restore(app, "before:1.2", "--as", f"{app}2")
+    assert not site.has(f"{app}2", oids[1])
+    assert site.paths(f"{path}/") == [app, f"{app}2"]
+
+
+def test_below_goes_past_a_refusal_and_leaves_the_purged_out(site, path, app, oids):
+    repositories = site.client.repositories
+    repositories.fork(app, f"{path}/deep/fork")
+    repositories.create(path)
+    repositories.create(f"{path}-neighbour")
+    site.archive.note_purge(repositories.create(f"{path}/purged").repository_id)
+    assert "purged for good" in site.refusal(f"{path}/purged", site.moment(), "--as", f"{app}2")
+    repositories.create(f"{path}/old/app")
+    options = "--below", path, "--as", f"{path}/old", "--yes", "-o", "json"
+    assert "2 restored and 1 failed" in site.command(*options, code=1).stderr
+    repositories.delete(f"{path}/old/app")
+    site.moment()
+    done = json.loads(site.command(*options).stdout)["repositories"]
+    assert [one["action"] for one in done] == ["none", "create", "none"]
+    assert site.paths(f"{path}/old/") == [f"{path}/old/app", f"{path}/old/deep/fork"]
+    assert site.has(f"{path}/old/deep/fork", oids[1])
+
+
+@pytest.mark.parametrize("lost", ["pack", "segment"])
+def test_damage_is_named_with_a_moment_that_works(site, work, path, app, oids, lost):
+    then, _ = site.picture(app), site.moment()
+    work.commit("large", {"large": os.urandom(150_000)})
+    site.push(work, app)
+    name = f"{Blob.of_pack(sent_packs(site, 0)[-1]).name}.0.0"
+    site.client.repositories.optimize(app)
+    at, chain = site.moment(), site.chains[1]
+    with site.without(name if lost == "pack" else chain.log.segment_name(chain.last_segment)):
+        told = site.refusal(app, at, "--as", f"{app}2")
+        assert (name if lost == "pack" else "lacks the entries") in told
+        assert site.paths(f"{path}/") == [app]
+        site.restore(app, advised_moment(told), "--as", f"{app}2")
+    assert site.picture(f"{app}2") == then
+
+
+def test_the_end_of_the_archive_is_named_only_when_it_matters(site, app, oids):
+    site.moment()
+    assert "cannot know" not in site.command("--repository", app, "--dry-run").stdout
+    site.set(app, MAIN, oids[0])
+    assert "cannot know" in site.command("--repository", app, "--dry-run").stdout
+
+
+def test_many_parts_are_never_open_at_once(site, work, app, oids, monkeypatch):
+    for number in range(8):
+        work.commit("more", {"file": str(number)})
+        site.push(work, app)
+    site.client.repositories.optimize(app)
+    real, sizes = fetched_objects.PackSet, []
+    monkeypatch.setattr(fetched_objects, "_OPEN_PACKS_MAX", 3)
+    monkeypatch.setattr(fetched_objects, "PackSet", lambda p, f: sizes.append(len(p)) or real(p, f))
+    site.restore(app, site.moment(), "--as", f"{app}2")
+    assert (site.picture(f"{app}2"), max(sizes)) == (site.picture(app), 3)
+
+
+def test_limits_name_their_key_and_leave_nothing(site, work, path, app, oids):
+    work.commit("large", {"large": os.urandom(400_000)})
+    site.push(work, app)
+    at = site.moment()
+    assert "next: change limits.push_bytes_max" in site.refusal(app, at, "--as", f"{app}2")
+    assert site.paths(f"{path}/") == [app]
+    site.push(work, app, *(f"main:refs/x/{number}" for number in range(9)))
+    assert re.search("refs_per_transaction_max.*\nnext: .* --as", site.refusal(app, at))
+
+
+def test_old_objects_are_judged_by_the_checks_of_the_new_path(site, work, app):
+    work.commit("first")
+    flawed = re.sub("<.*> ", "", work.git("cat-file", "commit", "HEAD").stdout)
+    (work.path / "flawed").write_text(flawed)
+    oid = work.git("hash-object", "-w", "-tcommit", "--literally", "flawed").stdout.strip()
+    site.push(work, "lax/old", f"{oid}:{MAIN}")
+    at = site.moment()
+    assert re.search(
+        "missingEmail.*\nnext: change git.fsck", site.refusal("lax/old", at, "--as", app)
+    )
+    assert site.restore("lax/old", at, "--as", "lax/copy")["restored"]
+
+
+def test_rights_and_rules_hold_and_those_left_behind_are_named(site, path, app, oids):
+    reader = add_user(site.api, "read", app)
+    site.client.rules.set(app, "main", no_force=True)
+    site.client.rules.set(f"{path}/", "*", no_delete=True)
+    at = site.moment()
+    assert "rule" in site.refusal(app, "before:1.2")
+    site.refusal(app, at, "--as", f"{app}2", QUOREPO_TOKEN=reader.token)
+    assert site.paths(f"{path}/") == [app]
+    assert site.restore(app, at, "--as", f"{app}2")["notes"] == [
+        f"not restored: grant read for {reader.user} on {app}",
+        f"not restored: rule main on {app}",
+    ]
+
+
+def test_wrong_options(site, app, monkeypatch):
+    site.client.repositories.create(app)
+    site.moment()
+    assert "future" in site.refusal(app, f"{datetime.now().astimezone().year + 2}-01-01")
+    site.refusal(app, "now", "--below", "team", code=2)
+    site.refusal(app, "now", "--as", "", code=2)
+    site.command("--below", "", code=2)
+    site.command("--below", "team", "--at", "before:1.1", code=2)
+    monkeypatch.chdir(site.folder.parent)
+    assert "holds no archive" in site.refusal(app, "now", "--from", "scratch")
+    assert site.restore(app, "now", "--from", "archive")["action"] == "none"
+
+
+def test_scratch_is_private_and_that_of_a_killed_command_goes(tmp_path):
+    (tmp_path / "quorepo-scratch-killed" / "packs").mkdir(parents=True)
+    options = ArchiveOptions("", scratch_parent=tmp_path)
+    with options.scratch() as first:
+        (first / "state").touch()
+        with options.scratch() as second:
+            assert set(tmp_path.iterdir()) == {first, second}
+            assert second.stat().st_mode & 0o777 == 0o700
+    assert not list(tmp_path.iterdir())
