@@ -14,6 +14,7 @@ from typing import get_args
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
+from quorepo.rpc.backup.backup_metrics import BackupMetrics
 from quorepo.rpc.health.judgement import KINDS, Verdict
 from quorepo.v1 import operation_pb2
 
@@ -124,6 +125,8 @@ class EdgeMetrics:
             ["kind"],
             registry=self.registry,
         )
+        self.backup = BackupMetrics()
+        self.registry.register(self.backup)
         self.cluster_info = Gauge(
             "quorepo_cluster_info",
             "1, with the id of the cluster that this node belongs to.",

@@ -267,6 +267,49 @@ groups:
           summary: "a node tried to join at {{ $labels.instance }} with a token that is used, expired or for another name"
           action: "its log has the name and the token (join refused); was it you?"
 
+      # ---- backup
+
+      - alert: QuorepoBackupOld
+        expr: max by (job) (quorepo_health_problems{kind="backup_behind"}) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "the backup of {{ $labels.job }} is more than backup.behind_s_max behind"
+          action: "quorepo backup status names the cause; changes since then exist only on the nodes"
+      - alert: QuorepoBackupFails
+        expr: max by (job) (quorepo_health_problems{kind=~"backup_failing|backup_differs"}) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "a node of {{ $labels.job }} cannot use the archive, or has no or another backup.url"
+          action: "quorepo backup status names the node and the cause"
+      - alert: QuorepoBackupBacklog
+        expr: max by (job) (quorepo_health_problems{kind="backup_backlog"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "the journals of {{ $labels.job }} fill with entries that wait for the archive"
+          action: "bring the store back or raise backup.journal_bytes_max, before the archive gets a gap"
+      - alert: QuorepoBackupGap
+        expr: max by (job) (quorepo_health_problems{kind="backup_gap"}) > 0
+        labels: {severity: info}
+        annotations:
+          summary: "some moments of {{ $labels.job }} cannot be restored; a new base closes the gap"
+          action: "quorepo backup status names the moments; find out why the store was away or lost objects"
+      - alert: QuorepoBackupVerificationFailed
+        expr: max by (job) (quorepo_health_problems{kind="backup_unsound"}) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "the last trial restore of {{ $labels.job }} failed"
+          action: "quorepo backup now replaces what is damaged; then run quorepo backup verify"
+      - alert: QuorepoBackupNotVerified
+        expr: max by (job) (quorepo_health_problems{kind="backup_unverified"}) > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "the backup of {{ $labels.job }} has missed two verifications"
+          action: "run quorepo backup verify, and read the log of the directory's leader"
+
       # ---- clients
 
       - alert: QuorepoOperationsFail

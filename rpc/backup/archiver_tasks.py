@@ -128,6 +128,8 @@ class Archiver:
         try:
             if led := self._current(group):
                 led.keep_restorable(self.view.wishes)
+            elif group in self._refused:
+                raise CoreAway("the archive is still refused")  # keeps this task's problem
         except ArchiveUnusable:
             self._refuse(group)
             raise
@@ -201,11 +203,10 @@ class Archiver:
                 details = fields(task=name, error=str(error))
                 log.error("the backup fails", extra=details, exc_info=is_bug)
             self._problems[name] = problem
-            return False
         else:
             if self._problems.pop(name, None):
                 log.info("the backup's problem has ended", extra=fields(task=name))
-        return True
+        return name not in self._problems
 
     def _report(self) -> None:
         with self._reporting, contextlib.suppress(CoreAway):  # the next tick repeats it

@@ -53,7 +53,7 @@ class LogUpload:
     def step(self, applied_index: int, interval_s: float) -> None:
         """Writes what is due, unless the last round began less than `interval_s` ago."""
         now = time.monotonic()
-        if now - self._round_at < interval_s:
+        if now - self._round_at < 0.9 * interval_s:  # a tick may come a little early
             return
         is_busy = applied_index > self.index
         turned_quiet = not is_busy and self._receipt_index < self.index

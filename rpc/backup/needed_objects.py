@@ -38,7 +38,7 @@ class NeededObjects:
         marks = log.archive.marks()
         for file in (base.state, base.catalog):
             self._need(Blob.of_base(file), marks)
-        download(log.archive, Blob.of_base(base.catalog), [scratch / "needed.sqlite3"])
+        self._fetch(Blob.of_base(base.catalog), scratch / "needed.sqlite3", marks)
         with contextlib.closing(Catalog(scratch / "needed.sqlite3")) as catalog:
             for source in catalog:
                 if source.segment:
@@ -81,5 +81,17 @@ class NeededObjects:
         raise ArchiveDamaged(f"{log.folder} lacks the entries {self.index + 1} to {index}")
 
     def _need(self, blob: Blob, marks: Container[str]) -> None:
-        copy = next(name for name in blob.copy_names() if name not in marks)
-        self._unseen.update(blob.pieces(copy))
+        self._unseen.update(blob.pieces(_current_copy(blob, marks)))
+
+    def _fetch(self, blob: Blob, target: Path, marks: Container[str]) -> None:
+        archive, copy = self._log.archive, _current_copy(blob, marks)
+        try:
+            download(archive, blob, [target])
+        except ArchiveDamaged:
+            if all(map(archive.bucket.exists, blob.pieces(copy))):
+                archive.mark(copy, "damaged")  # or an equal catalog would count on this copy
+            raise
+
+
+def _current_copy(blob: Blob, marks: Container[str]) -> str:
+    return next(name for name in blob.copy_names() if name not in marks)

@@ -77,6 +77,7 @@ def status_document(answer: Any) -> dict[str, Any]:
         "cluster_id": answer.cluster_id or None,
         "answered_by": answer.answered_by,
         "level": answer.level,
+        "backup": _backup(answer.backup),
         "nodes": [
             {
                 "name": node.name,
@@ -133,6 +134,11 @@ def status_document(answer: Any) -> dict[str, Any]:
     }
 
 
+def _backup(backup: Any) -> dict[str, Any] | None:
+    behind_s = backup.behind_s if backup.HasField("behind_s") else None
+    return {"behind_s": behind_s, "timeline": backup.timeline} if backup.enabled else None
+
+
 def _serving(serving: Any) -> dict[str, Any]:
     numbers = {field.name: getattr(serving, field.name) for field in serving.DESCRIPTOR.fields}
     age_ms = serving.state_age_ms if serving.HasField("state_age_ms") else None
@@ -152,7 +158,7 @@ def _condition(condition: Any) -> dict[str, Any]:
 
 
 def _serving_lines(document: dict[str, Any]) -> str:
-    """A line for each node that reported how it serves, which only the asked node does."""
+    """A line for each node that reported how it serves (the asked node), and for the backup."""
     lines = [
         "Serving at {name}: {answers_kept} answers kept ({kept_mib:.1f} of {max_mib:.0f} MiB), "
         "{jobs_running} of {workers} workers busy, {jobs_waiting} of {jobs_waiting_max} jobs wait, "
@@ -168,6 +174,9 @@ def _serving_lines(document: dict[str, Any]) -> str:
         for node in document["nodes"]
         if node.get("serving")
     ]
+    if backup := document.get("backup"):
+        lag = "not known" if backup["behind_s"] is None else f"{backup['behind_s']:.1f} s behind"
+        lines.append(f"Backup: {lag} (quorepo backup status)")
     return "\n".join(textwrap.fill(line, _COLUMNS, subsequent_indent="  ") for line in lines)
 
 

@@ -9,6 +9,7 @@ import dataclasses
 from datetime import datetime
 
 from quorepo.rpc.client.added_fields import added, with_added_fields
+from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.literals import (
     JoinTokenState,
     MembershipKind,
@@ -158,6 +159,7 @@ class GroupStatus:
     replicas: tuple[ReplicaStatus, ...]
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class ClusterStatus:
     """The cluster as the node `answered_by` sees it."""
@@ -167,6 +169,7 @@ class ClusterStatus:
     level: int
     nodes: tuple[NodeStatus, ...]
     groups: tuple[GroupStatus, ...]
+    backup: BackupStatus | None = added(None)  # noqa: RUF009 - it is a field
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

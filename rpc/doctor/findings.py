@@ -31,6 +31,7 @@ CHECKS = {
     13: "clock against the peers",
     14: "the cluster, as this node sees it",
     15: "this machine",
+    16: "backup archive",
 }
 
 

@@ -9,6 +9,7 @@ from pathlib import Path
 from quorepo.rpc.access.users_file import load_tokens
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.doctor import cluster_checks, disk_checks, network_checks, secret_checks
+from quorepo.rpc.doctor.archive_check import check_archive
 from quorepo.rpc.doctor.findings import CHECKS, Finding, Machine
 from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
 
@@ -55,6 +56,7 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
         13: lambda: network_checks.check_clocks(machine, others),
         14: lambda: cluster_checks.check_cluster(machine),
         15: lambda: disk_checks.check_machine(machine),
+        16: lambda: check_archive(machine),
     }
     for number, check in checks.items():
         try:

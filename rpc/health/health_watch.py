@@ -46,6 +46,7 @@ class HealthWatch:
         judgement = judge(status)
         kinds = collections.Counter(problem.kind for problem in judgement.problems)
         self._edge.metrics.judged(judgement.verdict, kinds, status.cluster_id)
+        self._edge.metrics.backup.status = status.backup
         self._mind_the_clock(status)
         self._tell(judgement)
 

@@ -37,6 +37,8 @@ KINDS = (
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "disconnected", "versions"),
     *("users_files_differ", "users_file_unusable", "file_users_only"),
+    *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
+    *("backup_unsound", "backup_unverified"),
     *("removed_member", "drained", "learner"),
 )
 _ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
@@ -115,6 +117,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_clocks(offsets_s),
         *(problem for node in status.nodes for problem in _of_node(node, status)),
         *_of_groups(status),
+        *_of_backup(status),
         *_of_users([node for node in status.nodes if node.reachable and _member(node)]),
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
@@ -221,6 +224,13 @@ def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
             f"nodes run different versions ({listed})",
             "finish the upgrade: the same version on every node, one node at a time",
         )
+
+
+def _of_backup(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """rpc/backup/backup_picture.py has these rules, because they need the node's configuration."""
+    for one in status.backup.problems:
+        severity: Severity = "info" if one.severity == "info" else "warning"
+        yield Problem(one.kind, severity, one.what, one.next_step)
 
 
 def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:

@@ -19,6 +19,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.access.node_reports import add_reports
+from quorepo.rpc.backup.backup_picture import backup_status
 from quorepo.rpc.grpc.member_views import (
     condition_message,
     fill_in,
@@ -73,12 +74,14 @@ class ClusterPicture:
             fill_in(nodes, status, await self._draining())
             await self._find_strangers(nodes, status)
         add_reports(self._edge, nodes, status)
+        backup = backup_status(status, self._edge.config.backup)
         return cluster_pb2.GetStatusResponse(
             cluster_id=status.cluster_id,
             answered_by=own_name,
             nodes=sorted(nodes, key=lambda node: node.name),
             groups=[group_message(group) for group in status.groups],
             level=status.cluster_level,
+            backup=backup if backup.enabled else None,
         )
 
     async def own_node(self) -> cluster_pb2.NodeStatus:

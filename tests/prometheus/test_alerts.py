@@ -110,6 +110,19 @@ def test_a_connection_is_missed_only_with_a_node_that_answers(tmp_path):
     check_alerts(tmp_path, series, {"QuorepoPeerDisconnected": (MINUTE, None)})
 
 
+def test_each_problem_of_the_backup_is_told(tmp_path):
+    for kind, alert, minutes in (
+        ("backup_behind", "QuorepoBackupOld", 2),
+        ("backup_failing", "QuorepoBackupFails", 10),
+        ("backup_differs", "QuorepoBackupFails", 10),
+        ("backup_backlog", "QuorepoBackupBacklog", 2),
+        ("backup_gap", "QuorepoBackupGap", 0),
+        ("backup_unsound", "QuorepoBackupVerificationFailed", 0),
+        ("backup_unverified", "QuorepoBackupNotVerified", 30),
+    ):
+        check_alerts(tmp_path, node("n1") | problem("n1", kind), {alert: (minutes * MINUTE, None)})
+
+
 def test_a_configuration_that_stays_wrong_is_told_and_a_half_written_one_is_not(tmp_path):
     series = 'quorepo_config_reloads_total{instance="n1",job="quorepo",result="failed"}'
     check_alerts(tmp_path, {**node("n1"), series: "0x4 1x100"}, {})

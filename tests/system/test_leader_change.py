@@ -46,12 +46,14 @@ WITHOUT_REQUEST_ID = {
     "AccessService/MintToken": "a signed token is not stored",
     "ClusterService/CreateJoinToken": "each call makes a secret of its own; an unused one expires",
     "ClusterService/TransferLeader": "changes who leads, and nothing that is stored",
+    "BackupService/BackupNow": "only waits for the archive; see test_archiving_nodes.py",
     "ClusterService/Verify": "joins the pass that runs",
     "ImportService/CancelOperation": "an operation that is over stays as it is",
 }
 READS = {
     *(f"UserService/{name}" for name in ("GetUser", "ListUsers", "ListGroups")),
     "RuleService/ListRules",
+    "BackupService/GetBackupStatus",
     "CallbackService/ListCallbacks",
     *(f"AccessService/{name}" for name in ("ListGrants", "CheckAccess", "ListIssuers")),
     *(f"ClusterService/{name}" for name in ("GetStatus", "ListNodes", "GetNode", "ListJoinTokens")),

@@ -215,3 +215,25 @@ def test_a_node_is_core_and_edge_with_absolute_arguments(tmp_path: Path) -> None
         "7",
     )
     assert core.descriptors == edge.descriptors == (7,)
+
+
+async def test_an_expendable_child_neither_ends_the_node_nor_holds_its_stop(tmp_path: Path) -> None:
+    log, core = tmp_path / "starts", tmp_path / "core"
+    gives_up_then_hangs = """
+    import pathlib, signal, sys
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    path = pathlib.Path(sys.argv[1])
+    with path.open("a") as file:
+        file.write("x")
+    sys.exit(78) if path.stat().st_size == 1 else signal.pause()
+    """
+    children = [
+        child("core", waiting(), str(core)),
+        ChildSpec("archiver", child("", gives_up_then_hangs, str(log)).argv, expendable=True),
+        ChildSpec("absent", (str(tmp_path / "absent"),), expendable=True),
+    ]
+    supervisor = Supervisor(children, RestartPolicy(stop_timeout_s=3600))
+    running = asyncio.create_task(supervisor.run())
+    await until(lambda: core.exists() and log.exists() and log.read_text() == "xx", 120)
+    supervisor.stop()
+    assert await asyncio.wait_for(running, 120) == 0

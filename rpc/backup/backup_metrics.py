@@ -1,0 +1,38 @@
+"""The backup's metrics. Every edge shows the whole cluster's backup, as its health watch saw it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+from quorepo.v1 import backup_pb2
+
+__all__ = ["BackupMetrics"]
+
+
+class BackupMetrics(Collector):
+    """Has no series without a backup, because "0 seconds behind" would be false."""
+
+    def __init__(self) -> None:
+        self.status = backup_pb2.BackupStatus()
+
+    def collect(self) -> Iterator[Metric]:
+        status = self.status
+        if not status.groups:
+            return
+        entries = sum(group.behind_entries for group in status.groups)
+        base_s = min(group.base_time.seconds for group in status.groups)
+        verified_s = status.verification_time.seconds
+        for name, meaning, value in (
+            ("behind_seconds", "Age of the oldest change that the archive lacks.", status.behind_s),
+            ("behind_entries", "Committed log entries that the archive lacks.", entries),
+            ("archive_bytes", "Size of the archive at its last listing.", status.size_bytes),
+            ("base_timestamp_seconds", "Every group has a base of this time or later.", base_s),
+            ("verification_timestamp_seconds", "The last verification; 0: none.", verified_s),
+            ("verification_passed", "1 if that verification passed.", status.verification_passed),
+        ):
+            yield GaugeMetricFamily(f"quorepo_backup_{name}", meaning, value)
+        meaning = "Bytes that this node sent to the archive."
+        yield CounterMetricFamily("quorepo_backup_written_bytes", meaning, status.written_bytes)

@@ -1,0 +1,104 @@
+"""What the core, the status and the doctor make of the backup's facts."""
+
+import subprocess
+import sys
+from types import SimpleNamespace
+
+import pytest
+from support.edge import edge_config
+
+from quorepo.cluster.archive.core_feed import ArchiveFeed, FeedSettings
+from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.raft.interface import LogExtent
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.backup.backup_picture import backup_status
+from quorepo.rpc.config.backup_config import BackupSection
+from quorepo.rpc.doctor.archive_check import check_archive
+from quorepo.rpc.doctor.findings import Machine
+from quorepo.rpc.health.judgement import KINDS
+
+URL, DAY_MS = "file:///hidden", 86_400_000
+NOW_MS = 100 * DAY_MS
+CONFIG = BackupSection(url=URL, key_file="/hidden.key")
+
+
+def cluster(**leader):
+    """n1 leads, and has the report `leader`. n2 has heard nothing for a day."""
+    reports = {
+        "n1": {"url": URL, "groups": {0: {"leading_term": 1}}, **leader},
+        "n2": {"url": URL, "groups": {0: {"behind_ms": DAY_MS}}},
+    }
+    views = [{"node": node, "groups": [{}], "backup": one} for node, one in reports.items()]
+    return core_pb2.CoreStatus(groups=[{}], views=views, condition={"clock_ms": NOW_MS})
+
+
+def led(**values):
+    return {"groups": {0: {"leading_term": 1, **values}}}
+
+
+@pytest.mark.parametrize(
+    ("leader", "kinds"),
+    [
+        ({}, ""),
+        ({"url": ""}, "differs behind"),
+        ({"url": "file:///other"}, "differs"),
+        ({"silent_ms": 60_000}, "failing"),
+        ({"journal_used": 0.6}, ""),
+        ({"journal_used": 0.6, **led(behind_ms=301_000)}, "behind backlog"),
+        (led(progress={"gap": "x", "gap_ms": NOW_MS}), "gap"),
+        (led(progress={"gap": "x", "gap_ms": NOW_MS - DAY_MS}), ""),
+        ({"survey": {"verified_ms": NOW_MS}}, "unsound"),
+        ({"survey": {"size_bytes": 1}, **led(progress={"begun_ms": NOW_MS - DAY_MS})}, ""),
+        ({"survey": {"size_bytes": 1}, **led(progress={"begun_ms": DAY_MS})}, "unverified"),
+    ],
+)
+def test_problems(leader, kinds):
+    found = [one.kind for one in backup_status(cluster(**leader), CONFIG).problems]
+    assert found == [f"backup_{kind}" for kind in kinds.split()]
+    assert set(found) <= set(KINDS)
+
+
+def test_without_a_backup_the_lag_is_not_zero():
+    status = backup_status(core_pb2.CoreStatus(), BackupSection())
+    assert not status.enabled
+    assert not status.HasField("behind_s")
+
+
+def test_a_follower_keeps_its_journal_within_the_limits():
+    def pinned(*heard, journal_bytes=1000, free_bytes=2 << 30):
+        host = SimpleNamespace(status=lambda _: SimpleNamespace(term=2))
+        space = SimpleNamespace(free_bytes=lambda: free_bytes, reserve_bytes=1 << 30, low=bool)
+        feed = ArchiveFeed(FeedSettings(URL, 1000), host, [0], space, "")
+        for url, term, index in heard:
+            told = {"url": url, **led(leading_term=term, progress={"index": index})}
+            feed.hear([core_pb2.CoreStatus(backup=told)])
+        return feed.pinned_index(0, LogExtent(10, 99, 99, 0, journal_bytes, 1))
+
+    assert pinned() == pinned(("file:///other", 2, 50)) == 1
+    assert pinned((URL, 0, 20), (URL, 2, 50), (URL, 1, 70)) == 49
+    assert pinned((URL, 2, 5)) is None
+    assert pinned(journal_bytes=1001) is None
+    assert pinned(free_bytes=(1 << 30) + 1000) is None
+
+
+def test_the_doctor_reads_the_archive(tmp_path, root, group):
+    def findings(**backup):
+        config = edge_config(tmp_path / "data", backup={"url": root.as_uri(), **backup})
+        return str([(one.severity, one.what) for one in check_archive(Machine(config, root, None))])
+
+    key = tmp_path / "key"
+    (data := tmp_path / "data").mkdir()
+    assert "'ok', 'timeline 1" in findings()
+    assert "'warning', \"cannot open" in findings(url=f"{root.as_uri()}-absent")
+    assert "'error', 'cannot read the key" in findings(key_file=key)
+    key.touch(0o600)
+    key.write_text("ab" * 32)
+    assert "is not encrypted" in findings(key_file=key)
+    NodeIdentity.open(data, "n1").joined("own", log_pb2.Configuration()).save(data)
+    assert "cluster tested, and this node to own" in findings()
+
+
+def test_core_and_edge_do_not_load_the_object_store():
+    modules = "quorepo.cluster.core, quorepo.rpc.grpc.grpc_server, quorepo.rpc.node.edge"
+    code = f"import sys, {modules}; sys.exit('obstore' in sys.modules)"
+    subprocess.run([sys.executable, "-c", code], check=True)
