@@ -135,7 +135,7 @@ def _hand_back(sites: Sites) -> None:
     pusher.start()
     try:
         sites.until(lambda: pusher.acknowledged)
-        print(sites.promote("n1", "--planned", "--yes").stdout)
+        sites.promote("n1", "--planned", "--yes")
     finally:
         pusher.finish()
     sites.start("n1")
