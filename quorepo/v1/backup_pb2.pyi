@@ -35,6 +35,26 @@ class GetBackupStatusRequest(_message.Message):
 Global___GetBackupStatusRequest: _TypeAlias = GetBackupStatusRequest  # noqa: Y015
 
 @_typing.final
+class GetBackupStatusResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def status(self) -> Global___BackupStatus: ...
+    def __init__(
+        self,
+        *,
+        status: Global___BackupStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___GetBackupStatusResponse: _TypeAlias = GetBackupStatusResponse  # noqa: Y015
+
+@_typing.final
 class BackupNowRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -53,6 +73,26 @@ class BackupNowRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___BackupNowRequest: _TypeAlias = BackupNowRequest  # noqa: Y015
+
+@_typing.final
+class BackupNowResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STATUS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def status(self) -> Global___BackupStatus: ...
+    def __init__(
+        self,
+        *,
+        status: Global___BackupStatus | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___BackupNowResponse: _TypeAlias = BackupNowResponse  # noqa: Y015
 
 @_typing.final
 class BackupStatus(_message.Message):

@@ -37,12 +37,12 @@ class BackupServiceStub:
         self.GetBackupStatus = channel.unary_unary(
                 '/quorepo.v1.BackupService/GetBackupStatus',
                 request_serializer=quorepo_dot_v1_dot_backup__pb2.GetBackupStatusRequest.SerializeToString,
-                response_deserializer=quorepo_dot_v1_dot_backup__pb2.BackupStatus.FromString,
+                response_deserializer=quorepo_dot_v1_dot_backup__pb2.GetBackupStatusResponse.FromString,
                 _registered_method=True)
         self.BackupNow = channel.unary_unary(
                 '/quorepo.v1.BackupService/BackupNow',
                 request_serializer=quorepo_dot_v1_dot_backup__pb2.BackupNowRequest.SerializeToString,
-                response_deserializer=quorepo_dot_v1_dot_backup__pb2.BackupStatus.FromString,
+                response_deserializer=quorepo_dot_v1_dot_backup__pb2.BackupNowResponse.FromString,
                 _registered_method=True)
 
 
@@ -71,12 +71,12 @@ def add_BackupServiceServicer_to_server(servicer, server):
             'GetBackupStatus': grpc.unary_unary_rpc_method_handler(
                     servicer.GetBackupStatus,
                     request_deserializer=quorepo_dot_v1_dot_backup__pb2.GetBackupStatusRequest.FromString,
-                    response_serializer=quorepo_dot_v1_dot_backup__pb2.BackupStatus.SerializeToString,
+                    response_serializer=quorepo_dot_v1_dot_backup__pb2.GetBackupStatusResponse.SerializeToString,
             ),
             'BackupNow': grpc.unary_unary_rpc_method_handler(
                     servicer.BackupNow,
                     request_deserializer=quorepo_dot_v1_dot_backup__pb2.BackupNowRequest.FromString,
-                    response_serializer=quorepo_dot_v1_dot_backup__pb2.BackupStatus.SerializeToString,
+                    response_serializer=quorepo_dot_v1_dot_backup__pb2.BackupNowResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -105,7 +105,7 @@ class BackupService:
             target,
             '/quorepo.v1.BackupService/GetBackupStatus',
             quorepo_dot_v1_dot_backup__pb2.GetBackupStatusRequest.SerializeToString,
-            quorepo_dot_v1_dot_backup__pb2.BackupStatus.FromString,
+            quorepo_dot_v1_dot_backup__pb2.GetBackupStatusResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -132,7 +132,7 @@ class BackupService:
             target,
             '/quorepo.v1.BackupService/BackupNow',
             quorepo_dot_v1_dot_backup__pb2.BackupNowRequest.SerializeToString,
-            quorepo_dot_v1_dot_backup__pb2.BackupStatus.FromString,
+            quorepo_dot_v1_dot_backup__pb2.BackupNowResponse.FromString,
             options,
             channel_credentials,
             insecure,

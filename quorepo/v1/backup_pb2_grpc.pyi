@@ -31,9 +31,9 @@ class BackupServiceStub:
     def __new__(cls, channel: _grpc.Channel) -> _Self: ...
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> BackupServiceAsyncStub: ...
-    GetBackupStatus: _grpc.UnaryUnaryMultiCallable[_backup_pb2.GetBackupStatusRequest, _backup_pb2.BackupStatus]
+    GetBackupStatus: _grpc.UnaryUnaryMultiCallable[_backup_pb2.GetBackupStatusRequest, _backup_pb2.GetBackupStatusResponse]
     """Tells how far the archive is. It also answers without a leader, and while the store is down."""
-    BackupNow: _grpc.UnaryUnaryMultiCallable[_backup_pb2.BackupNowRequest, _backup_pb2.BackupStatus]
+    BackupNow: _grpc.UnaryUnaryMultiCallable[_backup_pb2.BackupNowRequest, _backup_pb2.BackupNowResponse]
     """Returns when the archive can restore everything that was acknowledged before the call. Only for
     admins; a repeat is harmless. FAILED_PRECONDITION: no backup.url is set, or an operator must
     act. UNAVAILABLE: the deadline came first, and the upload goes on.
@@ -42,9 +42,9 @@ class BackupServiceStub:
 @_typing.type_check_only
 class BackupServiceAsyncStub(BackupServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
-    GetBackupStatus: _aio.UnaryUnaryMultiCallable[_backup_pb2.GetBackupStatusRequest, _backup_pb2.BackupStatus]  # type: ignore[assignment]
+    GetBackupStatus: _aio.UnaryUnaryMultiCallable[_backup_pb2.GetBackupStatusRequest, _backup_pb2.GetBackupStatusResponse]  # type: ignore[assignment]
     """Tells how far the archive is. It also answers without a leader, and while the store is down."""
-    BackupNow: _aio.UnaryUnaryMultiCallable[_backup_pb2.BackupNowRequest, _backup_pb2.BackupStatus]  # type: ignore[assignment]
+    BackupNow: _aio.UnaryUnaryMultiCallable[_backup_pb2.BackupNowRequest, _backup_pb2.BackupNowResponse]  # type: ignore[assignment]
     """Returns when the archive can restore everything that was acknowledged before the call. Only for
     admins; a repeat is harmless. FAILED_PRECONDITION: no backup.url is set, or an operator must
     act. UNAVAILABLE: the deadline came first, and the upload goes on.
@@ -56,7 +56,7 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _backup_pb2.GetBackupStatusRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_backup_pb2.BackupStatus, _abc.Awaitable[_backup_pb2.BackupStatus]]:
+    ) -> _typing.Union[_backup_pb2.GetBackupStatusResponse, _abc.Awaitable[_backup_pb2.GetBackupStatusResponse]]:
         """Tells how far the archive is. It also answers without a leader, and while the store is down."""
 
     @_abc_1.abstractmethod
@@ -64,7 +64,7 @@ class BackupServiceServicer(metaclass=_abc_1.ABCMeta):
         self,
         request: _backup_pb2.BackupNowRequest,
         context: _ServicerContext,
-    ) -> _typing.Union[_backup_pb2.BackupStatus, _abc.Awaitable[_backup_pb2.BackupStatus]]:
+    ) -> _typing.Union[_backup_pb2.BackupNowResponse, _abc.Awaitable[_backup_pb2.BackupNowResponse]]:
         """Returns when the archive can restore everything that was acknowledged before the call. Only for
         admins; a repeat is harmless. FAILED_PRECONDITION: no backup.url is set, or an operator must
         act. UNAVAILABLE: the deadline came first, and the upload goes on.

@@ -34,17 +34,19 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
 
     async def GetBackupStatus(
         self, request: backup_pb2.GetBackupStatusRequest, context: Context
-    ) -> backup_pb2.BackupStatus:
+    ) -> backup_pb2.GetBackupStatusResponse:
         guard = self._edge.guard
         await guard.authorize("read")
         if guard.may(caller(), "admin"):
-            return await self._surveyed(context)
+            return backup_pb2.GetBackupStatusResponse(status=await self._surveyed(context))
         status = await self._edge.core.status(time_left_s(context, CORE_TIMEOUT_S))
-        return backup_status(status, self._edge.config.backup)
+        return backup_pb2.GetBackupStatusResponse(
+            status=backup_status(status, self._edge.config.backup)
+        )
 
     async def BackupNow(
         self, request: backup_pb2.BackupNowRequest, context: Context
-    ) -> backup_pb2.BackupStatus:
+    ) -> backup_pb2.BackupNowResponse:
         await self._edge.guard.authorize("admin")
         config = self._edge.config
         if not config.backup.url:
@@ -58,7 +60,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
                 f"the backup is not complete yet ({found.behind_s:.0f} s behind){causes}",
                 next_step="quorepo backup status; the nodes keep trying",
             )
-        return await self._surveyed(context, status)
+        return backup_pb2.BackupNowResponse(status=await self._surveyed(context, status))
 
     async def _surveyed(
         self, context: Context, known: core_pb2.CoreStatus | None = None

@@ -85,7 +85,7 @@ def test_the_backup_outlives_its_faults_and_never_holds_up_a_push(tmp_path):
     story.key.write_text("short")
     argv = story.demo.nodes["n1"].argv
     start = subprocess.run(argv, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
-    check = story.demo.cli("config", "validate", "--config", argv[-1], check=False)
+    check = story.demo.cli("config", "validate", "--files", "--config", argv[-1], check=False)
     assert start.returncode == 78
     assert all("must hold 32 bytes" in one.stdout + one.stderr for one in (start, check))
 

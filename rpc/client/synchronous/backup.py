@@ -20,8 +20,10 @@ class Backup:
     def status(self) -> BackupStatus:
         """How far the archive is behind, and what is wrong with the backup."""
         method, request = "BackupService/GetBackupStatus", pb.GetBackupStatusRequest()
-        answer = self._transport.unary(pb.BackupStatus, method, request, unready_will_do=True)
-        return taken(BackupStatus, answer)
+        answer = self._transport.unary(
+            pb.GetBackupStatusResponse, method, request, unready_will_do=True
+        )
+        return taken(BackupStatus, answer.status)
 
     def now(self, *, base: bool = False, timeout_s: float = 600.0) -> BackupStatus:
         """Returns when the archive can restore everything that was acknowledged before the call.
@@ -30,10 +32,10 @@ class Backup:
             base: also write a new base of every group.
         """
         answer = self._transport.unary(
-            pb.BackupStatus,
+            pb.BackupNowResponse,
             "BackupService/BackupNow",
             pb.BackupNowRequest(base=base),
             timeout_s=timeout_s,
             unready_will_do=True,
         )
-        return taken(BackupStatus, answer)
+        return taken(BackupStatus, answer.status)

@@ -138,7 +138,10 @@ def test_an_upload_that_ends_at_any_failpoint_is_completed(node, root, fault):
         except (Killed, OSError, ArchiveUnavailable):
             back_up(led if led and isinstance(fault, OSError) else node.lead())
         node.check_restores()
-    assert {name.split(".")[1] for name in passed} == {"create", "segment", "receipt", "base"}
+    assert set(passed) == {
+        *("archive.create.before", "archive.create.after", "archive.segment.after_packs"),
+        *("archive.receipt.before", "archive.base.after_packs", "archive.base.before_record"),
+    }
 
 
 def test_two_uploaders_write_one_log(node, log):
