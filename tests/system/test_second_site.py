@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import random
 import time
@@ -13,6 +14,11 @@ from support.git import WorkTree, git
 from support.membership import WAIT_S, add_command, wait_until_waiting, wipe
 from support.pusher import Pusher
 from support.waiting import eventually
+
+from quorepo.cluster.archive.archived_log import ArchivedLog
+from quorepo.cluster.archive.replay import rebuild
+from quorepo.cluster.archive.unpacking import fetch_packs, plan_packs
+from quorepo.cluster.archive.vault import Archive
 
 pytestmark = pytest.mark.system
 
@@ -79,6 +85,10 @@ def test_the_second_site_takes_over_and_hands_back(tmp_path: Path, work: WorkTre
         _hand_back(sites)
         git("clone", "--quiet", "--mirror", demo.url("n1", PATH), str(tmp_path / "clone"))
         git("-C", str(tmp_path / "clone"), "fsck", "--strict")
+    log = ArchivedLog(Archive.open(archive.as_uri()), 3, 1)
+    with contextlib.closing(rebuild(log, folder := tmp_path / "rebuilt")) as rebuilt:
+        assert not rebuilt.missing
+        assert {one.fault for one in fetch_packs(log, plan_packs(rebuilt), folder)} == {""}
 
 
 def _lose_the_lease(sites: Sites) -> None:

@@ -213,6 +213,10 @@ def test_a_repeat_goes_on_after_a_break_at_each_step(lost, archive):
     while report is None:
         with at_every_failpoint(hit), contextlib.suppress(Killed):
             report = lost.recover(disk)
-    assert {"site.after_claim", "restore.install.before_journal", "recover.before_end"} < broken
+    assert {
+        "site.after_claim",
+        "restore.install.before_journal",
+        "recover.before_prepared",
+    } < broken
     assert timeline_numbers(archive) == [1, 2]
     assert pushes(disk) == "abc"
