@@ -52,14 +52,14 @@ class ArchiveOptions:
     def scratch(self) -> Iterator[Path]:
         """A private folder until the block ends. It also removes those of killed commands."""
         parent = self.scratch_parent or Path(tempfile.gettempdir())
-        for left in parent.glob(f"{_SCRATCH_PREFIX}*"):
+        for left in parent.glob(f"{_SCRATCH_PREFIX}????????.tmp"):
             # An error means that the folder is in use or belongs to another user. An empty folder
             # may be so new that its command has not locked it yet.
             with contextlib.suppress(OSError), _locked(left, fcntl.LOCK_NB):
                 if left.lstat().st_uid == os.getuid() and any(left.iterdir()):
                     shutil.rmtree(left)
         with (
-            tempfile.TemporaryDirectory(prefix=_SCRATCH_PREFIX, dir=parent) as name,
+            tempfile.TemporaryDirectory(".tmp", _SCRATCH_PREFIX, parent) as name,
             _locked(Path(name)),
         ):
             yield Path(name).absolute()

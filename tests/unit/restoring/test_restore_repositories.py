@@ -349,7 +349,7 @@ def test_wrong_options(site, app, monkeypatch):
 
 
 def test_scratch_is_private_and_that_of_a_killed_command_goes(tmp_path):
-    (tmp_path / "quorepo-scratch-killed" / "packs").mkdir(parents=True)
+    (tmp_path / "quorepo-scratch-killed00.tmp" / "packs").mkdir(parents=True)
     options = ArchiveOptions("", scratch_parent=tmp_path)
     with options.scratch() as first:
         (first / "state").touch()
