@@ -704,6 +704,95 @@ class ListDeletedRepositoriesResponse(_message.Message):
 Global___ListDeletedRepositoriesResponse: _TypeAlias = ListDeletedRepositoriesResponse  # noqa: Y015
 
 @_typing.final
+class PurgeRepositoryRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    """a UUID, the same when the request is repeated; empty: made by the server"""
+    repository_id: _builtins.str
+    path: _builtins.str
+    """instead of the id, if only one deleted repository had this path"""
+    dry_run: _builtins.bool
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        repository_id: _builtins.str = ...,
+        path: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "path", b"path", "repository_id", b"repository_id", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeRepositoryRequest: _TypeAlias = PurgeRepositoryRequest  # noqa: Y015
+
+@_typing.final
+class PurgeRepositoryResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class Fork(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+        PATH_FIELD_NUMBER: _builtins.int
+        DELETED_FIELD_NUMBER: _builtins.int
+        repository_id: _builtins.str
+        path: _builtins.str
+        deleted: _builtins.bool
+        def __init__(
+            self,
+            *,
+            repository_id: _builtins.str = ...,
+            path: _builtins.str = ...,
+            deleted: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["deleted", b"deleted", "path", b"path", "repository_id", b"repository_id"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    FORKS_FIELD_NUMBER: _builtins.int
+    FORK_COUNT_FIELD_NUMBER: _builtins.int
+    HAS_BACKUP_FIELD_NUMBER: _builtins.int
+    repository_id: _builtins.str
+    path: _builtins.str
+    """the path before the deletion"""
+    fork_count: _builtins.int
+    has_backup: _builtins.bool
+    """the node that answers has backup.url"""
+    @_builtins.property
+    def forks(self) -> _containers.RepeatedCompositeFieldContainer[Global___PurgeRepositoryResponse.Fork]:
+        """Its forks, their forks, and other repositories that have one of its packs; at most 1000."""
+
+    def __init__(
+        self,
+        *,
+        repository_id: _builtins.str = ...,
+        path: _builtins.str = ...,
+        forks: _abc.Iterable[Global___PurgeRepositoryResponse.Fork] | None = ...,
+        fork_count: _builtins.int = ...,
+        has_backup: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fork_count", b"fork_count", "forks", b"forks", "has_backup", b"has_backup", "path", b"path", "repository_id", b"repository_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PurgeRepositoryResponse: _TypeAlias = PurgeRepositoryResponse  # noqa: Y015
+
+@_typing.final
 class OptimizeRepositoryRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -79,6 +79,11 @@ class RepositoryServiceStub:
                 request_serializer=quorepo_dot_v1_dot_repository__pb2.ListDeletedRepositoriesRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_repository__pb2.ListDeletedRepositoriesResponse.FromString,
                 _registered_method=True)
+        self.PurgeRepository = channel.unary_unary(
+                '/quorepo.v1.RepositoryService/PurgeRepository',
+                request_serializer=quorepo_dot_v1_dot_repository__pb2.PurgeRepositoryRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_repository__pb2.PurgeRepositoryResponse.FromString,
+                _registered_method=True)
         self.OptimizeRepository = channel.unary_unary(
                 '/quorepo.v1.RepositoryService/OptimizeRepository',
                 request_serializer=quorepo_dot_v1_dot_repository__pb2.OptimizeRepositoryRequest.SerializeToString,
@@ -192,6 +197,14 @@ class RepositoryServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def PurgeRepository(self, request, context):
+        """Removes a deleted repository for good: its refs and their history at once, and its files at each
+        node's next sweep. Forks and the backup keep their copies. Needs the role admin on `/`.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def OptimizeRepository(self, request, context):
         """Merges the packs of a repository, on the node that is asked; all replicas check the result and
         switch at the same revision. Answers when that is done, which takes minutes for large
@@ -297,6 +310,11 @@ def add_RepositoryServiceServicer_to_server(servicer, server):
                     servicer.ListDeletedRepositories,
                     request_deserializer=quorepo_dot_v1_dot_repository__pb2.ListDeletedRepositoriesRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_repository__pb2.ListDeletedRepositoriesResponse.SerializeToString,
+            ),
+            'PurgeRepository': grpc.unary_unary_rpc_method_handler(
+                    servicer.PurgeRepository,
+                    request_deserializer=quorepo_dot_v1_dot_repository__pb2.PurgeRepositoryRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_repository__pb2.PurgeRepositoryResponse.SerializeToString,
             ),
             'OptimizeRepository': grpc.unary_unary_rpc_method_handler(
                     servicer.OptimizeRepository,
@@ -582,6 +600,33 @@ class RepositoryService:
             '/quorepo.v1.RepositoryService/ListDeletedRepositories',
             quorepo_dot_v1_dot_repository__pb2.ListDeletedRepositoriesRequest.SerializeToString,
             quorepo_dot_v1_dot_repository__pb2.ListDeletedRepositoriesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def PurgeRepository(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.RepositoryService/PurgeRepository',
+            quorepo_dot_v1_dot_repository__pb2.PurgeRepositoryRequest.SerializeToString,
+            quorepo_dot_v1_dot_repository__pb2.PurgeRepositoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

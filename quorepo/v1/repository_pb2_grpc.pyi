@@ -60,6 +60,10 @@ class RepositoryServiceStub:
     """
     ListDeletedRepositories: _grpc.UnaryUnaryMultiCallable[_repository_pb2.ListDeletedRepositoriesRequest, _repository_pb2.ListDeletedRepositoriesResponse]
     """Lists deleted repositories that the caller can still restore, in order of their ids."""
+    PurgeRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.PurgeRepositoryRequest, _repository_pb2.PurgeRepositoryResponse]
+    """Removes a deleted repository for good: its refs and their history at once, and its files at each
+    node's next sweep. Forks and the backup keep their copies. Needs the role admin on `/`.
+    """
     OptimizeRepository: _grpc.UnaryUnaryMultiCallable[_repository_pb2.OptimizeRepositoryRequest, _repository_pb2.OptimizeRepositoryResponse]
     """Merges the packs of a repository, on the node that is asked; all replicas check the result and
     switch at the same revision. Answers when that is done, which takes minutes for large
@@ -113,6 +117,10 @@ class RepositoryServiceAsyncStub(RepositoryServiceStub):
     """
     ListDeletedRepositories: _aio.UnaryUnaryMultiCallable[_repository_pb2.ListDeletedRepositoriesRequest, _repository_pb2.ListDeletedRepositoriesResponse]  # type: ignore[assignment]
     """Lists deleted repositories that the caller can still restore, in order of their ids."""
+    PurgeRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.PurgeRepositoryRequest, _repository_pb2.PurgeRepositoryResponse]  # type: ignore[assignment]
+    """Removes a deleted repository for good: its refs and their history at once, and its files at each
+    node's next sweep. Forks and the backup keep their copies. Needs the role admin on `/`.
+    """
     OptimizeRepository: _aio.UnaryUnaryMultiCallable[_repository_pb2.OptimizeRepositoryRequest, _repository_pb2.OptimizeRepositoryResponse]  # type: ignore[assignment]
     """Merges the packs of a repository, on the node that is asked; all replicas check the result and
     switch at the same revision. Answers when that is done, which takes minutes for large
@@ -217,6 +225,16 @@ class RepositoryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_repository_pb2.ListDeletedRepositoriesResponse, _abc.Awaitable[_repository_pb2.ListDeletedRepositoriesResponse]]:
         """Lists deleted repositories that the caller can still restore, in order of their ids."""
+
+    @_abc_1.abstractmethod
+    def PurgeRepository(
+        self,
+        request: _repository_pb2.PurgeRepositoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_repository_pb2.PurgeRepositoryResponse, _abc.Awaitable[_repository_pb2.PurgeRepositoryResponse]]:
+        """Removes a deleted repository for good: its refs and their history at once, and its files at each
+        node's next sweep. Forks and the backup keep their copies. Needs the role admin on `/`.
+        """
 
     @_abc_1.abstractmethod
     def OptimizeRepository(

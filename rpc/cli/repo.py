@@ -12,6 +12,7 @@ from quorepo.rpc.cli.groups import CommandGroup
 from quorepo.rpc.cli.repo_branch import default_branch
 from quorepo.rpc.cli.repo_mint import Mint, emit_new_repository, mint_option
 from quorepo.rpc.cli.repo_moves import deleted, fork, rename, undelete
+from quorepo.rpc.cli.repo_purge import purge
 from quorepo.rpc.cli.repo_transfer import (
     archive,
     bundle,
@@ -42,7 +43,7 @@ def command() -> None:
     """
 
 
-_MOVES = (default_branch, deleted, fork, optimize, prune, rename, undelete)
+_MOVES = (default_branch, deleted, fork, optimize, prune, purge, rename, undelete)
 for _part in (*_MOVES, archive, bundle, unbundle, import_, imports, cancel_import):
     command.add_command(_part)
 

@@ -1,4 +1,4 @@
-"""What `client.refs.log` and `client.refs.restore` return."""
+"""What the calls return that read the history, go back in it, or erase it."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from datetime import datetime
 
 from quorepo.rpc.client.types import RefChange, Revision
 
-__all__ = ["RefLogEntry", "RefRestore"]
+__all__ = ["Purge", "RefLogEntry", "RefRestore", "SharingFork"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -30,3 +30,23 @@ class RefRestore:
     changes: tuple[RefChange, ...]
     change_count: int
     plan: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class SharingFork:
+    """A repository that keeps objects of a purged repository."""
+
+    repository_id: str
+    path: str
+    deleted: bool
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Purge:
+    """What a purge removed, or would remove. `forks` is cut at 1000; `fork_count` counts all."""
+
+    repository_id: str
+    path: str
+    forks: tuple[SharingFork, ...]
+    fork_count: int
+    has_backup: bool

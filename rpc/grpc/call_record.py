@@ -159,7 +159,9 @@ def answered(change: Change, response: Any) -> None:
         if not response.change.packs_removed:
             change.settle("unchanged")
         change.details["packs_removed"] = response.change.packs_removed
-    elif isinstance(response, repository_pb2.UndeleteRepositoryResponse):
+    elif isinstance(
+        response, repository_pb2.UndeleteRepositoryResponse | repository_pb2.PurgeRepositoryResponse
+    ):
         change.path = response.path  # a request may leave it to the tombstone
     elif isinstance(response, cluster_pb2.RevokeJoinTokenResponse):
         change.details["token"] = response.token.id[:TOKEN_ID_CHARACTERS]

@@ -42,6 +42,7 @@ from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import confirm_page, spanning_key
 from quorepo.rpc.grpc.read_messages import check_count, fitting, read_timeout_s
+from quorepo.rpc.grpc.repository_purge import purge_repository
 from quorepo.rpc.reads import objects
 from quorepo.rpc.reads.archives import Archive
 from quorepo.rpc.reads.history import HistoryReads, commit_named, head_of
@@ -359,6 +360,12 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             repositories=found[:count],
             next_page_token=following and key.token(await spanning_key(self._edge, following)),
         )
+
+    async def PurgeRepository(
+        self, request: repository_pb2.PurgeRepositoryRequest, context: Context
+    ) -> repository_pb2.PurgeRepositoryResponse:
+        """Removes a deleted repository for good."""
+        return await purge_repository(self._edge, request, context)
 
     async def OptimizeRepository(
         self, request: repository_pb2.OptimizeRepositoryRequest, context: Context

@@ -71,6 +71,7 @@ class Reads:
         """
         self._core = core
         self.changes = changes
+        self.groups = sorted(readers)
         self._readers = readers
         self._rounds: Rounds[None, None] = Rounds(self._ask_core)
         self._layouts = layouts

@@ -31,6 +31,7 @@ from quorepo.rpc.client.types import (
     RepositorySize,
     Revision,
 )
+from quorepo.rpc.client.undo_types import Purge, SharingFork
 from quorepo.v1 import access_pb2, common_pb2
 from quorepo.v1 import repository_pb2 as pb
 
@@ -270,6 +271,30 @@ class Repositories:
         )
         self._session.moved(answer.path)
         return answer.path
+
+    def purge(
+        self,
+        repository_id: str = "",
+        *,
+        path: str = "",
+        dry_run: bool = False,
+        request_id: str | None = None,
+    ) -> Purge:
+        """Removes a deleted repository for good, by its id or by the path that it had.
+
+        Its forks and the backup keep their copies.
+        """
+        request = pb.PurgeRepositoryRequest(
+            request_id=codecs.request_uuid(request_id),
+            repository_id=repository_id,
+            path=path,
+            dry_run=dry_run,
+        )
+        answer = self._transport.unary(
+            pb.PurgeRepositoryResponse, "RepositoryService/PurgeRepository", request
+        )
+        forks = tuple(SharingFork(f.repository_id, f.path, f.deleted) for f in answer.forks)
+        return Purge(answer.repository_id, answer.path, forks, answer.fork_count, answer.has_backup)
 
     def optimize(
         self,

@@ -1,0 +1,52 @@
+"""Queries before and after the purge of a repository. They only read."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+
+from quorepo.cluster.state.recovery_schema import has_recovery_tables, purged_repositories
+
+__all__ = ["deleted_at_path", "last_purge_index", "sharing_repositories"]
+
+
+def deleted_at_path(connection: Connection, path: str) -> list[str]:
+    """The ids of the tombstones at a path that are not purged, or else of the last one."""
+    rows = connection.execute(
+        "SELECT repository_id FROM repositories WHERE deleted_ms IS NOT NULL AND deleted_path = ?"
+        " ORDER BY deleted_ms",
+        (path,),
+    )
+    found, purged = [row[0] for row in rows], set(purged_repositories(connection))
+    return [each for each in found if each not in purged] or found[-1:]
+
+
+def sharing_repositories(
+    connection: Connection, repository_id: str
+) -> list[tuple[str, str | None]]:
+    """(id, path of a tombstone) of the repositories that keep objects of this repository.
+
+    A fork counts without a common pack, because a consolidation keeps the objects.
+    """
+    rows = connection.execute(
+        """WITH RECURSIVE forks (id) AS (
+            SELECT ?1 UNION SELECT repository_id FROM repositories JOIN forks ON forked_from = id
+        ), own AS (
+            SELECT digest FROM packs WHERE repository_id = ?1
+            UNION SELECT digest FROM removed_packs WHERE repository_id = ?1
+        )
+        SELECT repository_id, iif(deleted_ms IS NULL, NULL, coalesce(deleted_path, ''))
+        FROM repositories WHERE repository_id != ?1 AND repository_id IN (
+            SELECT id FROM forks UNION SELECT repository_id FROM packs WHERE digest IN own
+            UNION SELECT repository_id FROM removed_packs WHERE digest IN own
+        ) ORDER BY repository_id""",
+        (repository_id,),
+    ).fetchall()
+    purged = set(purged_repositories(connection))
+    return [row for row in rows if row[0] not in purged]
+
+
+def last_purge_index(connection: Connection) -> int:
+    """The log index of the newest purge; 0 without one."""
+    if not has_recovery_tables(connection):
+        return 0
+    return connection.execute("SELECT max(log_index) FROM purged").fetchone()[0] or 0
