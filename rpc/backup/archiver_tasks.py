@@ -22,6 +22,7 @@ from quorepo.rpc.backup.archive_survey import Surveyor
 from quorepo.rpc.backup.archiver_node import CoreAway, OwnNode
 from quorepo.rpc.backup.led_group import LedGroup, PacksLost
 from quorepo.rpc.backup.own_timeline import OwnTimeline
+from quorepo.rpc.backup.trial_schedule import NoVerdict
 from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
@@ -233,6 +234,8 @@ def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
         )
     if isinstance(error, ArchiveUnavailable):
         what, step = "the store fails", f"check backup.url, the credentials and the store; {look}"
+    elif isinstance(error, NoVerdict):
+        what, step = "the trial restore gave no verdict", f"run quorepo backup verify; {look}"
     else:
         what, step = "the archiver fails", f"look at the node's disk and log; {look}"
     return archiver_pb2.ArchiverProblem(what=what, detail=str(error)[:1000], next_step=step)

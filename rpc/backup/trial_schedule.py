@@ -43,7 +43,7 @@ class TrialProcess:
         """Blocks. Raises NoVerdict."""
         module = "quorepo.rpc.backup.trial_child"
         try:
-            ended = subprocess.run(  # noqa: S603 - this program itself
+            ended = subprocess.run(
                 [sys.executable, "-P", "-m", module, self._config_file, self._scratch],
                 env={**os.environ, PARENT_VARIABLE: str(os.getpid())},
                 stdout=subprocess.PIPE,

@@ -11,6 +11,10 @@ __all__ = ["command"]
 _COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("quorepo.rpc.cli.backup_status", "Show how far the archive is behind."),
     "now": ("quorepo.rpc.cli.backup_now", "Wait until the archive has everything."),
+    "list": ("quorepo.rpc.cli.backup_list", "Show what can be restored."),
+    "verify": ("quorepo.rpc.cli.backup_verify", "Try a restore into a scratch folder."),
+    "expire": ("quorepo.rpc.cli.backup_expire", "Free what only old moments need."),
+    "purge": ("quorepo.rpc.cli.backup_purge", "Remove a deleted repository for good."),
 }
 
 

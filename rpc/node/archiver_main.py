@@ -26,6 +26,7 @@ def _run() -> int:
 
     from quorepo.rpc.backup.archiver_node import OwnNode
     from quorepo.rpc.backup.archiver_tasks import Archiver
+    from quorepo.rpc.backup.trial_schedule import TrialProcess, TrialSchedule
     from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.disk.disk_space import DiskReserve
@@ -37,6 +38,14 @@ def _run() -> int:
     space = DiskReserve(data_dir, storage.reserve_bytes, storage.reserve_inodes)
     node = OwnNode(arguments.runtime_dir / "core.sock", data_dir, space)
     archiver = Archiver(config.backup, node)
+    trial = TrialProcess(arguments.config, data_dir)
+    schedule = TrialSchedule(config.backup.verify_interval_s, trial.run)
+
+    def verify() -> None:
+        if archiver.leads_directory():
+            schedule.step(archiver.archive())
+
+    archiver.spawn("trial", verify)
     archiver.run()
 
 

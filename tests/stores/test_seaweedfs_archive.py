@@ -78,7 +78,6 @@ def damage_is_found_and_healed(site):
 
 def credentials_limit_the_commands(site, monkeypatch):
     expire = ("backup", "expire", "--keep", "0.001", "--wait", "0", "--yes")
-    site.cli(*expire)  # only marks
     assert "AccessDenied" in site.cli(*expire, code=EXIT_UNAVAILABLE)
     use_keys(monkeypatch, "reader")
     assert "not recorded" in site.cli("backup", "verify", "--config", site.config)
