@@ -84,7 +84,8 @@ def seaweedfs(folder, monkeypatch):
     def takes_writes():
         assert server.poll() is None, log.read_text()
         with contextlib.suppress(ArchiveUnavailable):
-            Bucket(url).replace("ready", b"an administrator's first write creates the bucket")
+            # An admin's first write creates the bucket.
+            Bucket(url.replace("/site", "/probe")).replace("ready", b"ready")
             return True
 
     with (

@@ -39,6 +39,7 @@ class Expiry:
     to_mark: list[str] = dataclasses.field(default_factory=list)
     waiting: list[str] = dataclasses.field(default_factory=list)
     ended: list[tuple[ArchivedLog, Stamp]] = dataclasses.field(default_factory=list)
+    cuts: set[str] = dataclasses.field(default_factory=set)  # of logs that lose their beginning
     to_delete: list[str] = dataclasses.field(default_factory=list)
     records: list[str] = dataclasses.field(default_factory=list)  # deleted without a mark
 
@@ -86,9 +87,8 @@ def expire(archive: Archive, plan: Expiry) -> None:
 
     for log, stamp in plan.ended:
         archive.bucket.delete(log.base_name(stamp))  # fails first if the credentials cannot delete
-        if stamp == EMPTY or EMPTY not in starts(log):
-            archive.create(log.cut_name)
-        archive.bucket.delete(f"{MARKS}/{log.base_name(stamp)}")
+    for name in plan.cuts:
+        archive.create(name)
     list(side_by_side(delete, plan.to_delete))
     list(side_by_side(lambda name: archive.mark(name, "expired"), plan.to_mark))
     list(side_by_side(archive.bucket.delete, plan.records))
@@ -144,6 +144,7 @@ class _Planner:
             # The record that names a young object may be unwritten or unlisted.
             elif all(one.modified_ms <= plan.horizon_ms for one in pieces):
                 plan.to_mark.append(name)
+        plan.cuts.update(log.cut_name for log in known if log.segment_name(1) in plan.to_delete)
         return plan
 
     def _kept(self, log: ArchivedLog, stamps: list[Stamp]) -> list[Stamp]:
@@ -159,6 +160,9 @@ class _Planner:
         plan = self._plan
         ended = list(itertools.takewhile(lambda one: self._is_ripe(log.base_name(one)), old))
         plan.ended += [(log, stamp) for stamp in ended]
+        plan.records += [f"{MARKS}/{log.base_name(stamp)}" for stamp in ended]
+        if ended and EMPTY not in kept:
+            plan.cuts.add(log.cut_name)
         offered = old[len(ended) :]
         for stamp in offered:
             name = log.base_name(stamp)

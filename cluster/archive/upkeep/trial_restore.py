@@ -159,7 +159,9 @@ class _Trial:
 
     def _check_beginning(self, log: ArchivedLog, known: list[Stamp]) -> None:
         """`starts` passes over a lost first segment."""
-        if fault := self._fault_of(name := log.segment_name(1)):
+        if not known and not log.segment_indexes():  # its cluster may never have started
+            self._add(Finding(f"{log.folder} is empty", False, log.timeline, 0))
+        elif fault := self._fault_of(name := log.segment_name(1)):
             self._add(Finding(fault, True, log.timeline, 0, known[0].time_ms if known else None))
             self.report.damaged.add(name)
 

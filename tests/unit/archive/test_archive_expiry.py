@@ -92,6 +92,8 @@ def test_a_timeline_stays_until_the_next_has_a_base(site):
     run_twice(site, keep_days=1)
     assert starts(first)
     site.base()
+    site.push("new", b"behind the first segment, which is a gap")
+    site.pass_days(0)
     run_twice(site, keep_days=1)
     assert not starts(first)
     run_twice(site, keep_days=1000)
