@@ -75,6 +75,9 @@ class ArchivedLog:
     def receipt_name(self, stamp: Stamp) -> str:
         return f"{self.folder}/receipts/{stamp}"
 
+    def floor_name(self, stamp: Stamp) -> str:
+        return f"{self.folder}/floors/{stamp}"
+
     def segment(self, first_index: int) -> archive_pb2.Segment | None:
         """Raises ArchiveDamaged."""
         return self.archive.record(self.segment_name(first_index), archive_pb2.Segment)
@@ -98,6 +101,10 @@ class ArchivedLog:
     def receipts(self, from_index: int = 0) -> list[Stamp]:
         """Oldest first. They show how far the log went, even if its last segments are gone."""
         return self._stamps("receipts", from_index)
+
+    def floors(self) -> list[Stamp]:
+        """The last is the oldest base that an expiry left. It reveals the loss of that base."""
+        return self._stamps("floors", 0)
 
     def _stamps(self, kind: str, from_index: int) -> list[Stamp]:
         names = (n.split("-") for n in self._names(kind, f"{self.folder}/{kind}/{from_index:020}"))

@@ -60,14 +60,15 @@ def command(
         document = {
             "dry_run": dry_run,
             "keep_from": time_text(plan.horizon_ms),
-            "deleted": len(plan.ended) + len(plan.to_delete) + len(plan.records),
+            "deleted": len(plan.ended) + len(plan.to_delete),
             "deleted_bytes": plan.size_bytes(plan.to_delete),
+            "deleted_records": len(plan.records),
             "marked": len(plan.to_mark),
             "marked_bytes": plan.size_bytes(plan.to_mark),
             "waiting": len(plan.waiting),
             "waiting_bytes": plan.size_bytes(plan.waiting),
         }
-        if not dry_run and (document["deleted"] or document["marked"]):
+        if not dry_run and (document["deleted"] or plan.to_mark or plan.records):
             if not yes:
                 note(_lines(document, wait, is_done=False))
             question = f"Give up the moments before {document['keep_from']} in {source.url}?"
@@ -82,6 +83,7 @@ def _lines(document: dict[str, Any], wait: str, *, is_done: bool) -> str:
     lines = [f"the moments from {document['keep_from']} on are kept"]
     for key, label in labels:
         lines.append(f"{label}: {document[key]:,} objects, {document[f'{key}_bytes']:,} bytes")
+    lines[1] += f", and {document['deleted_records']:,} small records"
     if document["marked"] or document["waiting"]:
         lines.append(f"a later run deletes the marked objects, after --wait {wait}")
     return "\n".join(lines)

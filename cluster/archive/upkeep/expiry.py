@@ -40,6 +40,7 @@ class Expiry:
     waiting: list[str] = dataclasses.field(default_factory=list)
     ended: list[tuple[ArchivedLog, Stamp]] = dataclasses.field(default_factory=list)
     cuts: set[str] = dataclasses.field(default_factory=set)  # of logs that lose their beginning
+    floors: list[str] = dataclasses.field(default_factory=list)
     to_delete: list[str] = dataclasses.field(default_factory=list)
     records: list[str] = dataclasses.field(default_factory=list)  # deleted without a mark
 
@@ -85,8 +86,10 @@ def expire(archive: Archive, plan: Expiry) -> None:
                 archive.bucket.delete(name)
             archive.bucket.delete(f"{MARKS}/{name}")
 
+    for name in plan.floors:
+        archive.create(name)
     for log, stamp in plan.ended:
-        archive.bucket.delete(log.base_name(stamp))  # fails first if the credentials cannot delete
+        archive.bucket.delete(log.base_name(stamp))
     for name in plan.cuts:
         archive.create(name)
     list(side_by_side(delete, plan.to_delete))
@@ -164,6 +167,10 @@ class _Planner:
         if ended and EMPTY not in kept:
             plan.cuts.add(log.cut_name)
         offered = old[len(ended) :]
+        floor = min([*offered, *kept], default=EMPTY)
+        if floor.time_ms <= plan.horizon_ms:  # else a kept moment may be lost, which must show
+            plan.floors += [] if floor == EMPTY else [log.floor_name(floor)]
+            plan.records += [log.floor_name(stamp) for stamp in log.floors() if stamp != floor]
         for stamp in offered:
             name = log.base_name(stamp)
             (plan.waiting if name in self.marks else plan.to_mark).append(name)

@@ -152,6 +152,11 @@ class _Trial:
         known, everything = starts(log), self._scope.everything
         if everything and not self._archive.bucket.exists(log.cut_name):
             self._check_beginning(log, known)
+        for floor in log.floors()[-1:]:
+            if not known or floor.log_index < known[0].log_index:
+                text = f"{log.base_name(floor)} is missing"
+                until_ms = known[0].time_ms if known else None
+                self._add(Finding(text, everything, log.timeline, floor.time_ms, until_ms))
         for stretch in stretches(log, known[0 if everything else -2 :], self._scratch, self._room):
             self._check_stretch(log, stretch)
             if everything:
@@ -205,8 +210,10 @@ class _Trial:
         archive = self._archive
         names = [timeline_name(number) for number in timeline_numbers(archive)]
         if self._scope.everything:
-            receipts = (f"{log.folder}/receipts" for log in all_logs(archive))
-            for folder in (*receipts, MARKS, VERIFICATIONS, "purges", "leases"):
+            logs = all_logs(archive)
+            names += [log.cut_name for log in logs]
+            stamps = (f"{log.folder}/{kind}" for log in logs for kind in ("receipts", "floors"))
+            for folder in (*stamps, MARKS, VERIFICATIONS, "purges", "leases"):
                 names += [one.name for one in archive.bucket.listing(folder)]
         for name, fault in zip(names, side_by_side(self._fault_of, names), strict=True):
             # An outdated listing names objects that have expired.

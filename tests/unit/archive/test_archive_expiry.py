@@ -64,6 +64,18 @@ def test_the_present_and_the_last_records_always_stay(site, root):
     assert not site.verify().findings
 
 
+def test_the_loss_of_the_oldest_kept_base_shows_until_its_moments_expire(site):
+    site.work()
+    run_twice(site)
+    (base := site.files("1/bases/*")[0]).unlink()
+    run_twice(site)
+    (finding,) = site.verify().findings
+    assert finding.fails
+    assert base.name in finding.text
+    run(site, keep_days=1)
+    assert not site.verify().findings
+
+
 def test_what_is_needed_again_stays(site):
     kept = site.work()
     run(site, keep_days=1)
