@@ -77,7 +77,7 @@ def status_document(answer: Any) -> dict[str, Any]:
         "cluster_id": answer.cluster_id or None,
         "answered_by": answer.answered_by,
         "level": answer.level,
-        "backup": _backup(answer.backup),
+        **({"backup": _backup(answer.backup)} if answer.backup.enabled else {}),
         "nodes": [
             {
                 "name": node.name,
@@ -134,9 +134,9 @@ def status_document(answer: Any) -> dict[str, Any]:
     }
 
 
-def _backup(backup: Any) -> dict[str, Any] | None:
+def _backup(backup: Any) -> dict[str, Any]:
     behind_s = backup.behind_s if backup.HasField("behind_s") else None
-    return {"behind_s": behind_s, "timeline": backup.timeline} if backup.enabled else None
+    return {"behind_s": behind_s, "timeline": backup.timeline}
 
 
 def _serving(serving: Any) -> dict[str, Any]:
