@@ -139,6 +139,7 @@ class ReplicaUpkeep:
             locks=self._locks,
             held=self._held,
             wanted=self.receiver.wanted,
+            cut_log=compactor.cut_before,
             retention=self._retention,
             metrics=self._metrics,
         )

@@ -85,6 +85,13 @@ class Compactor:
         ):
             pass
 
+    async def cut_before(self, group: int, index: int) -> None:
+        """Drops the entries before an index, however short the log is. Pinned entries stay."""
+        extent = (await asyncio.wrap_future(self._host.extents()))[group]
+        if extent.first_index < index:
+            kept = self._archive_pin(group, extent) if self._archive_pin else None
+            await self._cut(group, extent, kept, index)
+
     async def _holds_back(self, group: int, extent: LogExtent) -> bool:
         """Whether this log keeps the oldest segment of a journal that is too long."""
         left_bytes = self._config.compaction_bytes_min // 2
@@ -92,14 +99,18 @@ class Compactor:
             self._host.run_on(group, lambda raft: raft.log.holds_back(left_bytes))
         )
 
-    async def _cut(self, group: int, extent: LogExtent, kept: int | None) -> None:
+    async def _cut(
+        self, group: int, extent: LogExtent, kept: int | None, unwanted: int = 0
+    ) -> None:
         async with self._locks[group]:
             loop = asyncio.get_running_loop()
             durable = await loop.run_in_executor(None, self._stores[group].sync)
             pins = (self._pinned_index(group), kept)
             pinned = min((pin for pin in pins if pin is not None), default=None)
             first = await asyncio.wrap_future(
-                self._host.run_on(group, lambda raft: raft.snapshots.compact(durable, pinned))
+                self._host.run_on(
+                    group, lambda raft: raft.snapshots.compact(durable, pinned, unwanted)
+                )
             )
         if first > extent.first_index:
             self._metrics.compactions.labels(group).inc()

@@ -10,6 +10,9 @@ It never removes a pack that the pack table names, that an entry in this node's 
 way waits for. What the journal names is read from the journal, in pieces, on the Raft thread; the
 last check and the removal from `HeldPacks` are one task there, so that no entry comes between. A
 file that is staged again meanwhile is another file, and stays.
+
+A purged repository has no retention. The sweep first has the log cut up to the purge, because the
+log of a quiet cluster would name its packs for months.
 """
 
 from __future__ import annotations
@@ -23,7 +26,7 @@ import os
 import shutil
 import sqlite3
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -39,6 +42,8 @@ from quorepo.cluster.state.pack_table import (
     kept_removed_packs,
     live_packs,
 )
+from quorepo.cluster.state.purge_lookups import last_purge_index, purged_up_to
+from quorepo.cluster.state.recovery_schema import retention_horizon_ms
 from quorepo.cluster.state.store import StateStore
 from quorepo.storage.disk.inventory import repository_packs, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, fsync_dir
@@ -90,9 +95,12 @@ class Sweeper:
         wanted: Callable[[int], frozenset[bytes]],
         retention: Retention,
         metrics: ClusterMetrics,
+        cut_log: Callable[[int, int], Awaitable[None]],
         clock: Callable[[], float] = time.time,
     ) -> None:
-        """`wanted(group)`: packs that a snapshot on its way waits for."""
+        """`wanted(group)`: packs that a snapshot on its way waits for. `cut_log(group, index)`
+        drops the entries before an index, as far as no snapshot or backup needs them."""
+        self._cut_log = cut_log
         self._host = host
         self._layouts = layouts
         self._stores = stores
@@ -117,6 +125,11 @@ class Sweeper:
             layout = self._layouts[group]
             return await loop.run_in_executor(None, self._sweep_uploads, layout, group)
         async with self._locks[group]:
+            store = self._stores[group]
+            purged_at = await asyncio.to_thread(store.read, "reading purges of", last_purge_index)
+        if purged_at:
+            await self._cut_log(group, purged_at)
+        async with self._locks[group]:
             extent = (await asyncio.wrap_future(self._host.extents()))[group]
             found = await loop.run_in_executor(None, self._find, group, extent.first_index)
             if not found:
@@ -125,12 +138,9 @@ class Sweeper:
             kept = named | self._wanted(group)
             found = [item for item in found if not item.digests & kept]
             layout = self._layouts[group]
-            elsewhere = await loop.run_in_executor(None, repository_packs, layout)
-            in_repositories = {digest for _, digest in elsewhere}
+            elsewhere = await loop.run_in_executor(None, _staying, layout, found)
             found = await asyncio.wrap_future(
-                self._host.run_on(
-                    group, lambda raft: self._let_go(raft, found, in_repositories, scanned)
-                )
+                self._host.run_on(group, lambda raft: self._let_go(raft, found, elsewhere, scanned))
             )
             removed: int = await loop.run_in_executor(None, self._remove, layout, found)
         if removed:
@@ -151,17 +161,23 @@ class Sweeper:
             for half in list(folder.glob(f"*{_SWEPT}")):  # of a sweep that did not end
                 shutil.rmtree(half) if half.is_dir() else half.unlink()
         staged = _staged(layout.quarantine, self._clock() - self._retention.quarantine_s)
-        horizon_ms = store.log_time_ms - int(1000 * self._retention.retired_s)
+        retention_ms = int(1000 * self._retention.retired_s)
 
-        def look(connection: sqlite3.Connection) -> tuple[set[bytes], set[bytes], set[str]]:
+        def look(
+            connection: sqlite3.Connection,
+        ) -> tuple[set[bytes], set[bytes], set[str], set[str]]:
+            horizon_ms = retention_horizon_ms(connection, store.log_time_ms, retention_ms)
             return (
                 {pack.digest for pack in live_packs(connection, horizon_ms)},
                 kept_removed_packs(connection, horizon_ms, first_index),
                 disposable_repositories(connection, horizon_ms, first_index),
+                purged_up_to(connection, first_index),
             )
 
-        needed, kept, gone = store.read("looking for what may be swept in", look)
-        in_repositories = {digest for _, digest in repository_packs(layout)} if staged else set()
+        needed, kept, gone, purged = store.read("looking for what may be swept in", look)
+        in_repositories = (
+            {digest for _, digest in repository_packs(layout)} if staged or purged else set()
+        )
         found = [
             _Found("quarantine", frozenset({digest}), tuple(files))
             for digest, files in sorted(staged.items())
@@ -172,9 +188,14 @@ class Sweeper:
             pack, index = layout.retired_pack_paths(digest)
             found.append(_Found("retired pack", frozenset({digest}), _with_inodes(index, pack)))
         for folder in sorted(layout.retired.glob("*.git")):
-            if folder.name.removesuffix(".git") in gone:
+            if folder.stem in gone or folder.stem in purged:
                 digests = frozenset(_digests_in(folder / "objects" / "pack"))
+                if folder.stem in purged:  # an entry that names such a pack finds the other link
+                    digests -= in_repositories
                 found.append(_Found("retired repository", digests, folder=folder))
+        for copy in sorted(layout.damaged.glob("*-pack-*")):
+            if copy.name.partition("-")[0] in purged:
+                found.append(_Found("retired pack", frozenset(), _with_inodes(copy)))
         return found
 
     # ---- what the journal names; on the Raft thread, in pieces
@@ -219,6 +240,14 @@ class Sweeper:
             if folder.is_dir():
                 fsync_dir(folder)
         return removed
+
+
+def _staying(layout: GroupLayout, found: Iterable[_Found]) -> set[bytes]:
+    """The packs in the folders of the repositories that stay, such as a deleted fork."""
+    staying = {digest for _, digest in repository_packs(layout)}
+    for folder in set(layout.retired.glob("*.git")) - {item.folder for item in found}:
+        staying |= _digests_in(folder / "objects" / "pack")
+    return staying
 
 
 def _read_log(raft: RaftGroup, scanned: int, bytes_max: int) -> list[LogEntry]:

@@ -66,12 +66,13 @@ class Snapshots:
             record_bytes=engine.log.record_bytes,
         )
 
-    def compact(self, durable_index: int, keep_from: int | None) -> int:
+    def compact(self, durable_index: int, keep_from: int | None, unwanted: int = 0) -> int:
         """Drops old entries durably; returns the new first index.
 
         Args:
             durable_index: the state holds everything up to here, even after a power cut.
             keep_from: the entries from this index on must stay.
+            unwanted: the entries before this index go even if they are recent.
 
         Recent entries stay for followers that were briefly away. One applied entry always stays, so
         that the log knows the term of the state.
@@ -79,6 +80,7 @@ class Snapshots:
         engine = self._engine
         config = engine.config
         kept = max(
+            unwanted,
             engine.log.last_index - config.trailing_entries,
             engine.log.first_within(config.compaction_bytes_min // 2),
         )

@@ -90,7 +90,7 @@ _STATEMENTS = (
 
 
 def has_access_tables(connection: sqlite3.Connection) -> bool:
-    """Whether this state has applied a `ChangeAccess`."""
+    """Whether this state has format 3 or a later format."""
     return bool(connection.execute("PRAGMA user_version").fetchone()[0] >= ACCESS_FORMAT)
 
 

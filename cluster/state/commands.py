@@ -60,8 +60,9 @@ CommandKind = Literal[
     "change_access",
     "begin_timeline",
     "purge_repository",
+    "cut_history",
 ]
-_EVERY_GROUP_KINDS = ("begin_timeline",)
+_EVERY_GROUP_KINDS = ("begin_timeline", "cut_history")
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
 _MEMBERSHIP_KINDS = ("begin_membership_change", "end_membership_change", "set_node_draining")
 _DIRECTORY_KINDS = (

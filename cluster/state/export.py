@@ -106,6 +106,10 @@ _ACCESS_QUERIES = (
 _RECOVERY_QUERIES = (
     ("timelines", "SELECT * FROM timelines ORDER BY number"),
     ("purged", "SELECT * FROM purged ORDER BY repository_id"),
+    ("incarnations", "SELECT * FROM incarnations ORDER BY repository_id, incarnation"),
+    ("history_cut", "SELECT * FROM history_cut"),
+    ("cut_repositories", "SELECT * FROM cut_repositories ORDER BY repository_id"),
+    ("access_unused", "SELECT * FROM access_unused"),
 )
 
 

@@ -17,7 +17,7 @@ _ROWS_AT_ONCE = 500
 
 def history_from(
     connection: Connection,
-    table: Literal["transactions", "access_history"],
+    table: Literal["transactions", "access_history", "purged"],
     is_wanted: Callable[[int, int], bool],
 ) -> Iterator[Row]:
     """The rows from the first one for which `is_wanted(time_ms, log_index)` holds.

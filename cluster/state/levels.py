@@ -19,7 +19,12 @@ LEVEL = 6  # of this program
 # The level that each kind of command needs. A member with a lower level exits on such an entry.
 # The kinds of levels 1 to 4 are not listed, because every release knows them. Nor are the fields
 # `RefUpdate.refused` and `ForkRepository.judged_counter`: only a `change_access` leads to them.
-SINCE: Mapping[str, int] = {"change_access": 5, "begin_timeline": 6, "purge_repository": 6}
+SINCE: Mapping[str, int] = {
+    "change_access": 5,
+    "begin_timeline": 6,
+    "purge_repository": 6,
+    "cut_history": 6,
+}
 
 _MARK = "+level."
 

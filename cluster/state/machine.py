@@ -298,6 +298,8 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_timelines.begin_timeline(context, command.begin_timeline)
         case "purge_repository":
             return machine_erasure.purge(context, command.purge_repository)
+        case "cut_history":
+            return machine_erasure.cut_history(context, command.cut_history)
 
 
 def _outside_window(command: log_pb2.Command, log_time_ms: int) -> str | None:

@@ -12,6 +12,7 @@ from typing import Any
 from quorepo.cluster.state.access_schema import ID_BYTES, add_access_tables, has_access_tables
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
+from quorepo.cluster.state.recovery_schema import has_recovery_tables
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.errors import FatalError
 
@@ -24,6 +25,8 @@ def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied
     if kind is None:
         raise FatalError("log entry has a change of access of no known kind")
     add_access_tables(context.connection)
+    if has_recovery_tables(context.connection):
+        _write(context, "DELETE FROM access_unused")
     return _KINDS[kind](context, getattr(command, kind))
 
 

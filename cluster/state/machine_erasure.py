@@ -5,10 +5,14 @@ from __future__ import annotations
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
-from quorepo.cluster.state.recovery_schema import add_recovery_tables
+from quorepo.cluster.state.recovery_schema import add_recovery_tables, retention_horizon_ms
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["purge"]
+__all__ = ["HISTORY_KEPT_MS_MIN", "cut_history", "purge"]
+
+# The answer to a repeated request reads the history. See the two windows in machine.py.
+HISTORY_KEPT_MS_MIN = 26 * 60 * 60 * 1000
+_ROWS_MAX = 2000  # for one entry; only the ref changes of its last transaction may exceed it
 
 
 def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
@@ -28,8 +32,104 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
     connection.execute("DELETE FROM refs WHERE repository_id = ?", key)
     connection.execute("DELETE FROM ref_changes WHERE repository_id = ?", key)
     connection.execute("DELETE FROM packs WHERE repository_id = ?", key)
-    connection.execute("DELETE FROM removed_packs WHERE repository_id = ?", key)
+    # Their retention is over. The rows keep the files while a snapshot in transit may name them.
+    connection.execute("UPDATE removed_packs SET removed_ms = 0 WHERE repository_id = ?", key)
     connection.execute(
-        "UPDATE repositories SET purge_ms = NULL, description = '' WHERE repository_id = ?", key
+        "UPDATE repositories SET purge_ms = NULL, description = '', detached_head = NULL"
+        " WHERE repository_id = ?",
+        key,
     )
     return Applied(repositories.repository_result(repository))
+
+
+def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
+    """Removes the oldest rows in log order, so that the rest of the history has no holes."""
+    connection, now_ms = context.connection, context.time_ms
+    add_recovery_tables(connection)
+    kept_ms = max(command.kept_ms, HISTORY_KEPT_MS_MIN)
+    before_ms = min(command.before_ms, retention_horizon_ms(connection, now_ms, kept_ms))
+    files_kept_ms = max(command.files_kept_ms, 0)
+    files_ms = min(before_ms, retention_horizon_ms(connection, now_ms, files_kept_ms))
+    rows = 0
+    for cut, horizon_ms in (
+        (_cut_access, before_ms),
+        (_cut_transactions, before_ms),
+        (_cut_removed_packs, files_ms),
+        (_empty_tombstones, files_ms),
+    ):
+        if rows < _ROWS_MAX:
+            rows += cut(context, horizon_ms, _ROWS_MAX - rows)
+    result = log_pb2.CutResult(rows=rows, more=rows >= _ROWS_MAX, before_ms=before_ms)
+    return Applied(log_pb2.Result(cut=result))
+
+
+def _cut_access(context: Context, before_ms: int, rows_max: int) -> int:
+    execute = context.connection.execute
+    oldest = execute(
+        "SELECT log_index, time_ms, request_id FROM access_history ORDER BY log_index LIMIT ?",
+        (rows_max,),
+    )
+    rows = [row for row in oldest if row[1] < before_ms]
+    for index, time_ms, request_id in rows:
+        execute("DELETE FROM access_history WHERE log_index = ?", (index,))
+        _note_cut(context, index, time_ms, request_id)
+    return len(rows)
+
+
+def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
+    execute, rows = context.connection.execute, 0
+    oldest = execute("SELECT * FROM transactions ORDER BY log_index LIMIT ?", (rows_max,))
+    for repository_id, counter, kind, index, time_ms, actor, request_id in oldest.fetchall():
+        if time_ms >= before_ms or rows >= rows_max:
+            break
+        for statement in (
+            "DELETE FROM ref_changes WHERE repository_id = ? AND counter = ?",
+            "DELETE FROM transactions WHERE repository_id = ? AND counter = ?",
+        ):
+            rows += execute(statement, (repository_id, counter)).rowcount
+        execute(
+            "INSERT INTO cut_repositories VALUES (?1, ?2, ?3, ?4, ?5)"
+            " ON CONFLICT DO UPDATE SET counter = ?2, time_ms = ?3, to_empty = ?5",
+            (repository_id, counter, time_ms, actor, kind == "delete"),
+        )
+        _note_cut(context, index, time_ms, request_id)
+    return rows
+
+
+def _note_cut(context: Context, index: int, time_ms: int, request_id: bytes) -> None:
+    execute = context.connection.execute
+    execute("INSERT OR REPLACE INTO history_cut VALUES (1, ?, ?)", (index, time_ms))
+    # A quiet group keeps answers beyond their window, and they would point to missing rows.
+    execute("DELETE FROM requests WHERE request_id = ? AND log_index = ?", (request_id, index))
+
+
+def _cut_removed_packs(context: Context, before_ms: int, rows_max: int) -> int:
+    return context.connection.execute(
+        "DELETE FROM removed_packs WHERE (repository_id, digest, removed_counter) IN ("
+        " SELECT repository_id, digest, removed_counter FROM removed_packs WHERE removed_ms < ?"
+        " ORDER BY removed_ms, digest, repository_id, removed_counter LIMIT ?)",
+        (before_ms, rows_max),
+    ).rowcount
+
+
+def _empty_tombstones(context: Context, before_ms: int, rows_max: int) -> int:
+    execute, rows = context.connection.execute, 0
+    expired = execute(
+        "SELECT repository_id FROM cut_repositories CROSS JOIN repositories USING (repository_id)"
+        " WHERE to_empty AND deleted_ms < ? AND coalesce(purge_ms, 0) <= ?"
+        " ORDER BY repository_id LIMIT ?",
+        (before_ms, context.time_ms, rows_max),
+    )
+    for (repository_id,) in expired.fetchall():
+        for table, key in (("refs", "name"), ("packs", "digest")):
+            rows += execute(
+                f"DELETE FROM {table} WHERE repository_id = ?1 AND {key} IN"  # noqa: S608
+                f" (SELECT {key} FROM {table} WHERE repository_id = ?1 ORDER BY {key} LIMIT ?2)",
+                (repository_id, rows_max - rows),
+            ).rowcount
+        if rows >= rows_max:
+            break
+        rows += execute(
+            "UPDATE cut_repositories SET to_empty = 0 WHERE repository_id = ?", (repository_id,)
+        ).rowcount
+    return rows

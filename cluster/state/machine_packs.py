@@ -28,6 +28,7 @@ from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, object_format_of
 from quorepo.cluster.state.machine_repositories import Repository
+from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.internal.v1 import log_pb2
 
 __all__ = ["add_packs", "pack_problem", "prune", "replace_packs"]
@@ -174,6 +175,9 @@ def _refuse_prune(
             log_pb2.REJECTION_REASON_INVALID,
             f"prunes what was unreachable before {horizon_ms} ms at log time {context.time_ms} ms",
         )
+    cut = repository_cut(context.connection, repository.repository_id)
+    if cut is not None and cut.time_ms >= horizon_ms:
+        return _changed(f"the history was cut at {cut.time_ms} ms, after {horizon_ms} ms")
     for digest in command.removed:
         arrived_ms = _arrived_ms(context, repository.repository_id, digest)
         if arrived_ms is None or arrived_ms >= horizon_ms:

@@ -27,5 +27,8 @@ def begin_timeline(context: Context, command: log_pb2.BeginTimeline) -> Applied:
             command.former_cluster_id,
         ),
     )
+    connection.execute(
+        "INSERT INTO incarnations SELECT repository_id, incarnation, counter FROM repositories"
+    )
     connection.execute("UPDATE repositories SET incarnation = ?", (command.number,))
     return Applied(log_pb2.Result(done=log_pb2.Done()))

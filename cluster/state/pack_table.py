@@ -99,13 +99,13 @@ def disposable_repositories(
     connection: sqlite3.Connection, horizon_ms: int, first_index: int
 ) -> set[str]:
     """Repositories deleted at or before log time `horizon_ms` by an entry before `first_index`,
-    for good."""
+    for good. A deletion that was cut from the history counts as such an entry."""
     rows = connection.execute(
-        "SELECT r.repository_id FROM repositories AS r JOIN transactions AS t"  # noqa: S608
+        "SELECT r.repository_id FROM repositories AS r LEFT JOIN transactions AS t"  # noqa: S608
         " ON t.repository_id = r.repository_id AND t.kind = 'delete'"
         " WHERE r.deleted_ms IS NOT NULL AND r.deleted_ms <= ?"
         f" AND ({_KEPT}) IS NOT TRUE"
-        " GROUP BY r.repository_id HAVING max(t.log_index) < ?",
+        " GROUP BY r.repository_id HAVING coalesce(max(t.log_index), 0) < ?",
         (horizon_ms, first_index),
     )
     return {row[0] for row in rows}

@@ -6,7 +6,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.recovery_schema import has_recovery_tables, purged_repositories
 
-__all__ = ["deleted_at_path", "last_purge_index", "sharing_repositories"]
+__all__ = ["deleted_at_path", "last_purge_index", "purged_up_to", "sharing_repositories"]
 
 
 def deleted_at_path(connection: Connection, path: str) -> list[str]:
@@ -50,3 +50,11 @@ def last_purge_index(connection: Connection) -> int:
     if not has_recovery_tables(connection):
         return 0
     return connection.execute("SELECT max(log_index) FROM purged").fetchone()[0] or 0
+
+
+def purged_up_to(connection: Connection, log_index: int) -> set[str]:
+    """The repositories that an entry at or before this index purged."""
+    if not has_recovery_tables(connection):
+        return set()
+    rows = connection.execute("SELECT repository_id FROM purged WHERE log_index <= ?", (log_index,))
+    return {row[0] for row in rows}

@@ -32,6 +32,7 @@ from quorepo.cluster.state.lookups import (
     result_in,
     snapshot_in,
 )
+from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.cluster.state.rows import (
     NodeRow,
     PackRow,
@@ -47,6 +48,7 @@ from quorepo.cluster.state.rows import (
     TransactionRow,
     repository_row,
 )
+from quorepo.cluster.state.timeline_lookups import timeline_at, timeline_starts
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, Unavailable
@@ -137,7 +139,8 @@ class StateReader:
         `generation`.
 
         None when they are no help: of another state file or another incarnation, newer than what
-        this node has, more than `changes_max` changes old, or the repository is gone.
+        this node has, more than `changes_max` changes old, older than the history, or the
+        repository is gone.
         """
         incarnation, counter = revision
         with self._reading() as (found, connection):
@@ -145,6 +148,8 @@ class StateReader:
             if row is None or row.deleted or found != generation:
                 return None
             if row.incarnation != incarnation or row.counter < counter:
+                return None
+            if (cut := repository_cut(connection, repository_id)) and cut.counter > counter:
                 return None
             changes = connection.execute(
                 "SELECT name, new_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"
@@ -194,6 +199,8 @@ class StateReader:
     def creator(self, repository_id: str) -> str:
         """The actor of a repository's first transaction; empty for an unknown id."""
         with self._reading() as (_, connection):
+            if cut := repository_cut(connection, repository_id):
+                return cut.creator
             row = connection.execute(
                 "SELECT actor FROM transactions WHERE repository_id = ? ORDER BY counter LIMIT 1",
                 (repository_id,),
@@ -318,12 +325,15 @@ class StateReader:
         """
         with self._reading() as (_, connection):
             rows = connection.execute(
-                "SELECT t.log_index, t.repository_id, r.incarnation, t.counter, t.kind, t.time_ms,"
-                " t.actor, t.request_id FROM transactions AS t JOIN repositories AS r"
-                " USING (repository_id) WHERE t.log_index > ? ORDER BY t.log_index LIMIT ?",
+                "SELECT log_index, repository_id, counter, kind, time_ms, actor, request_id"
+                " FROM transactions WHERE log_index > ? ORDER BY log_index LIMIT ?",
                 (after_index, limit),
             ).fetchall()
-            found = [TransactionRow._make(row) for row in rows]
+            starts = timeline_starts(connection)
+            found = [
+                TransactionRow(index, repository_id, timeline_at(starts, index), *rest)
+                for index, repository_id, *rest in rows
+            ]
             if len(found) == limit:
                 return found, found[-1].log_index, found[-1].time_ms
             index, time_ms = connection.execute(

@@ -1,4 +1,4 @@
-"""The tables for timelines and purges: state format 4. Pure, see machine.py.
+"""The tables for timelines, purges and cuts of the history: state format 4. Pure, see machine.py.
 
 A group's first command of level 6 adds them, so every replica migrates at the same index.
 """
@@ -6,16 +6,21 @@ A group's first command of level 6 adds them, so every replica migrates at the s
 from __future__ import annotations
 
 import sqlite3
+from typing import NamedTuple
 
-from quorepo.cluster.state.access_schema import add_access_tables
+from quorepo.cluster.state.access_schema import add_access_tables, has_access_tables
 
 __all__ = [
     "FIRST_TIMELINE",
     "RECOVERY_FORMAT",
     "add_recovery_tables",
     "current_timeline",
+    "group_cut",
     "has_recovery_tables",
     "purged_repositories",
+    "repository_cut",
+    "retention_horizon_ms",
+    "uses_access",
 ]
 
 RECOVERY_FORMAT = 4
@@ -35,8 +40,39 @@ _STATEMENTS = (
         time_ms        INTEGER NOT NULL,
         actor          TEXT NOT NULL
     ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX purged_by_index ON purged (log_index)",
+    """CREATE TABLE incarnations (         -- those that have ended
+        repository_id  TEXT NOT NULL,
+        incarnation    INTEGER NOT NULL,
+        last_counter   INTEGER NOT NULL,   -- higher counters belong to the lost branch
+        PRIMARY KEY (repository_id, incarnation)
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE history_cut (          -- the newest row that left the group's history
+        singleton  INTEGER PRIMARY KEY CHECK (singleton = 1),
+        log_index  INTEGER NOT NULL,
+        time_ms    INTEGER NOT NULL
+    ) STRICT""",
+    """CREATE TABLE cut_repositories (     -- the newest transaction that left each repository
+        repository_id  TEXT PRIMARY KEY,
+        counter        INTEGER NOT NULL,
+        time_ms        INTEGER NOT NULL,
+        creator        TEXT NOT NULL,      -- the actor of its first transaction
+        to_empty       INTEGER NOT NULL    -- 1: it was a deletion; refs and packs are still there
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX cut_repositories_to_empty ON cut_repositories (repository_id) WHERE to_empty",
+    """CREATE TABLE access_unused (        -- has its row until the first ChangeAccess
+        singleton  INTEGER PRIMARY KEY CHECK (singleton = 1)
+    ) STRICT""",
     f"PRAGMA user_version={RECOVERY_FORMAT}",
 )
+
+
+class RepositoryCut(NamedTuple):
+    """The newest transaction that was cut. The history still leads back to its revision."""
+
+    counter: int
+    time_ms: int
+    creator: str
 
 
 def has_recovery_tables(connection: sqlite3.Connection) -> bool:
@@ -47,9 +83,19 @@ def has_recovery_tables(connection: sqlite3.Connection) -> bool:
 def add_recovery_tables(connection: sqlite3.Connection) -> None:
     """Migrates a state of format 2 or 3, in the caller's transaction."""
     if not has_recovery_tables(connection):
+        had_access = has_access_tables(connection)
         add_access_tables(connection)
         for statement in _STATEMENTS:
             connection.execute(statement)
+        if not had_access:
+            connection.execute("INSERT INTO access_unused VALUES (1)")
+
+
+def uses_access(connection: sqlite3.Connection) -> bool:
+    """Whether this state has applied a `ChangeAccess`. Format 4 has the tables in any case."""
+    if not has_recovery_tables(connection):
+        return has_access_tables(connection)
+    return connection.execute("SELECT 1 FROM access_unused").fetchone() is None
 
 
 def current_timeline(connection: sqlite3.Connection) -> int:
@@ -65,3 +111,28 @@ def purged_repositories(connection: sqlite3.Connection) -> list[str]:
         return []
     rows = connection.execute("SELECT repository_id FROM purged ORDER BY repository_id")
     return [row[0] for row in rows]
+
+
+def retention_horizon_ms(connection: sqlite3.Connection, now_ms: int, retention_ms: int) -> int:
+    """The log time up to which a retention is over. A restore starts every retention again."""
+    horizon_ms = max(0, now_ms - retention_ms)
+    query = "SELECT 1 FROM timelines WHERE cause = 'restore' AND time_ms > ?"
+    if has_recovery_tables(connection) and connection.execute(query, (horizon_ms,)).fetchone():
+        return 0
+    return horizon_ms
+
+
+def group_cut(connection: sqlite3.Connection) -> tuple[int, int]:
+    """(log index, log time) of the newest row that was cut from the history; zeros if none was."""
+    if not has_recovery_tables(connection):
+        return 0, 0
+    return connection.execute("SELECT log_index, time_ms FROM history_cut").fetchone() or (0, 0)
+
+
+def repository_cut(connection: sqlite3.Connection, repository_id: str) -> RepositoryCut | None:
+    """Where a repository's history was cut; None if it is whole."""
+    if not has_recovery_tables(connection):
+        return None
+    query = "SELECT counter, time_ms, creator FROM cut_repositories WHERE repository_id = ?"
+    row = connection.execute(query, (repository_id,)).fetchone()
+    return None if row is None else RepositoryCut._make(row)

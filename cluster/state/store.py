@@ -47,6 +47,7 @@ from quorepo.cluster.state.generations import (
 )
 from quorepo.cluster.state.machine import Position, apply_entries, load_position
 from quorepo.cluster.state.pack_table import pack_holders
+from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import make_room
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
@@ -363,17 +364,22 @@ class StateStore:
 
     def removed_among(self, packs: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
         """Those of the packs (repository id, digest) that the repository had once and has no more:
-        run `retire_packs` for them after opening."""
+        run `retire_packs` for them after opening.
+
+        Where the history was cut, that is every pack outside the set. If a later entry adds such
+        a pack, apply finds it in retired/.
+        """
         with self._reading("looking for removed packs in") as connection:
+
+            def has(table: str, pack: tuple[str, bytes]) -> bool:
+                query = f"SELECT 1 FROM {table} WHERE repository_id = ? AND digest = ?"  # noqa: S608
+                return connection.execute(query, pack).fetchone() is not None
+
             return [
                 pack
                 for pack in packs
-                if connection.execute(
-                    "SELECT 1 FROM removed_packs WHERE repository_id = ?1 AND digest = ?2"
-                    " AND NOT EXISTS"
-                    " (SELECT 1 FROM packs WHERE repository_id = ?1 AND digest = ?2) LIMIT 1",
-                    pack,
-                ).fetchone()
+                if not has("packs", pack)
+                and (has("removed_packs", pack) or repository_cut(connection, pack[0]))
             ]
 
     def export(self) -> bytes:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from sqlite3 import Connection, Cursor
 
+from quorepo.cluster.state.recovery_schema import repository_cut
+
 __all__ = ["changes_before", "counter_at", "first_counter", "former_values", "log_time_ms"]
 
 
@@ -16,7 +18,9 @@ def log_time_ms(connection: Connection) -> int:
 
 
 def first_counter(connection: Connection, repository_id: str) -> int:
-    """The counter of the first revision: 1 if a push created the repository, else 0."""
+    """The counter of the oldest revision that the history leads back to."""
+    if cut := repository_cut(connection, repository_id):
+        return cut.counter
     row = connection.execute(
         "SELECT min(counter) FROM transactions WHERE repository_id = ?", (repository_id,)
     ).fetchone()
@@ -24,13 +28,16 @@ def first_counter(connection: Connection, repository_id: str) -> int:
 
 
 def counter_at(connection: Connection, repository_id: str, time_ms: int) -> int | None:
-    """The revision counter at a log time; None before the repository's creation."""
+    """The revision counter at a log time; None before the repository's creation, or a cut."""
     row = connection.execute(
         "SELECT counter FROM transactions WHERE repository_id = ? AND time_ms <= ?"
         " ORDER BY counter DESC LIMIT 1",
         (repository_id, time_ms),
     ).fetchone()
-    return None if row is None else int(row[0])
+    if row is not None:
+        return int(row[0])
+    cut = repository_cut(connection, repository_id)
+    return cut.counter if cut and cut.time_ms <= time_ms else None
 
 
 def former_values(
@@ -49,9 +56,9 @@ def former_values(
 def changes_before(
     connection: Connection, repository_id: str, counter: int, position: int
 ) -> Cursor:
-    """Rows of (counter, position, name, old, new, time_ms, actor), the newest first."""
+    """Rows of (counter, position, name, old, new, time_ms, actor, log index), the newest first."""
     return connection.execute(
-        "SELECT c.counter, position, name, old_oid, new_oid, time_ms, actor"
+        "SELECT c.counter, position, name, old_oid, new_oid, time_ms, actor, log_index"
         " FROM ref_changes AS c CROSS JOIN transactions USING (repository_id, counter)"
         " WHERE c.repository_id = ? AND (c.counter, position) < (?, ?)"
         " ORDER BY c.counter DESC, position DESC",

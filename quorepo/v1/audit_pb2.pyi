@@ -70,6 +70,7 @@ class ListAuditRecordsResponse(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
+    CUT_TIME_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """empty: the end"""
     @_builtins.property
@@ -78,16 +79,21 @@ class ListAuditRecordsResponse(_message.Message):
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditNode]:
         """empty if the request asks only for changes"""
 
+    @_builtins.property
+    def cut_time(self) -> _timestamp_pb2.Timestamp:
+        """Set if the request reaches into history that was cut: changes up to then are missing."""
+
     def __init__(
         self,
         *,
         records: _abc.Iterable[Global___AuditRecord] | None = ...,
         next_page_token: _builtins.str = ...,
         nodes: _abc.Iterable[Global___AuditNode] | None = ...,
+        cut_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["cut_time", b"cut_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "nodes", b"nodes", "records", b"records"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cut_time", b"cut_time", "next_page_token", b"next_page_token", "nodes", b"nodes", "records", b"records"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -119,6 +119,11 @@ class ClusterServiceStub:
                 request_serializer=quorepo_dot_v1_dot_cluster__pb2.VerifyRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_cluster__pb2.VerifyResponse.FromString,
                 _registered_method=True)
+        self.CutHistory = channel.unary_unary(
+                '/quorepo.v1.ClusterService/CutHistory',
+                request_serializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryResponse.FromString,
+                _registered_method=True)
 
 
 class ClusterServiceServicer:
@@ -245,6 +250,14 @@ class ClusterServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def CutHistory(self, request, context):
+        """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
+        storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_ClusterServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -332,6 +345,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
                     servicer.Verify,
                     request_deserializer=quorepo_dot_v1_dot_cluster__pb2.VerifyRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_cluster__pb2.VerifyResponse.SerializeToString,
+            ),
+            'CutHistory': grpc.unary_unary_rpc_method_handler(
+                    servicer.CutHistory,
+                    request_deserializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_cluster__pb2.CutHistoryResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -793,6 +811,33 @@ class ClusterService:
             '/quorepo.v1.ClusterService/Verify',
             quorepo_dot_v1_dot_cluster__pb2.VerifyRequest.SerializeToString,
             quorepo_dot_v1_dot_cluster__pb2.VerifyResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def CutHistory(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.ClusterService/CutHistory',
+            quorepo_dot_v1_dot_cluster__pb2.CutHistoryRequest.SerializeToString,
+            quorepo_dot_v1_dot_cluster__pb2.CutHistoryResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -72,6 +72,10 @@ class ClusterServiceStub:
     """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
     progress. Only for admins. Ask again, without start, until no node is running.
     """
+    CutHistory: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.CutHistoryRequest, _cluster_pb2.CutHistoryResponse]
+    """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
+    storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
+    """
 
 @_typing.type_check_only
 class ClusterServiceAsyncStub(ClusterServiceStub):
@@ -116,6 +120,10 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     Verify: _aio.UnaryUnaryMultiCallable[_cluster_pb2.VerifyRequest, _cluster_pb2.VerifyResponse]  # type: ignore[assignment]
     """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
     progress. Only for admins. Ask again, without start, until no node is running.
+    """
+    CutHistory: _aio.UnaryUnaryMultiCallable[_cluster_pb2.CutHistoryRequest, _cluster_pb2.CutHistoryResponse]  # type: ignore[assignment]
+    """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
+    storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
     """
 
 class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -260,6 +268,16 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_cluster_pb2.VerifyResponse, _abc.Awaitable[_cluster_pb2.VerifyResponse]]:
         """Starts (or joins) a pass over the stored packs on every node that answers, or reports its
         progress. Only for admins. Ask again, without start, until no node is running.
+        """
+
+    @_abc_1.abstractmethod
+    def CutHistory(
+        self,
+        request: _cluster_pb2.CutHistoryRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.CutHistoryResponse, _abc.Awaitable[_cluster_pb2.CutHistoryResponse]]:
+        """Removes the ref logs, events and audited changes before a time, for good. It keeps the last
+        storage.prune_grace_s, and at least 26 hours. Only for admins. A repeat goes on with the rest.
         """
 
 def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -65,8 +65,9 @@ Global___ObjectType: _TypeAlias = ObjectType  # noqa: Y015
 
 @_typing.final
 class Revision(_message.Message):
-    """A repository's version: every applied change advances `counter`, and `incarnation` advances when
-    counters can't be compared with earlier ones. A repository that is made again at the path of a
+    """A repository's version: every applied change advances `counter`, and `incarnation` advances with
+    each restore or recovery of the cluster, which may use counters again. A read refuses a revision
+    that was lost in this way. A repository that is made again at the path of a
     deleted one has another `repository_id` and counts from the beginning.
     """
 

@@ -34,8 +34,9 @@ class EventServiceStub:
     Watch: _grpc.UnaryStreamMultiCallable[_event_pb2.WatchRequest, _event_pb2.WatchResponse]
     """Streams every committed change after a cursor, in log order, and does not end. Delivery is at
     least once: a client that resumes, on any node, gets all events after its cursor again.
-    OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log. The stream has
-    only the events of repositories that the caller may read when they are sent.
+    OUT_OF_RANGE when the cursor is older than what is kept, newer than the log, or after the
+    moment from which a restore or recovery went on. The stream has only the events of
+    repositories that the caller may read when they are sent.
     """
 
 @_typing.type_check_only
@@ -44,8 +45,9 @@ class EventServiceAsyncStub(EventServiceStub):
     Watch: _aio.UnaryStreamMultiCallable[_event_pb2.WatchRequest, _event_pb2.WatchResponse]  # type: ignore[assignment]
     """Streams every committed change after a cursor, in log order, and does not end. Delivery is at
     least once: a client that resumes, on any node, gets all events after its cursor again.
-    OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log. The stream has
-    only the events of repositories that the caller may read when they are sent.
+    OUT_OF_RANGE when the cursor is older than what is kept, newer than the log, or after the
+    moment from which a restore or recovery went on. The stream has only the events of
+    repositories that the caller may read when they are sent.
     """
 
 class EventServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -57,8 +59,9 @@ class EventServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_abc.Iterator[_event_pb2.WatchResponse], _abc.AsyncIterator[_event_pb2.WatchResponse]]:
         """Streams every committed change after a cursor, in log order, and does not end. Delivery is at
         least once: a client that resumes, on any node, gets all events after its cursor again.
-        OUT_OF_RANGE when the cursor is older than what is kept, or newer than the log. The stream has
-        only the events of repositories that the caller may read when they are sent.
+        OUT_OF_RANGE when the cursor is older than what is kept, newer than the log, or after the
+        moment from which a restore or recovery went on. The stream has only the events of
+        repositories that the caller may read when they are sent.
         """
 
 def add_EventServiceServicer_to_server(servicer: EventServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

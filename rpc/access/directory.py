@@ -15,11 +15,11 @@ from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
-from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.cluster.state.glance import Glance, Moment
 from quorepo.cluster.state.levels import cluster_level
 from quorepo.cluster.state.lookups import path_in
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import uses_access
 from quorepo.rpc.access.rights import Place
 from quorepo.rpc.reads.noted_time import NotedTime
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY
@@ -101,7 +101,7 @@ class Directory:
         """The same for a listing, which is read in a thread and not remembered."""
 
         def read(connection: Connection) -> list[_T]:
-            return lookup(connection, *arguments) if has_access_tables(connection) else []
+            return lookup(connection, *arguments) if uses_access(connection) else []
 
         return await self._edge.reads.in_thread(lambda: self._reader.read(read))
 
@@ -113,7 +113,7 @@ class Directory:
     def is_in_use(self) -> bool:
         """Whether the directory has anything on access. False also if this node never had state."""
         try:
-            self._was_in_use = self.remembered(self._has_tables)
+            self._was_in_use = self.remembered(self._uses_access)
         except Unavailable:  # a busy file must not switch the rules off
             return self._was_in_use
         return self._was_in_use
@@ -164,7 +164,7 @@ class Directory:
         """Reads in a thread: on a disk that hangs, the event loop must still answer for health."""
         if not self._was_in_use:
             with contextlib.suppress(Unavailable):  # no state yet
-                found = await asyncio.to_thread(self._reader.read, has_access_tables)
+                found = await asyncio.to_thread(self._reader.read, uses_access)
                 self._was_in_use |= found
         return self._was_in_use
 
@@ -209,8 +209,8 @@ class Directory:
             self._remembered, self._remembered_bytes = {}, 0
         self._moment, self._number = moment, None if moment is None else number
 
-    def _has_tables(self) -> bool:
-        return self._read(lambda connection: [has_access_tables(connection)])[0]
+    def _uses_access(self) -> bool:
+        return self._read(lambda connection: [uses_access(connection)])[0]
 
     def _level(self) -> int:
         return self._read(lambda connection: [cluster_level(connection)])[0]
@@ -220,7 +220,7 @@ class Directory:
         return Place(path, "" if row is None else row.repository_id)
 
     def _rows(self, lookup: Callable[..., list[Any]], arguments: tuple[Any, ...]) -> list[Any]:
-        if not self.remembered(self._has_tables):
+        if not self.remembered(self._uses_access):
             return []
         return self._read(lambda connection: lookup(connection, *arguments))
 

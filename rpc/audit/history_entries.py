@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import functools
-from collections.abc import Iterator, Mapping
+import heapq
+from collections.abc import Iterable, Iterator, Mapping
 from sqlite3 import Connection
 
 from msgspec.structs import replace
@@ -13,6 +14,7 @@ from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.cluster.state.history_lookups import former_paths, history_from, ref_changes
 from quorepo.cluster.state.lookups import repository_in
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import has_recovery_tables
 from quorepo.rpc.audit.audit_entries import Entry, Key, Query, Scan, Step, scan
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.storage.logs import request_text
@@ -29,9 +31,13 @@ def scan_changes(
     """A page's entries of the directory and of each storage group. Raises Unavailable."""
 
     def of_group(group: int, storage: Connection) -> Scan:
-        return directory.read(
-            lambda paths: scan(_transactions(storage, paths, str(group), query), query.size)
-        )
+        def steps(paths: Connection) -> Iterable[Step]:
+            return heapq.merge(
+                _transactions(storage, paths, str(group), query),
+                _purges(storage, str(group), query),
+            )
+
+        return directory.read(lambda paths: scan(steps(paths), query.size))
 
     return [
         directory.read(lambda connection: scan(_access_changes(connection, query), query.size)),
@@ -72,6 +78,18 @@ def _transactions(
             refs_more=max(0, len(shown) - _REFS_MAX),
         )
         yield key, entry if shown or not changes else None
+
+
+def _purges(storage: Connection, source: str, query: Query) -> Iterator[Step]:
+    if not has_recovery_tables(storage):
+        return
+    for row in history_from(storage, "purged", lambda ms, at: (ms, source, at) > query.after):
+        tombstone = repository_in(storage, row["repository_id"])
+        assert tombstone is not None, "a tombstone stays for ever"
+        path, repository_id = tombstone.deleted_path or "", tombstone.repository_id
+        entry = Entry(user=row["actor"], action="purge", path=path, repository_id=repository_id)
+        is_wanted = query.wants_user(entry.user) and query.wants_place(path, repository_id)
+        yield Key(row["time_ms"], source, row["log_index"]), entry if is_wanted else None
 
 
 def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:

@@ -76,7 +76,10 @@ def command(
                 else:
                     say(_line(record))
     nodes = [_plain(dataclasses.asdict(node)) for node in page.nodes]
-    emit({"records": records, "nodes": nodes}, settings.output, lambda: None)
+    cut_time = _plain(page.cut_time)
+    emit({"records": records, "nodes": nodes, "cut_time": cut_time}, settings.output, lambda: None)
+    if cut_time:
+        note(f"warning: the history was cut; changes up to {cut_time} are missing")
     for node in page.nodes:
         note(_coverage(node))
 

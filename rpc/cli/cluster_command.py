@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import click
 
+from quorepo.rpc.cli.cluster_cut_history import cut_history
 from quorepo.rpc.cli.cluster_health import health
 from quorepo.rpc.cli.cluster_recover import recover
 from quorepo.rpc.cli.cluster_verify import verify
@@ -29,5 +30,6 @@ command.add_command(health)
 command.add_command(verify)
 command.add_command(recover)
 command.add_command(debug_bundle)
+command.add_command(cut_history)
 for _command in CLUSTER_COMMANDS:
     command.add_command(_command)

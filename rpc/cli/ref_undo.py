@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import itertools
 import shlex
 import uuid
 from datetime import datetime
@@ -47,13 +46,16 @@ def log(repository: str, name: str, limit: int, settings: Settings) -> None:
       quorepo ref log team/app
       quorepo ref log team/app main -o json
     """
+    entries: list[RefLogEntry] = []
     with api_client(settings) as client:
-        entries = client.refs.log(repository, name)
-        found = [
-            {"revision": str(e.revision), "time": moment(e.time), "actor": e.actor, **_change(e)}
-            for e in itertools.islice(entries, limit or None)
-        ]
-        has_more = next(entries, None) is not None
+        for page in client.refs.log(repository, name).pages():
+            entries += page.items
+            if has_more := 0 < limit < len(entries):
+                break
+    found = [
+        {"revision": str(e.revision), "time": moment(e.time), "actor": e.actor, **_change(e)}
+        for e in entries[: limit or None]
+    ]
     rows = [
         [
             e["revision"],
@@ -69,6 +71,8 @@ def log(repository: str, name: str, limit: int, settings: Settings) -> None:
     emit(found, settings.output, lambda: print_table("", columns, rows))
     if has_more:
         note("there are older changes; --limit 0 lists all")
+    elif page.cut_time:
+        note(f"the history was cut up to {moment(page.cut_time)}")
 
 
 @click.command("restore")

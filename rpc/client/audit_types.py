@@ -6,6 +6,8 @@ import dataclasses
 from datetime import datetime
 from typing import Literal
 
+from quorepo.rpc.client.added_fields import added, with_added_fields
+
 __all__ = ["AuditKind", "AuditNode", "AuditPage", "AuditRecord", "AuditRef"]
 
 AuditKind = Literal["change", "refusal", "read"]
@@ -52,6 +54,7 @@ class AuditNode:
     problem: str
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class AuditPage:
     """Records, the oldest first. Only the last page has an empty `next_token`."""
@@ -59,3 +62,5 @@ class AuditPage:
     records: tuple[AuditRecord, ...]
     nodes: tuple[AuditNode, ...]
     next_token: str
+    # The changes up to then were cut from the history.
+    cut_time: datetime | None = added(None)  # noqa: RUF009  it makes a field

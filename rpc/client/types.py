@@ -102,11 +102,13 @@ class Page(Generic[_Row]):
     Attributes:
         next_token: `pages(next_token)` goes on after this page; empty: this is the last page.
         truncated_by: the configuration key of a limit that cut the listing; empty: none did.
+        cut_time: of a ref log: the changes up to then are no longer kept.
     """
 
     items: tuple[_Row, ...]
     next_token: str
     truncated_by: str = ""
+    cut_time: datetime | None = None
 
 
 @dataclasses.dataclass(frozen=True, slots=True, order=True)

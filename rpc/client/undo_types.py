@@ -7,7 +7,7 @@ from datetime import datetime
 
 from quorepo.rpc.client.types import RefChange, Revision
 
-__all__ = ["Purge", "RefLogEntry", "RefRestore", "SharingFork"]
+__all__ = ["HistoryCut", "Purge", "RefLogEntry", "RefRestore", "SharingFork"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -50,3 +50,11 @@ class Purge:
     forks: tuple[SharingFork, ...]
     fork_count: int
     has_backup: bool
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class HistoryCut:
+    """How far a cut went. `before` is None if all history had to be kept."""
+
+    rows: int
+    before: datetime | None

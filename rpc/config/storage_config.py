@@ -117,3 +117,10 @@ class StorageSection(BaseModel):
         description="A prune keeps objects that arrived or were reachable within this time; "
         "`quorepo repo prune --grace` overrides it.",
     )
+    history_retention_s: float = Field(
+        0.0,
+        ge=0,
+        le=100 * 366 * 86_400.0,
+        description="While this node leads, it removes older history: ref logs, events and the "
+        "audit's changes. It keeps at least prune_grace_s, and 26 hours. 0: all is kept.",
+    )

@@ -145,6 +145,17 @@ class FetchCache:
         if answer is not None:
             self._remove(answer)
 
+    def keys(self) -> set[bytes]:
+        """The keys of all kept answers."""
+        return set(self._answers)
+
+    def drop_idle(self, keys: set[bytes]) -> set[bytes]:
+        """Drops these answers. Returns the keys of those that stay because they are being sent."""
+        busy = {key for key, answer in self._answers.items() if answer.users and key in keys}
+        for key in keys - busy:
+            self.drop(key)
+        return busy
+
     async def build(
         self, key: bytes, object_format: ObjectFormat, build: Build, listener: Tell
     ) -> Answer:

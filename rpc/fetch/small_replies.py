@@ -48,6 +48,11 @@ class SmallReplies:
             self._replies.move_to_end(key)
         return reply
 
+    def clear(self) -> None:
+        """Drops all replies."""
+        self._replies.clear()
+        self._bytes = 0
+
     def put(self, key: Key, reply: SmallReply) -> None:
         """Keeps a reply, and drops old ones to make room."""
         if key in self._replies:

@@ -7,6 +7,7 @@ import asyncio
 import functools
 
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import group_cut
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.access.visible_refs import hidden_from
 from quorepo.rpc.access.visits import user_served
@@ -73,7 +74,12 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
             nodes = await edge.reads.in_thread(self._directory.nodes)
             others = [node for node in nodes if node.name != edge.config.node.name]
             await asyncio.gather(*(self._ask(node, page, request, context) for node in others))
-        return page.answer(size)
+        answer = page.answer(size)
+        if is_first and "change" in page.kinds:
+            cut_ms = max(await edge.reads.in_every_group(lambda state: [group_cut(state)[1]]))
+            if cut_ms and cut_ms // 1000 >= request.since.seconds:
+                answer.cut_time.FromMilliseconds(cut_ms)
+        return answer
 
     async def _add_files(self, page: Page, query: Query) -> None:
         trail = self._edge.trail

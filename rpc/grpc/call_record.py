@@ -72,7 +72,7 @@ CHANGES: Mapping[str, str] = {
         for name in (
             *("CreateJoinToken", "RevokeJoinToken", "AddNode", "PromoteNode", "RemoveNode"),
             *("ReplaceNode", "CancelMembershipChange", "DrainNode", "UndrainNode"),
-            "TransferLeader",
+            *("TransferLeader", "CutHistory"),
         )
     },
 }

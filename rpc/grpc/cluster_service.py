@@ -10,7 +10,7 @@ from quorepo.cluster.state.members import ChangeRow
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.call_record import TOKEN_ID_CHARACTERS
-from quorepo.rpc.grpc.conversions import time_left_s
+from quorepo.rpc.grpc.conversions import time_left_s, timestamp
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.member_views import (
@@ -22,6 +22,7 @@ from quorepo.rpc.grpc.member_views import (
 from quorepo.rpc.health.picture import CORE_TIMEOUT_S
 from quorepo.rpc.members.member_changes import Asked, Members
 from quorepo.rpc.record import current_change
+from quorepo.rpc.upkeep.history_cuts import cut_history
 from quorepo.storage.errors import InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
 
@@ -235,6 +236,20 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         await self._edge.guard.authorize("admin")
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
         return verification_message(await self._edge.core.verify(request.start, timeout_s))
+
+    async def CutHistory(
+        self, request: cluster_pb2.CutHistoryRequest, context: Context
+    ) -> cluster_pb2.CutHistoryResponse:
+        """Goes on when the client goes away."""
+        await self._edge.guard.authorize("admin")
+        wanted_ms = request.before.seconds * 1000 + request.before.nanos // 1_000_000
+        if not 0 < wanted_ms < 2**63:
+            raise InvalidArgument("CutHistory needs `before`, a time after 1970")
+        work = cut_history(self._edge, self._edge.origin(caller().user), wanted_ms)
+        rows, before_ms = await self._edge.finish(work, "cut history")
+        return cluster_pb2.CutHistoryResponse(
+            rows=rows, before=timestamp(before_ms) if before_ms else None
+        )
 
     async def _asked(self, request: _Change) -> Asked:
         await self._edge.guard.authorize("admin")

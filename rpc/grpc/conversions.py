@@ -11,9 +11,11 @@ import contextlib
 import hashlib
 import uuid
 from collections.abc import Iterator
+from sqlite3 import Connection
 
 from google.protobuf.timestamp_pb2 import Timestamp
 
+from quorepo.cluster.state.timeline_lookups import last_counters
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import shown_to
 from quorepo.rpc.callbacks.previews import PreviewReader
@@ -35,12 +37,14 @@ __all__ = [
     "PageKey",
     "RevisionNotReached",
     "branch_name",
+    "check_ancestor",
     "confirm",
     "object_format_message",
     "object_format_of",
     "open_view",
     "page_size",
     "ref_name",
+    "refuse_lost",
     "request_uuid",
     "revision_message",
     "revision_of",
@@ -174,6 +178,7 @@ async def open_view(
     if level == "at_least":
         view = await edge.reads.find(path, consistency="local")
         if view is not None and _reached(view, consistency.at_least):
+            await check_ancestor(edge, view, consistency.at_least)
             return shown_to(edge, caller(), view)
     if level != "local":
         await edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
@@ -185,7 +190,29 @@ async def open_view(
             f"repository {path!r} has revision {view.row.incarnation}.{view.row.counter}, "
             f"{wanted.incarnation}.{wanted.counter} was never reached"
         )
+    if level == "at_least":
+        await check_ancestor(edge, view, consistency.at_least)
     return view
+
+
+async def check_ancestor(
+    edge: EdgeContext, view: RepositoryView, wanted: common_pb2.Revision
+) -> None:
+    """`refuse_lost` for the event loop. The current incarnation needs no thread."""
+    if 0 < wanted.incarnation < view.row.incarnation:
+        await edge.reads.in_group(view.group, lambda state: refuse_lost(state, view, wanted))
+
+
+def refuse_lost(state: Connection, view: RepositoryView, wanted: common_pb2.Revision) -> None:
+    """Raises RevisionNotReached unless a revision of an earlier incarnation leads to the view."""
+    last = last_counters(state, view.repository_id).get(wanted.incarnation)
+    if last is None or wanted.counter > last:
+        kept = "" if last is None else f" after {wanted.incarnation}.{last}"
+        raise RevisionNotReached(
+            f"revision {wanted.incarnation}.{wanted.counter} of {view.path!r} was lost: a restore "
+            f"or recovery began another timeline{kept}",
+            next_step="read the repository again from the start, and repeat the missing writes",
+        )
 
 
 def _reached(view: RepositoryView, wanted: common_pb2.Revision) -> bool:

@@ -3,20 +3,21 @@
 A watcher holds no queue: it reads a page of the history, writes it to its client, and reads on
 from there. So a slow client costs a page of memory, and one that reads nothing loses its stream
 (`interceptor._write`). Where a client is stands in its cursor and nowhere else, so it resumes on
-any node. Owns the cursor's form. The history is never cut today.
+any node.
 """
 
 from __future__ import annotations
 
 import asyncio
 import logging
-import struct
 import uuid
 from collections.abc import AsyncIterator
+from functools import partial
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import TransactionRow
+from quorepo.cluster.state.timeline_lookups import timeline_at, timeline_starts
 from quorepo.rpc.access.visible_refs import hidden_from
 from quorepo.rpc.access.visible_repositories import could_read, deleted_at, may_read
 from quorepo.rpc.access.visits import user_served
@@ -24,13 +25,12 @@ from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import time_left_s, timestamp
 from quorepo.rpc.grpc.error_status import Context
+from quorepo.rpc.grpc.event_cursors import WHOLE, check_kept, cursor_at, start_of
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.reads.applied_feed import AppliedFeed
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, READ_INDEX_TIMEOUT_S
 from quorepo.storage.errors import (
-    InvalidArgument,
     LimitExceeded,
-    Rejected,
     RepositoryNotFound,
     Unavailable,
 )
@@ -39,13 +39,10 @@ from quorepo.storage.names import normalize_path
 from quorepo.storage.workers.shares import has_room
 from quorepo.v1 import common_pb2, event_pb2, event_pb2_grpc
 
-__all__ = ["CursorOutOfRange", "EventService"]
+__all__ = ["EventService"]
 
 log = logging.getLogger(__name__)
 
-_CURSOR = struct.Struct(">BIQI")  # version, group, log index, ref changes of it that were handled
-_VERSION = 1
-_WHOLE = 0xFFFF_FFFF  # all of the entry's changes
 _PAGE = 100
 _CHANGES_PER_MESSAGE = 1000
 _KINDS = {
@@ -59,13 +56,6 @@ _KINDS = {
     "replace": event_pb2.Event.KIND_PACKS_CHANGED,
     "prune": event_pb2.Event.KIND_PACKS_CHANGED,
 }
-
-
-class CursorOutOfRange(Rejected):
-    """The cursor is of another cluster, or of a log that is not this one's."""
-
-    grpc_code = "OUT_OF_RANGE"
-    reason = "CURSOR_OUT_OF_RANGE"
 
 
 class EventService(event_pb2_grpc.EventServiceServicer):
@@ -120,24 +110,23 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         if request.repository:
             path = normalize_path(request.repository)
             only = (await self._edge.reads.open(path, consistency="local")).repository_id
-        index, position = await self._start(request)
+        index, position = await self._edge.reads.in_group(GROUP_STORAGE, partial(start_of, request))
+        timelines = await self._edge.reads.in_group(GROUP_STORAGE, timeline_starts)
         self._feed.told(key, index)
         time_ms = await self._edge.reads.in_thread(self._storage.log_time_ms)
-        yield _progress(index, position, time_ms)
+        yield _progress(timeline_at(timelines, index), index, position, time_ms)
         loop = asyncio.get_running_loop()
         heartbeat_s = self._edge.config.api.watch_heartbeat_s
         said = loop.time()
         while not self._edge.stopping:
             # One that was handled in part is read once more.
-            after = index if position == _WHOLE else index - 1
-            rows, reached, time_ms = await self._edge.reads.in_thread(
-                lambda after=after: self._storage.transactions(after, _PAGE)  # type: ignore[misc]
-            )
+            after = index if position == WHOLE else index - 1
+            rows, reached, time_ms = await self._edge.reads.in_thread(partial(self._page, after))
             wanted = [row for row in rows if only in ("", row.repository_id)]
             if wanted and not caller().reads_all:
                 await self._edge.reads.confirm()  # paths and grants must be as new as the events
             for row in wanted:
-                begin = position if row.log_index == index and position != _WHOLE else 0
+                begin = position if row.log_index == index and position != WHOLE else 0
                 if await self._is_shown(row):
                     hidden = hidden_from(self._edge, caller())
                     async for response in self._events(row, begin, request.ref_prefix, hidden):
@@ -145,12 +134,12 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                         said = loop.time()
                 elif only:
                     raise RepositoryNotFound(path)
-            index, position = max(index, reached), _WHOLE
+            index, position = max(index, reached), WHOLE
             self._feed.told(key, index)
             if len(rows) == _PAGE:
                 continue
             if loop.time() - said >= heartbeat_s:
-                yield _progress(index, position, time_ms)
+                yield _progress(timeline_at(timelines, index), index, position, time_ms)
                 said = loop.time()
             await self._feed.wait(index, max(0.0, said + heartbeat_s - loop.time()))
         raise Unavailable("this node is stopping", next_step="resume on another node")
@@ -168,21 +157,11 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         # Nobody can revoke a grant that has ended, so it shows no more than the deletion.
         return row.kind == "delete" or edge.guard.may(identity, "read", deleted_at(gone))
 
-    async def _start(self, request: event_pb2.WatchRequest) -> tuple[int, int]:
-        applied = await self._edge.reads.in_thread(self._storage.applied_index)
-        if not request.cursor:
-            return (0 if request.from_beginning else applied), _WHOLE
-        if len(request.cursor) != _CURSOR.size:
-            raise InvalidArgument("cursor is not one of this service")
-        version, group, index, position = _CURSOR.unpack(request.cursor)
-        if version != _VERSION or group != GROUP_STORAGE:
-            raise InvalidArgument("cursor is not one of this service")
-        if index > applied:
-            raise CursorOutOfRange(
-                f"the cursor is at log index {index}, the log ends at {applied}",
-                next_step="it is another cluster's: begin without a cursor",
-            )
-        return index, position
+    def _page(self, after_index: int) -> tuple[list[TransactionRow], int, int]:
+        """Blocks. The check comes last, because a cut can overtake a slow watcher at any time."""
+        page = self._storage.transactions(after_index, _PAGE)
+        self._storage.read(partial(check_kept, after_index))
+        return page
 
     async def _add_details(self, event: event_pb2.Event, hidden: tuple[bytes, ...]) -> None:
         """What is no change of a ref, from the repository as it is now."""
@@ -211,6 +190,10 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                     row.repository_id, row.counter, handled - 1, _CHANGES_PER_MESSAGE + 1
                 )
             )
+            if not changes:  # a cut may have taken them since the row was read
+                await self._edge.reads.in_group(
+                    GROUP_STORAGE, partial(check_kept, row.log_index - 1)
+                )
             more = len(changes) > _CHANGES_PER_MESSAGE
             changes = changes[:_CHANGES_PER_MESSAGE]
             handled = changes[-1][0] + 1 if changes else handled
@@ -228,9 +211,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
                     event.ref_changes.add(
                         name=name, old_oid=(old or b"").hex(), new_oid=(new or b"").hex()
                     )
-                cursor = _CURSOR.pack(
-                    _VERSION, GROUP_STORAGE, row.log_index, handled if more else _WHOLE
-                )
+                cursor = cursor_at(row.incarnation, row.log_index, handled if more else WHOLE)
                 yield event_pb2.WatchResponse(cursor=cursor, event=event)
             if not more:
                 return
@@ -253,8 +234,8 @@ def _event(row: TransactionRow, path: str) -> event_pb2.Event:
     )
 
 
-def _progress(index: int, position: int, time_ms: int) -> event_pb2.WatchResponse:
+def _progress(timeline: int, index: int, position: int, time_ms: int) -> event_pb2.WatchResponse:
     return event_pb2.WatchResponse(
-        cursor=_CURSOR.pack(_VERSION, GROUP_STORAGE, index, position),
+        cursor=cursor_at(timeline, index, position),
         progress=event_pb2.WatchResponse.Progress(time=timestamp(time_ms)),
     )

@@ -14,7 +14,7 @@ from typing import Any
 from quorepo.rpc.access.visible_refs import shown_to
 from quorepo.rpc.callbacks.previews import PreviewReader
 from quorepo.rpc.edge_context import EdgeContext
-from quorepo.rpc.grpc.conversions import confirm, open_view
+from quorepo.rpc.grpc.conversions import check_ancestor, confirm, open_view
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.reads.repository_view import RepositoryView
@@ -38,11 +38,19 @@ async def open_page(
     """`open_view` for a page; `token` is what `decoded_page` gave."""
     seen = None if token is None else token.get("seen")
     is_preview = isinstance(caller().voucher, PreviewReader)
-    if seen and not is_preview and consistency.WhichOneof("level") in (None, "linearizable"):
+    if not seen or is_preview:
+        return await open_view(edge, context, path, consistency)
+    if max(seen) >= 2**64:
+        raise InvalidArgument("page_token is not a token of this service")
+    view = None
+    if consistency.WhichOneof("level") in (None, "linearizable"):
         view = await edge.reads.find(normalize_path(path), consistency="local")
-        if view is not None and [view.row.incarnation, view.row.counter] >= seen:
-            return shown_to(edge, caller(), view)
-    return await open_view(edge, context, path, consistency)
+    if view is not None and [view.row.incarnation, view.row.counter] >= seen:
+        view = shown_to(edge, caller(), view)
+    else:
+        view = await open_view(edge, context, path, consistency)
+    await check_ancestor(edge, view, common_pb2.Revision(incarnation=seen[0], counter=seen[1]))
+    return view
 
 
 async def confirm_page(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 from sqlite3 import Connection
 
+from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.timeline_lookups import timeline_at, timeline_starts
 from quorepo.cluster.state.undo_lookups import changes_before
 from quorepo.rpc.access.visible_refs import hidden_from
 from quorepo.rpc.config.git_settings import is_hidden
@@ -47,9 +49,13 @@ async def list_ref_log(
 
     def read(connection: Connection) -> ListRefLogResponse:
         page = ListRefLogResponse(revision=revision_message(view))
+        if cut := repository_cut(connection, view.repository_id):
+            page.cut_time.FromMilliseconds(cut.time_ms)
+        timelines = timeline_starts(connection)
         starts = []  # of a page that begins with each entry, and with the row after them
         with contextlib.closing(changes_before(connection, view.repository_id, *start)) as rows:
-            for scanned, (counter, position, name, old, new, time_ms, actor) in enumerate(rows):
+            for scanned, row in enumerate(rows):
+                counter, position, name, old, new, time_ms, actor, index = row
                 is_shown = wanted in (b"", name) and old != new and not is_hidden(name, hidden)
                 is_over = (is_shown and len(page.entries) == size) or scanned == _SCANNED_MAX
                 if is_shown or is_over:
@@ -61,7 +67,9 @@ async def list_ref_log(
                         name=name,
                         old_oid=(old or b"").hex(),
                         new_oid=(new or b"").hex(),
-                        revision=Revision(incarnation=view.row.incarnation, counter=counter),
+                        revision=Revision(
+                            incarnation=timeline_at(timelines, index), counter=counter
+                        ),
                         time=timestamp(time_ms),
                         actor=actor,
                     )

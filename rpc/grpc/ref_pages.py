@@ -9,6 +9,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.rpc.grpc.read_messages import fitting
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.git.commit_graph import parse_commit
@@ -114,8 +115,9 @@ def _moved_since(view: RepositoryView, revisions: bytes) -> tuple[int, dict[byte
     """Reads from the state which refs changed since the first page. Returns that page's counter,
     and for each changed ref whether it existed then.
 
-    Returns None if the changes are unknown: there are too many, the incarnation differs, the view
-    is older than the last page (a `local` read on another node), or the token has no revisions.
+    Returns None if the changes are unknown: they are too many or were cut, the incarnation differs,
+    the view is older than the last page (a `local` read on another node), or the token has no
+    revisions.
     """
     now = view.row
     if len(revisions) != _REVISIONS.size:
@@ -125,7 +127,8 @@ def _moved_since(view: RepositoryView, revisions: bytes) -> tuple[int, dict[byte
         return None
     with contextlib.closing(StateReader(view.layout)) as reader:
         changes = reader.ref_changes(view.repository_id, first, _CHANGES_MAX + 1)
-    if len(changes) > _CHANGES_MAX:
+        cut = reader.read(lambda state: repository_cut(state, view.repository_id))
+    if len(changes) > _CHANGES_MAX or (cut is not None and cut.counter > first):
         return None
     moved: dict[bytes, bool] = {}
     for change in changes:

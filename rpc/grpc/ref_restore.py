@@ -10,6 +10,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state import undo_lookups
 from quorepo.cluster.state.history_lookups import ref_changes
+from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_refs import check_not_hidden, hidden_from
 from quorepo.rpc.config.git_settings import is_hidden
@@ -17,6 +18,7 @@ from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, check_result
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.conversions import (
     open_view,
+    refuse_lost,
     request_uuid,
     revision_of,
     telling_request_id,
@@ -29,6 +31,7 @@ from quorepo.rpc.grpc.read_messages import fitting
 from quorepo.rpc.grpc.ref_log import full_name
 from quorepo.rpc.grpc.ref_updates import raise_refusal
 from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.upkeep.history_cuts import HistoryWasCut
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.ref_parts import Room
@@ -189,7 +192,9 @@ def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsR
         counter = undo_lookups.counter_at(connection, row.repository_id, time_ms)
     elif request.HasField("before"):
         before = request.before
-        if before.incarnation != row.incarnation or before.counter > row.counter:
+        if 0 < before.incarnation < row.incarnation:
+            refuse_lost(connection, view, before)
+        elif before.incarnation != row.incarnation or before.counter > row.counter:
             raise InvalidArgument(
                 f"{view.path!r} has no revision {before.incarnation}.{before.counter}; "
                 f"it is at {row.incarnation}.{row.counter}"
@@ -199,6 +204,9 @@ def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsR
     else:
         raise InvalidArgument("RestoreRefs needs `time` or `before`")
     if counter is None:
+        if cut := repository_cut(connection, row.repository_id):
+            step = "choose a later moment, or take it from a backup: quorepo restore --repository"
+            raise HistoryWasCut(view.path, cut.time_ms, step)
         created = timestamp(row.created_ms).ToJsonString()
         raise InvalidArgument(f"{view.path!r} did not exist then; it was created at {created}")
     return counter

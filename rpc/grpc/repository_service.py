@@ -394,10 +394,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         identity = caller()
         await self._edge.guard.authorize("admin", request.path)
         request_id = request_uuid(request.request_id)
-        grace_s = self._edge.config.storage.prune_grace_s
-        if request.HasField("grace_s"):
-            grace_s = request.grace_s
-        if not 0 <= grace_s <= _GRACE_S_MAX:
+        grace_s = request.grace_s if request.HasField("grace_s") else None
+        if grace_s is not None and not 0 <= grace_s <= _GRACE_S_MAX:
             raise InvalidArgument(f"grace_s must be 0 to {_GRACE_S_MAX:g}, got {grace_s:g}")
         with telling_request_id(request_id):
             outcome = await self._edge.finish(

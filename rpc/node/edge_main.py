@@ -101,11 +101,14 @@ def _look_after(stack: contextlib.AsyncExitStack, edge: EdgeContext) -> list[asy
     """What the edge does without being asked. Returns the work that ends before the requests do."""
     from quorepo.rpc.access.access_changes import note_uses
     from quorepo.rpc.access.users_watch import UsersWatch
+    from quorepo.rpc.fetch.purged_answers import drop_purged_answers
     from quorepo.rpc.health.health_watch import HealthWatch
     from quorepo.rpc.upkeep.consolidation import Upkeep
     from quorepo.rpc.upkeep.derivation import Derivation
+    from quorepo.rpc.upkeep.history_cuts import cut_regularly
 
     _in_background(stack, edge.reads.let_removed_packs_go(), "removed packs")
+    _in_background(stack, drop_purged_answers(edge), "purged answers")
     _in_background(stack, UsersWatch(edge).watch(), "file of users")
     _in_background(stack, HealthWatch(edge).run(), "health")
     _in_background(stack, edge.old_reads.watch(), "majority")
@@ -115,6 +118,7 @@ def _look_after(stack: contextlib.AsyncExitStack, edge: EdgeContext) -> list[asy
     return [
         _in_background(stack, upkeep.run(), "upkeep"),
         _in_background(stack, Derivation(edge).run(), "derivation"),
+        _in_background(stack, cut_regularly(edge), "history"),
     ]
 
 

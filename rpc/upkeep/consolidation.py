@@ -103,9 +103,9 @@ class Upkeep:
         return await self._repeat(path, origin, choose, progress or silent)
 
     async def prune(
-        self, path: str, origin: Origin, *, grace_s: float, progress: Progress | None = None
+        self, path: str, origin: Origin, *, grace_s: float | None, progress: Progress | None = None
     ) -> Outcome:
-        """Removes objects that nothing has led to for `grace_s` seconds of log time.
+        """Removes objects that nothing has led to for `grace_s`; see `Pruning.prune`.
 
         Raises: as `optimize`.
         """

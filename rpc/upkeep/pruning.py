@@ -22,13 +22,17 @@ import dataclasses
 import logging
 import random
 from collections.abc import Callable
+from sqlite3 import Connection
 
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import repository_cut, retention_horizon_ms
 from quorepo.cluster.state.rows import PackRow, PackUse, PruneRoots
+from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, NeededAgain, PacksChanged, check_result
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.upkeep.history_cuts import HistoryWasCut
 from quorepo.rpc.upkeep.pack_switch import (
     Outcome,
     Progress,
@@ -82,11 +86,14 @@ class Pruning:
         self._clean: dict[str, int] = {}
 
     async def prune(
-        self, path: str, origin: Origin, *, grace_s: float, progress: Progress = silent
+        self, path: str, origin: Origin, *, grace_s: float | None, progress: Progress = silent
     ) -> Outcome:
         """Removes objects that nothing has led to for `grace_s` seconds of log time.
 
+        None means storage.prune_grace_s, which a restore starts again.
+
         Raises:
+            HistoryWasCut: the grace time is longer than the history that is left.
             NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
             Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
         """
@@ -112,7 +119,7 @@ class Pruning:
         await self._prune(
             path,
             origin,
-            settings.prune_grace_s,
+            None,
             silent,
             dead_part=settings.dead_fraction_max,
             bytes_max=settings.consolidation_bytes_max,
@@ -128,13 +135,19 @@ class Pruning:
     def _now_s(self) -> float:
         return self._edge.clock_ms() / 1000
 
+    def _horizon_ms(self, state: Connection, grace_s: float | None) -> int:
+        if grace_s is not None:
+            return log_time_ms(state) - int(grace_s * 1000)
+        grace_ms = int(self._edge.config.storage.prune_grace_s * 1000)
+        return retention_horizon_ms(state, log_time_ms(state), grace_ms)
+
     # ---- the steps
 
     async def _prune(
         self,
         path: str,
         origin: Origin,
-        grace_s: float,
+        grace_s: float | None,
         progress: Progress,
         dead_part: float = 0.0,
         bytes_max: int = 0,
@@ -162,20 +175,27 @@ class Pruning:
     async def _build(
         self,
         view: RepositoryView,
-        grace_s: float,
+        grace_s: float | None,
         progress: Progress,
         dead_part: float,
         bytes_max: int,
     ) -> _Built | None:
         """None when nothing is dead, or too little."""
         repository_id = view.repository_id
-        before_ms = await asyncio.to_thread(self._storage.log_time_ms) - int(grace_s * 1000)
+        before_ms = await asyncio.to_thread(
+            self._storage.read, lambda state: self._horizon_ms(state, grace_s)
+        )
         roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
         if roots is None or roots.deleted:
             raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
         old = [row for row in roots.packs if row.arrived_ms < before_ms]
         if not old:
             return None
+        cut = await asyncio.to_thread(
+            self._storage.read, lambda state: repository_cut(state, repository_id)
+        )
+        if cut is not None and cut.time_ms >= before_ms:
+            raise HistoryWasCut(view.path, cut.time_ms, "prune later, or with a shorter --grace")
         all_bytes = sum(row.pack_bytes for row in roots.packs)
         digests = [row.digest for row in roots.packs]
         repository = describe(view.layout, repository_id, digests, view.object_format)

@@ -61,7 +61,8 @@ class Audit:
                 pb.ListAuditRecordsResponse, "AuditService/ListAuditRecords", request
             )
             records, nodes = map(_record, answer.records), map(_node, answer.nodes)
-            yield AuditPage(tuple(records), tuple(nodes), answer.next_page_token)
+            cut_time = answer.cut_time.ToDatetime(UTC) if answer.HasField("cut_time") else None
+            yield AuditPage(tuple(records), tuple(nodes), answer.next_page_token, cut_time)
             if not answer.next_page_token:
                 return
             request.page_token = answer.next_page_token

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import uuid
+from datetime import datetime
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
@@ -24,6 +25,7 @@ from quorepo.rpc.client.cluster_types import (
     NodeStatus,
     Verification,
 )
+from quorepo.rpc.client.undo_types import HistoryCut
 from quorepo.v1 import cluster_pb2 as pb
 
 __all__ = ["Cluster"]
@@ -197,6 +199,19 @@ class Cluster:
         """How far every node's check of its stored packs is; `start`: begins one, or joins it."""
         request = pb.VerifyRequest(start=start)
         return taken(Verification, await self._call(pb.VerifyResponse, "Verify", request))
+
+    async def cut_history(self, before: datetime, *, timeout_s: float = 3600.0) -> HistoryCut:
+        """Removes ref logs, events and audited changes before a time, for good.
+
+        The cluster keeps the last storage.prune_grace_s, and at least 26 hours.
+        """
+        answer = await self._transport.unary(
+            pb.CutHistoryResponse,
+            "ClusterService/CutHistory",
+            pb.CutHistoryRequest(before=codecs.timestamp(before)),
+            attempts=self._transport.attempts(codecs.request_uuid(None), timeout_s),
+        )
+        return taken(HistoryCut, answer)
 
     # ---- what they share
 

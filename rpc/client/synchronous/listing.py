@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Callable, Generator, Iterable
+from datetime import UTC
 from typing import Any, Generic, TypeVar
 
 from google.protobuf.message import Message
@@ -65,7 +66,9 @@ class PagedCall(Generic[_Answer, _Row]):
         if repository is not None:
             self.session.saw(repository, answer.revision)
         truncated_by = getattr(answer, "truncated_by", "")
-        return Page(tuple(self.rows(answer)), answer.next_page_token, truncated_by)
+        is_cut = hasattr(answer, "cut_time") and answer.HasField("cut_time")
+        cut_time = answer.cut_time.ToDatetime(UTC) if is_cut else None
+        return Page(tuple(self.rows(answer)), answer.next_page_token, truncated_by, cut_time)
 
 
 class Listing(Generator[_Row, None, None]):

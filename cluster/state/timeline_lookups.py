@@ -1,0 +1,30 @@
+"""Which revisions and log indexes of earlier timelines lead to this state. Only reads."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+
+from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, has_recovery_tables
+
+__all__ = ["last_counters", "timeline_at", "timeline_starts"]
+
+
+def timeline_starts(connection: Connection) -> dict[int, int]:
+    """The first log index of this timeline and of each of its ancestors, by number."""
+    starts = {FIRST_TIMELINE: 0}
+    if has_recovery_tables(connection):
+        starts.update(connection.execute("SELECT number, log_index FROM timelines"))
+    return starts
+
+
+def timeline_at(starts: dict[int, int], log_index: int) -> int:
+    """The timeline that wrote an entry, and so the incarnation of the entry's revision."""
+    return max(number for number, start in starts.items() if start <= log_index)
+
+
+def last_counters(connection: Connection, repository_id: str) -> dict[int, int]:
+    """The counter at which each former incarnation of a repository ended."""
+    if not has_recovery_tables(connection):
+        return {}
+    query = "SELECT incarnation, last_counter FROM incarnations WHERE repository_id = ?"
+    return dict(connection.execute(query, (repository_id,)))

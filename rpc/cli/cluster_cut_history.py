@@ -1,0 +1,46 @@
+"""`quorepo cluster cut-history`: removes old history for good."""
+
+from __future__ import annotations
+
+import click
+
+from quorepo.rpc.cli.moments import parse_moment
+from quorepo.rpc.cli.shared_options import Settings, common_options
+
+__all__ = ["cut_history"]
+
+
+@click.command("cut-history")
+@click.option("--before", metavar="TIME", required=True, help="ISO 8601, or '90d ago'.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@common_options
+def cut_history(before: str, yes: bool, settings: Settings) -> None:
+    """Removes old ref logs, events and audited changes for good.
+
+    Refs and commits stay. So does the history of the last storage.prune_grace_s, and at least of
+    26 hours. With storage.history_retention_s the cluster cuts by itself.
+
+    \b
+    Example:
+      quorepo cluster cut-history --before '90d ago'
+    """
+    from quorepo.rpc.cli.api import api_client, moment
+    from quorepo.rpc.cli.confirm import confirm
+    from quorepo.rpc.cli.output import emit_done, note
+
+    try:
+        wanted = parse_moment(before).replace(microsecond=0)
+    except ValueError as error:
+        raise click.BadParameter(str(error), param_hint="--before") from None
+    again = f"quorepo cluster cut-history --before {moment(wanted)} --yes"
+    confirm(f"Remove the history before {moment(wanted)} for good?", yes=yes, again=again)
+    with api_client(settings) as client:
+        cut = client.cluster.cut_history(wanted)
+    if cut.before != wanted:
+        note(
+            "newer history stays for storage.prune_grace_s, at least 26 hours; "
+            "a restore starts that time again"
+        )
+    reached = moment(cut.before) if cut.before else None
+    done = f"removed {cut.rows} rows of history before {reached}" if reached else "removed nothing"
+    emit_done({"rows": cut.rows, "before": reached}, settings.output, done)
