@@ -46,6 +46,7 @@ __all__ = ["CoreService", "serve_edge"]
 
 log = logging.getLogger(__name__)
 
+_LEARNER_PATIENCE_MS = 5000
 _RETRY_INTERVAL_S = 0.05
 _STOP_GRACE_S = 1.0
 _REPLACEMENT_DEADLINE_S_MAX = 7200.0  # every replica reads the whole pack
@@ -340,6 +341,9 @@ class CoreService(core_pb2_grpc.CoreServicer):
         """This node's own status; it asks no peer."""
         status = self._describe()
         status.access.CopyFrom(self._reported.access)
+        # A learner never campaigns, so it keeps naming a leader that has lost its majority.
+        if 0 < status.access.fresh_ms < status.condition.clock_ms - _LEARNER_PATIENCE_MS:
+            status.serves_without_majority = status.may_serve_old
         if request.file_user:
             status.access.has_file_user = request.file_user in self._reported.file_users
         if self.feed is not None:

@@ -64,18 +64,25 @@ class SelfView:
             ssh_address=self.ssh_address,
             condition=self._condition(),
             serves_without_majority=self._serves_without_majority(),
+            may_serve_old=self._may_serve_old(),
+            kept_learner=self._is_kept_learner(),
         )
 
     def _serves_without_majority(self) -> bool:
+        if self.host is None or not self._may_serve_old():
+            return False
+        return any(not self.host.status(group).leader for group in self.groups)
+
+    def _may_serve_old(self) -> bool:
         """A replica that is known to be incomplete must not serve even stale reads."""
         if not self.serve_without_majority or self.wrong_disk is not None or self.host is None:
             return False
-        if self._is_removed() or not self._votes_everywhere():
+        if self._is_removed() or not self._is_settled():
             return False
         if self.upkeep is not None and self.upkeep.installs_snapshot():
             return False
         groups = [self.host.status(group) for group in self.groups]
-        return any(not group.leader for group in groups) and all(
+        return all(
             group.applied_index and group.applied_index >= group.commit_index for group in groups
         )
 
@@ -106,7 +113,7 @@ class SelfView:
             return "draining" if leads else "drained"
         if self.upkeep is not None and self.upkeep.installs_snapshot():
             return "installing a snapshot"
-        return "serving" if self.registered and self._votes_everywhere() else "catching-up"
+        return "serving" if self.registered and self._is_settled() else "catching-up"
 
     def describe_replica(self, group: core_pb2.CoreGroupStatus) -> None:
         """Adds what this node alone knows of its replica."""
@@ -134,6 +141,16 @@ class SelfView:
         return any(
             me in self.host.status(group).configuration.removed_replica_ids for group in self.groups
         )
+
+    def _is_settled(self) -> bool:
+        """Whether this node has the part in the cluster that it is meant to have."""
+        return self._votes_everywhere() or self._is_kept_learner()
+
+    def _is_kept_learner(self) -> bool:
+        if self.membership is None or self.host is None:
+            return False
+        is_kept = self.formation.identity.replica_id in self.membership.intentions.kept_learners
+        return is_kept and not self._votes_everywhere()
 
     def _votes_everywhere(self) -> bool:
         assert self.host is not None

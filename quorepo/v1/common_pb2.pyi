@@ -116,7 +116,9 @@ class Consistency(_message.Message):
 
     @_typing.final
     class Local(_message.Message):
-        """Shows what this node has; never waits, may be stale, and works without a leader."""
+        """Shows what this node has; never waits, may be stale, and works without a leader. A learner
+        says how old the answer may be in the trailer `quorepo-state-age-ms`.
+        """
 
         DESCRIPTOR: _descriptor.Descriptor
 

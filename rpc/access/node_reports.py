@@ -70,4 +70,5 @@ def _own_report(edge: EdgeContext) -> core_pb2.CoreAccess:
         users_digest=edge.file_users.digest,
         users_file_unusable=bool(edge.users_file_problem),
         file_users_only=directory.is_stale and directory.is_in_use,
+        fresh_ms=edge.old_reads.learner_fresh_ms,
     )

@@ -55,6 +55,7 @@ def node_list(settings: Settings) -> None:
             "phase": node.phase,
             "draining": node.draining,
             "catch_up_percent": node.catch_up.percent,
+            "behind_s": node.behind_s if node.HasField("behind_s") else None,
             "packs_missing": node.packs_missing,
             "packs_total": node.packs_total,
             "missing_bytes": node.missing_bytes,
@@ -155,7 +156,8 @@ def _phase(node: Any) -> str:
 
 def _member(node: dict[str, Any]) -> str:
     if node["member"] == "learner":
-        return f"learner {node['catch_up_percent']} %"
+        behind = "" if node["behind_s"] is None else f", {node['behind_s']:.0f} s behind"
+        return f"learner {node['catch_up_percent']} %{behind}"
     return node["member"] or "no member"
 
 

@@ -59,6 +59,6 @@ def _tell_copies(plan: Purge) -> None:
         click.echo(f"{more} more repositories share its objects", err=True)
     if plan.has_backup:
         click.echo(
-            f"the backup keeps a copy until: quorepo backup purge --id {plan.repository_id}",
+            f"the backup keeps a copy until: quorepo backup purge {plan.repository_id}",
             err=True,
         )

@@ -96,6 +96,7 @@ def status_document(answer: Any) -> dict[str, Any]:
                 "draining": node.draining,
                 "catch_up": node.catch_up.doing or None,
                 "catch_up_percent": node.catch_up.percent,
+                "behind_s": node.behind_s if node.HasField("behind_s") else None,
                 "packs_missing": node.packs_missing,
                 "packs_total": node.packs_total,
                 "missing_bytes": node.missing_bytes,
@@ -256,6 +257,8 @@ def _member(node: dict[str, Any]) -> str:
     part = node["member"] or "no member"
     if node["member"] == "learner":
         part += f", {node['catch_up'] or 'waiting'} {node['catch_up_percent']} %"
+    if node.get("behind_s") is not None:
+        part += f", {node['behind_s']:.0f} s behind"
     if node["packs_missing"]:
         left = node["missing_bytes"] / 2**20
         part += (

@@ -132,6 +132,7 @@ class NodeStatus:
     users_file_variant: int = added(0)  # equal on nodes whose files of users agree; 0: not known
     users_file_unusable: bool = added(False)
     file_users_only: bool = added(False)  # no majority for longer than auth.stale_max_s
+    behind_s: float | None = added(None)  # how old a kept learner may be
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -5,6 +5,9 @@ whether this replica is fit for that. Must not know how anything is sent to a cl
 
 Pushes and the API use `Reads`, which refuses possibly stale data. Callers of the API choose their
 consistency themselves.
+
+A learner asks for a read index every second, and its age counts from the last one that it applied.
+The time of its last entry would make an idle cluster look old.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ log = logging.getLogger(__name__)
 _PATIENCE_S = 3.0
 _PATIENCE_AGAIN_S = 0.5  # while the majority is missing; a live majority answers in 0.01 s
 _INTERVAL_S = 5.0
+_LEARNER_INTERVAL_S = 1.0
 
 
 class OldReads:
@@ -43,6 +47,7 @@ class OldReads:
         # Everything that was acknowledged before is in this node's state. Unix ms; 0: not known.
         self._seen_ms = 0
         self._is_old = False
+        self.is_learner = False  # and kept so, as the core last said
 
     async def open(self, path: str) -> RepositoryView:
         """The repository at a normalized path: as new as every write so far, or what is here.
@@ -78,16 +83,39 @@ class OldReads:
         """How old what is served may be; None: it is as new as can be."""
         return max(0, self._edge.clock_ms() - self._seen_ms) if self._is_old else None
 
+    @property
+    def learner_fresh_ms(self) -> int:
+        """Unix ms before which this learner has every write; 0 on other nodes, or if unknown."""
+        return self._seen_ms if self.is_learner else 0
+
+    @property
+    def behind_ms(self) -> int | None:
+        """How old this learner's state may be; None on other nodes, or if unknown."""
+        return max(0, self._edge.clock_ms() - self._seen_ms) if self.learner_fresh_ms else None
+
     async def watch(self, interval_s: float = _INTERVAL_S) -> None:
         """Runs for ever: when a majority was last there has to be known once it is lost, also to
         the process after this one."""
-        while self._is_allowed:
+        while True:
             try:
-                if await self._confirm():
+                if self.is_learner:
+                    await self._measure()
+                elif self._is_allowed and await self._confirm():
                     await self._noted.write(self._seen_ms)
             except Unavailable as error:
                 log.debug("no majority", extra=fields(error=str(error)))
-            await asyncio.sleep(interval_s)
+            await asyncio.sleep(_LEARNER_INTERVAL_S if self.is_learner else interval_s)
+
+    async def _measure(self) -> None:
+        """Waits longer than a client would, so that a slow link gives a true age too."""
+        reads = self._edge.reads
+        if not self._seen_ms:
+            known_ms = await reads.in_thread(self._read)
+            self._seen_ms = max(self._seen_ms, known_ms)
+        asked_ms = self._edge.clock_ms()
+        await reads.confirm()
+        self._note_confirmed(asked_ms)
+        await self._noted.write(self._seen_ms)
 
     async def _confirm(self) -> bool:
         """Whether this node's state is as new as every write so far; False: it may be served all
@@ -105,11 +133,14 @@ class OldReads:
                 return False
             # There may be a leader that this node has yet to catch up with.
             await reads.confirm(READ_INDEX_TIMEOUT_S - patience_s)
+        self._note_confirmed(asked_ms)
+        return True
+
+    def _note_confirmed(self, asked_ms: int) -> None:
         self._seen_ms = max(self._seen_ms, asked_ms)
         if self._is_old:
             self._is_old = False
             log.info("a majority is there again: clones are up to date")
-        return True
 
     async def _is_fit(self) -> bool:
         """Whether git clients may have this node's state, though no majority is there."""

@@ -158,6 +158,14 @@ async def confirm(edge: EdgeContext, context: Context, consistency: common_pb2.C
         raise InvalidArgument("consistency.at_least needs one repository; use linearizable")
     if level != "local":
         await edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+    else:
+        _tell_age(edge, context)
+
+
+def _tell_age(edge: EdgeContext, context: Context) -> None:
+    """For a read that no leader confirms."""
+    if (behind_ms := edge.old_reads.behind_ms) is not None:
+        context.set_trailing_metadata((("quorepo-state-age-ms", str(behind_ms)),))
 
 
 async def open_view(
@@ -175,6 +183,8 @@ async def open_view(
     if isinstance(reader := caller().voucher, PreviewReader):
         return shown_to(edge, caller(), await reader.view(path))
     level = consistency.WhichOneof("level")
+    if level in ("local", "at_least"):
+        _tell_age(edge, context)
     if level == "at_least":
         view = await edge.reads.find(path, consistency="local")
         if view is not None and _reached(view, consistency.at_least):

@@ -37,7 +37,7 @@ KINDS = (
     *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
     *("superseded", "no_lease"),
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
-    *("packs_missing", "replica_behind", "disconnected", "versions"),
+    *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("users_files_differ", "users_file_unusable", "file_users_only"),
     *("removed_member", "drained", "learner"),
 )
@@ -47,6 +47,7 @@ _NOT_SERVED = frozenset(
 )
 
 LAG_ENTRIES_MAX = 1000
+_BEHIND_S_MAX = 60.0
 WAITS_FOR_REPLACE = "waiting to be replaced"  # the phase that cluster/members/formation.py tells
 _DRAINED = ("draining", "drained")
 _MAY_BE_OLD = "no majority is there: they may be old"
@@ -321,6 +322,14 @@ def _of_clocks(offsets_s: Mapping[str, float]) -> Iterator[Problem]:
 def _of_node(
     node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
 ) -> Iterator[Problem]:
+    if node.behind_s > _BEHIND_S_MAX:
+        yield Problem(
+            "learner_behind",
+            "warning",
+            f"the learner {node.name} may lack the writes of the last {node.behind_s:.0f} s",
+            f"check the link between {node.name} and the voters, and its disk; if the voters are "
+            "gone for good: quorepo cluster promote",
+        )
     if node.other_cluster_id:
         yield _second_cluster(node, status)
     elif not _member(node):

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import time
 from typing import TYPE_CHECKING
 
 from quorepo import __version__
@@ -47,6 +48,7 @@ class ClusterPicture:
         self._edge = edge
         self._peers = PeerChannels(edge.config)
         self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
+        self._fresh_at: dict[str, float] = {}  # of learners by replica id, on the monotonic clock
 
     async def close(self) -> None:
         """Closes the channels to the other nodes."""
@@ -71,6 +73,7 @@ class ClusterPicture:
         nodes.extend(map(node_message, others, health))
         if not this_node_only:
             fill_in(nodes, status, await self._draining())
+            self._add_ages(nodes[1:], status)
             await self._find_strangers(nodes, status)
         add_reports(self._edge, nodes, status)
         return cluster_pb2.GetStatusResponse(
@@ -95,6 +98,18 @@ class ClusterPicture:
             )
         except Unavailable:  # the edge lives, its core does not: that is worth showing
             return core_pb2.CoreStatus(phase="core is not running")
+
+    def _add_ages(self, others: list[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus) -> None:
+        """A learner that does not answer grows older from its last report."""
+        now = time.monotonic()
+        for view in status.views:
+            self._fresh_at.pop(view.replica_id, None)
+            if view.access.fresh_ms:
+                behind_ms = max(0, view.condition.clock_ms - view.access.fresh_ms)
+                self._fresh_at[view.replica_id] = now - behind_ms / 1000
+        for node in others:
+            if node.member == "learner" and node.replica_id in self._fresh_at:
+                node.behind_s = round(now - self._fresh_at[node.replica_id], 3)
 
     async def _find_strangers(
         self, nodes: list[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus
@@ -131,7 +146,7 @@ class ClusterPicture:
         return wanted.draining
 
     def _own_node(self, status: core_pb2.CoreStatus) -> cluster_pb2.NodeStatus:
-        config = self._edge.config
+        config, behind_ms = self._edge.config, self._edge.old_reads.behind_ms
         return cluster_pb2.NodeStatus(
             name=config.node.name,
             replica_id=status.replica_id,
@@ -149,6 +164,7 @@ class ClusterPicture:
             serving=self._serving(),
             serves_without_majority=status.serves_without_majority,
             condition=condition_message(status),
+            behind_s=None if behind_ms is None else behind_ms / 1000,
         )
 
     def _serving(self) -> cluster_pb2.ServingStatus:

@@ -66,6 +66,7 @@ class Readiness:
             if not self._edge.stopping:
                 status = await self._edge.core.status(CORE_TIMEOUT_S, this_node_only=True)
                 self._edge.push_slots.drained = status.draining
+                self._edge.old_reads.is_learner = status.kept_learner
                 await report_to_core(self._edge, status)
                 ready = status.ready
             if ready and not self._caught_up:

@@ -121,6 +121,7 @@ async def _guarding(edge: EdgeContext) -> AsyncIterator[None]:
 
     guard = edge.guard
     edge.metrics.users_file_unusable.set_function(lambda: bool(edge.users_file_problem))
+    edge.metrics.learner_behind.set_function(lambda: (edge.old_reads.behind_ms or 0) / 1000)
     edge.metrics.access_age.set_function(lambda: guard.directory.age_ms / 1000)
     tasks = [asyncio.create_task(watch) for watch in (guard.watch(), guard.directory.watch())]
     tasks.append(asyncio.create_task(edge.trail.keep_writing()))

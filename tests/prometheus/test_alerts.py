@@ -124,6 +124,12 @@ def test_a_configuration_that_stays_wrong_is_told_and_a_half_written_one_is_not(
     check_alerts(tmp_path, {**node("n1"), series: "0+3x100"}, fires)
 
 
+def test_a_learner_that_falls_behind_is_told(tmp_path):
+    check_alerts(tmp_path, node("n1", quorepo_learner_behind_seconds=2), {})
+    series = node("n1", quorepo_learner_behind_seconds=61)
+    check_alerts(tmp_path, series, {"QuorepoLearnerBehind": (MINUTE, None)})
+
+
 def test_problems_with_users_are_told_and_an_election_is_not(tmp_path):
     check_alerts(tmp_path, node("n1", quorepo_access_age_seconds=10), {})
     series = node("n1", quorepo_users_file_unusable=1, quorepo_access_age_seconds=301)

@@ -64,6 +64,7 @@ def test_every_problem_that_a_node_can_see_has_an_alert():
         "drained": "quorepo_node_draining == 1",
         "users_file_unusable": "quorepo_users_file_unusable == 1",
         "file_users_only": "quorepo_access_age_seconds > ",
+        "learner_behind": "quorepo_learner_behind_seconds > ",
         "node_not_ready": "quorepo_ready == 0",
     }
     expressions = [" ".join(alert["expr"].split()) for alert in ALERTS]

@@ -70,6 +70,7 @@ def good_writes(path: str, oid: str) -> dict[str, Any]:
         "ForkRepository": rp.ForkRepositoryRequest(path=path, new_path="new/fork"),
         "DeleteRepository": rp.DeleteRepositoryRequest(path=path),
         "UndeleteRepository": rp.UndeleteRepositoryRequest(repository_id="x", path="new/undeleted"),
+        "PurgeRepository": rp.PurgeRepositoryRequest(path=path),
         "OptimizeRepository": rp.OptimizeRepositoryRequest(path=path),
         "PruneRepository": rp.PruneRepositoryRequest(path=path),
         "CreateRepositoryFromBundle": import_pb2.CreateRepositoryFromBundleRequest.Header(

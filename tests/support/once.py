@@ -223,6 +223,11 @@ def undelete(client: quorepo.Client, path: str, _demo: Demo) -> Any:
     return repository_pb2.UndeleteRepositoryRequest(repository_id=found.repository_id)
 
 
+def purge(client: quorepo.Client, path: str, _demo: Demo) -> Any:
+    client.repositories.delete(path)
+    return repository_pb2.PurgeRepositoryRequest(path=path)
+
+
 def create(_client: quorepo.Client, path: str, _demo: Demo) -> Any:
     return repository_pb2.CreateRepositoryRequest(path=f"{path}-new")
 
@@ -339,6 +344,7 @@ CASES = {
     "RepositoryService/ForkRepository": Case(fork),
     "RepositoryService/DeleteRepository": Case(delete),
     "RepositoryService/UndeleteRepository": Case(undelete),
+    "RepositoryService/PurgeRepository": Case(purge, changes=0),
     "RepositoryService/CreateRepository": Case(create),
     # Upkeep does what is left to do: a repeat finds nothing, and says so.
     "RepositoryService/OptimizeRepository": Case(

@@ -54,6 +54,7 @@ class SweptReplica:
         self.log.noop()  # the founding entry, which is in every journal
         self.wanted: frozenset[bytes] = frozenset()
         self.later_s = 0.0
+        self.is_pinned = False  # a snapshot or the backup needs the whole log
         self.before_last_look: Callable[[], None] = lambda: None
         VoteFile(folder / "vote").store(1, None)
         self.start()
@@ -94,6 +95,10 @@ class SweptReplica:
         done.set_result(action(SimpleNamespace(group=group, log=self.replica_log)))
         return done
 
+    async def _cut_log(self, group: int, index: int) -> None:
+        if not self.is_pinned and index > self.replica_log.first_index:
+            self.replica_log.drop_prefix(index, index)
+
     def sweep(self, *, on: bool = True) -> int:
         """How many files and folders were removed."""
 
@@ -107,6 +112,7 @@ class SweptReplica:
                 wanted=lambda group: self.wanted,
                 retention=Retention(sweep=on, retired_s=RETIRED_S, quarantine_s=QUARANTINE_S),
                 metrics=ClusterMetrics(CollectorRegistry()),
+                cut_log=self._cut_log,
                 clock=lambda: time.time() + self.later_s,
             )
             return await sweeper.sweep(GROUP)

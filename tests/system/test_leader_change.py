@@ -45,6 +45,7 @@ RETRIED = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.UNKNOWN)
 WITHOUT_REQUEST_ID = {
     "AccessService/MintToken": "a signed token is not stored",
     "ClusterService/CreateJoinToken": "each call makes a secret of its own; an unused one expires",
+    "ClusterService/CutHistory": "a repeat cuts what is left",
     "ClusterService/TransferLeader": "changes who leads, and nothing that is stored",
     "ClusterService/Verify": "joins the pass that runs",
     "ImportService/CancelOperation": "an operation that is over stays as it is",

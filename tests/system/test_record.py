@@ -336,6 +336,7 @@ def test_calls_of_the_cluster_have_one_line(cluster: Cluster) -> None:
     cases: list[tuple[str, Any, str, Line]] = [
         ("CreateJoinToken", pb.CreateJoinTokenRequest(node=node), "applied", {"token": ...}),
         ("TransferLeader", pb.TransferLeaderRequest(group=1, to_node=to), "applied", {}),
+        ("CutHistory", pb.CutHistoryRequest(before={"seconds": 1}), "applied", {}),
         ("AddNode", pb.AddNodeRequest(node=node, peer_address="127.0.0.1:1"), "refused", {}),
         ("PromoteNode", pb.PromoteNodeRequest(node=node), "refused", {}),
         ("RemoveNode", pb.RemoveNodeRequest(node=node, force=True), "refused", {"forced": True}),
@@ -376,7 +377,7 @@ def test_every_method_that_changes_something_is_tried_here() -> None:
     tried = {name.partition(" ")[0] for name in CASES | ACCESS} | {"AccessService/MintToken"}
     tried |= {f"ClusterService/{name}" for name in (
         "CreateJoinToken", "TransferLeader", "AddNode", "PromoteNode", "RemoveNode", "ReplaceNode",
-        "CancelMembershipChange",
+        "CancelMembershipChange", "CutHistory",
     )} | {"ImportService/CancelOperation"}  # fmt: skip
     assert {method.removeprefix("/quorepo.v1.") for method in CHANGES} == tried
 

@@ -380,12 +380,15 @@ class CoreAccess(_message.Message):
     USERS_FILE_UNUSABLE_FIELD_NUMBER: _builtins.int
     FILE_USERS_ONLY_FIELD_NUMBER: _builtins.int
     HAS_FILE_USER_FIELD_NUMBER: _builtins.int
+    FRESH_MS_FIELD_NUMBER: _builtins.int
     users_digest: _builtins.bytes
     """of the meaning of the file in force; never shown to a client"""
     users_file_unusable: _builtins.bool
     file_users_only: _builtins.bool
     has_file_user: _builtins.bool
     """the answer to CoreStatusRequest.file_user"""
+    fresh_ms: _builtins.int
+    """Of a kept learner: it has all that was acknowledged before this time, by its own clock."""
     def __init__(
         self,
         *,
@@ -393,10 +396,11 @@ class CoreAccess(_message.Message):
         users_file_unusable: _builtins.bool = ...,
         file_users_only: _builtins.bool = ...,
         has_file_user: _builtins.bool = ...,
+        fresh_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_users_only", b"file_users_only", "has_file_user", b"has_file_user", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_users_only", b"file_users_only", "fresh_ms", b"fresh_ms", "has_file_user", b"has_file_user", "users_digest", b"users_digest", "users_file_unusable", b"users_file_unusable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -667,6 +671,8 @@ Global___CoreCondition: _TypeAlias = CoreCondition  # noqa: Y015
 class CoreStatus(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    KEPT_LEARNER_FIELD_NUMBER: _builtins.int
+    MAY_SERVE_OLD_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     REPLICA_ID_FIELD_NUMBER: _builtins.int
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
@@ -685,6 +691,10 @@ class CoreStatus(_message.Message):
     SERVES_WITHOUT_MAJORITY_FIELD_NUMBER: _builtins.int
     ACCESS_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    kept_learner: _builtins.bool
+    """added with --learner, and not promoted"""
+    may_serve_old: _builtins.bool
+    """git.serve_without_majority is on, and the replicas are whole"""
     node: _builtins.str
     replica_id: _builtins.str
     cluster_id: _builtins.str
@@ -725,6 +735,8 @@ class CoreStatus(_message.Message):
     def __init__(
         self,
         *,
+        kept_learner: _builtins.bool = ...,
+        may_serve_old: _builtins.bool = ...,
         node: _builtins.str = ...,
         replica_id: _builtins.str = ...,
         cluster_id: _builtins.str = ...,
@@ -746,7 +758,7 @@ class CoreStatus(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "condition", b"condition"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "condition", b"condition", "draining", b"draining", "groups", b"groups", "level", b"level", "node", b"node", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version", "views", b"views"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "backup", b"backup", "cluster_id", b"cluster_id", "cluster_level", b"cluster_level", "condition", b"condition", "draining", b"draining", "groups", b"groups", "kept_learner", b"kept_learner", "level", b"level", "may_serve_old", b"may_serve_old", "node", b"node", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "ssh_address", b"ssh_address", "version", b"version", "views", b"views"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

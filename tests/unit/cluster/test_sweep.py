@@ -329,3 +329,72 @@ def test_the_link_that_a_fork_is_making_of_an_old_pack_is_no_abandoned_upload(
     replica.commit(log_pb2.ForkRepository(repository_id="f" * 32, source_id=REPOSITORY))
     assert swept == [0, 0]
     assert replica.stored(digest, "f" * 32)
+
+
+def delete_and_purge(replica: Replica) -> None:
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=10**9))
+    replica.commit(log_pb2.PurgeRepository(repository_id=REPOSITORY))
+
+
+def merge(replica: Replica, removed: list[int], added: int) -> None:
+    replica.stage(added)
+    replica.commit(replacement(removed, [added]))
+
+
+def test_a_purge_takes_all_files_once_the_log_may_be_cut(replica: Replica) -> None:
+    replaced = push(replica, 1)
+    merge(replica, [1], 2)
+    replica.layout.damaged.mkdir(exist_ok=True)
+    (replica.layout.damaged / f"{REPOSITORY}-pack-{replaced.hex()}.pack").touch()
+    delete_and_purge(replica)
+    replica.is_pinned = True
+    assert replica.sweep() == 0
+    replica.is_pinned = False
+    replica.sweep()
+    assert not list(replica.folder.rglob("*pack-*"))
+    assert not replica.held.has(GROUP, replaced)
+
+
+def test_a_deleted_fork_outlives_the_purge_of_its_source(replica: Replica) -> None:
+    shared = push(replica, 1)
+    replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
+    replica.commit(log_pb2.DeleteRepository(repository_id="fork", retention_ms=10**9))
+    delete_and_purge(replica)
+    assert replica.sweep() == 1
+    assert replica.held.has(GROUP, shared)
+    replica.commit(log_pb2.UndeleteRepository(repository_id="fork"))
+    assert replica.stored(shared, "fork")
+
+
+def test_a_purged_pack_stays_for_an_entry_that_counts_on_it(replica: Replica) -> None:
+    digest = push(replica, 1)
+    delete_and_purge(replica)
+    replica.append(transaction(update("refs/heads/main", 1), packs=[pack(1)], repository_id="twin"))
+    assert replica.sweep() == 0
+    replica.apply()
+    assert replica.sweep() == 1
+    assert replica.stored(digest, "twin")
+
+
+def test_a_restore_starts_the_retention_again(replica: Replica) -> None:
+    push(replica, 1)
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    replica.wait(2 * RETIRED_S)
+    replica.commit(log_pb2.BeginTimeline(number=2, cause="restore"))
+    replica.cut()
+    assert replica.sweep() == 0
+    replica.wait(2 * RETIRED_S)
+    replica.cut()
+    assert replica.sweep() == 1
+
+
+def test_files_go_although_their_history_was_cut(replica: Replica) -> None:
+    replaced = push(replica, 1)
+    merge(replica, [1], 2)
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    replica.wait(10**6)
+    replica.commit(log_pb2.CutHistory(before_ms=replica.log.now_ms))
+    assert replica.store.removed_among([(REPOSITORY, replaced)]) == [(REPOSITORY, replaced)]
+    replica.cut()
+    replica.sweep()
+    assert not list(replica.folder.rglob("pack-*"))

@@ -171,6 +171,10 @@ SITUATIONS = {
         "pushes and clones at n1, n3; clones only at n2 (it is drained)", ONE_MAY_FAIL,
         ["n2 is drained", "quorepo node undrain n2"],
     ),
+    "a learner is behind": (
+        node(2, member="learner", behind_s=90), "degraded", {"learner_behind"}, None, ONE_MAY_FAIL,
+        ["n3 may lack the writes of the last 90 s"],
+    ),
     "a learner": (
         catching_up, "healthy", set(), None, ONE_MAY_FAIL,
         ["n3 is a learner (packs, 40 %)", "quorepo node promote n3"],

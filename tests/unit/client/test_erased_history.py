@@ -1,0 +1,222 @@
+"""What clients see of a purge, of a new timeline, and of a history that was cut."""
+
+import asyncio
+import itertools
+import json
+import shlex
+import time
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from support import cli
+from support.access import add_user
+from support.edge import TOKEN
+from support.git import WorkTree
+from support.grpc_api import serving_api
+from support.waiting import eventually
+
+import quorepo
+from quorepo import errors
+from quorepo.cluster.state import machine_erasure
+from quorepo.rpc.fetch.purged_answers import drop_purged_answers
+from quorepo.rpc.grpc.conversions import PageKey
+from quorepo.rpc.grpc.event_cursors import WHOLE, cursor_at
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.rpc.upkeep.history_cuts import cut_regularly
+from quorepo.types import RefUpdate, Revision
+from quorepo.v1.repository_pb2 import GetRepositoryRequest
+
+APP, DAY_S = "team/app", 86_400
+
+
+@pytest.fixture
+def api(tmp_path):
+    """A node for each test, because timelines and cuts concern all repositories."""
+    storage = {"sweep_interval_s": 0.05, "history_retention_s": 20.0 * DAY_S}
+    with serving_api(tmp_path / "data", storage=storage) as api:
+        yield api
+
+
+@pytest.fixture(scope="module")
+def work(tmp_path_factory):
+    work = WorkTree(tmp_path_factory.mktemp("erased") / "work")
+    work.commit("first", {"file": "a"})
+    work.commit("second", {"file": "b"})
+    return work
+
+
+@pytest.fixture
+def tag(api, client, work):
+    """APP is at revision 1.1. The function makes a tag, and returns its revision."""
+    work.git("push", api.under_test.url(APP), "main")
+    oid = work.git("rev-parse", "main~").stdout.strip()
+    return lambda name: client.refs.update(APP, [RefUpdate(f"refs/tags/{name}", oid, None)])[0]
+
+
+@pytest.fixture
+def long_ago(api, client, work):
+    """30 days ago, a force push made revision 1.2 of APP and left a commit unreachable."""
+    node = api.under_test
+    node.core.ahead_ms = -30 * DAY_S * 1000
+    node.edge.clock_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+    work.git("push", node.url(APP), "main")
+    node.core.ahead_ms += DAY_S * 1000
+    work.git("push", node.url(APP), "+main~:main")
+    node.core.ahead_ms = 0
+    work.git("push", node.url(APP), "main~:refs/tags/today")
+
+
+@pytest.fixture
+def run(tmp_path, endpoint):
+    def run(line, is_done=True):
+        result = cli.runner(tmp_path, endpoint)(*shlex.split(line), QUOREPO_TOKEN=TOKEN)
+        assert (result.exit_code == 0) == is_done, (result.stderr, result.exception)
+        return json.loads(result.stdout) if "json" in line else result.stdout + result.stderr
+
+    return run
+
+
+def begin_timeline(api, number):
+    async def begin():
+        command = api.under_test.edge.origin("restore").command()
+        command.begin_timeline.number, command.begin_timeline.cause = number, "restore"
+        for group in (0, 1):
+            await api.under_test.core.propose(group, command, 10)
+
+    api.under_test.do(begin())
+
+
+def events(client, count, cursor=b""):
+    stream = client.events.watch(cursor=cursor, from_beginning=True, timeout_s=30)
+    return list(itertools.islice(stream, count))
+
+
+def run_until(api, work, is_done):
+    task = asyncio.run_coroutine_threadsafe(work(api.under_test.edge), api.under_test.loop)
+    try:
+        eventually(is_done)
+    finally:
+        task.cancel()
+
+
+@pytest.mark.usefixtures("tag")
+def test_a_purge_needs_a_deletion_an_admin_and_a_yes(api, client, endpoint, run):
+    client.repositories.fork(APP, "team/fork")
+    assert "is not deleted" in run(f"repo purge {APP} --yes", False)
+    assert "no deleted repository" in run("repo purge --id none --yes", False)
+    deleted = client.repositories.delete(APP).repository_id
+    with (
+        quorepo.Client(endpoint, token=add_user(api, "admin", "team/").token) as other,
+        pytest.raises(errors.PermissionDenied),
+    ):
+        other.repositories.purge(deleted)
+    assert "team/fork shares its objects" in run(f"repo purge {APP}", False)
+    assert not run(f"repo purge {APP} --dry-run -o json")["purged"]
+    assert len(list(client.repositories.list_deleted())) == 1
+    assert run(f"repo purge {APP} --yes -o json")["repository_id"] == deleted
+    assert "taken back any more" in run(f"repo undelete {deleted}", False)
+    last = run("audit --path team/ --kind change -o json")["records"][-1]
+    assert (last["action"], last["user"], last["path"]) == ("purge", "admin", APP)
+
+
+def test_a_purge_by_path_takes_no_successor(client):
+    repositories, request_id = client.repositories, str(new_request_uuid())
+
+    def deleted():
+        repositories.create(APP)
+        return repositories.delete(APP).repository_id
+
+    deleted()
+    first = repositories.purge(path=APP, request_id=request_id)
+    second = deleted()
+    assert repositories.purge(path=APP, request_id=request_id) == first
+    deleted()
+    with pytest.raises(errors.ApiError, match=second):
+        repositories.purge(path=APP)
+
+
+@pytest.mark.usefixtures("tag")
+def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
+    edge = api.under_test.edge
+    work.git("clone", "--depth=1", api.under_test.url(APP), str(tmp_path / "clone"))
+    assert edge.fetch_cache.answers_held
+    client.repositories.purge(client.repositories.delete(APP).repository_id)
+    run_until(api, drop_purged_answers, lambda: not edge.fetch_cache.answers_held)
+    assert not edge.small_replies.bytes_held
+
+
+def test_only_revisions_before_the_branch_point_work(api, client, tag, run):
+    tag("old")
+    token = next(client.refs.log(APP, page_size=1).pages()).next_token
+    begin_timeline(api, 3)
+    assert not api.under_test.edge.guard.directory.is_in_use
+    assert tag("new") == Revision(3, 3)
+    assert [str(entry.revision) for entry in client.refs.log(APP)] == ["3.3", "1.2", "1.1"]
+    assert len(next(client.refs.log(APP).pages(token)).items) == 1
+    assert client.refs.restore(APP, before=Revision(1, 2), dry_run=True).change_count == 2
+
+    def read(incarnation, counter):
+        wanted = {"at_least": {"incarnation": incarnation, "counter": counter}}
+        return api.repositories.GetRepository, GetRepositoryRequest(path=APP, consistency=wanted)
+
+    assert api.call(*read(1, 2)).revision.counter == 3
+    for lost in (1, 3), (2, 2):
+        text = f"revision {Revision(*lost)} of 'team/app' was lost"
+        assert text in api.refused(*read(*lost)).text
+        assert text in run(f"ref restore {APP} --at before:{Revision(*lost)} --yes", False)
+        page = json.dumps({"counter": 2, "position": 1, "seen": lost}).encode()
+        with pytest.raises(errors.RevisionNotReached, match=text):
+            next(client.refs.log(APP).pages(PageKey("ref log", APP, b"").token(page)))
+
+
+def test_only_cursors_before_the_branch_point_go_on(api, client, tag):
+    (old,) = events(client, 1)
+    assert old.cursor.hex() == f"0100000001{old.index:016x}ffffffff", "the released form"
+    begin_timeline(api, 3)
+    tag("a")
+    tag("b")
+    seen = events(client, 3)
+    assert [str(event.revision) for event in seen] == ["1.1", "3.2", "3.3"]
+    assert events(client, 2, old.cursor) == seen[1:]
+    assert events(client, 1, seen[1].cursor) == seen[2:]
+    for timeline, index in (1, old.index + 1), (2, seen[1].index), (4, seen[1].index):
+        with pytest.raises(errors.CursorOutOfRange, match=f"of timeline {timeline}"):
+            events(client, 1, cursor_at(timeline, index, WHOLE))
+
+
+@pytest.mark.usefixtures("long_ago")
+def test_a_restore_starts_the_default_grace_again(api, client):
+    begin_timeline(api, 2)
+    assert client.cluster.cut_history(datetime.now(UTC)).before is None
+    assert not client.repositories.prune(APP).objects_dropped
+    assert client.repositories.prune(APP, grace_s=14 * DAY_S).objects_dropped
+
+
+@pytest.mark.usefixtures("long_ago")
+def test_every_reader_works_after_a_cut_or_names_it(client, run, monkeypatch):
+    monkeypatch.setattr(machine_erasure, "_ROWS_MAX", 1)
+    first, second, third = events(client, 3)
+    assert "needs a yes" in run("cluster cut-history --before now", False)
+    told = run("cluster cut-history --before now --yes")
+    assert "removed 4 rows" in told
+    assert "storage.prune_grace_s" in told
+
+    assert events(client, 1) == events(client, 1, second.cursor) == [third]
+    with pytest.raises(errors.CursorOutOfRange, match="history was cut"):
+        events(client, 1, first.cursor)
+    assert "history was cut" in run(f"ref log {APP}")
+    assert "history was cut" in run("audit --since all")
+    assert "history was cut" not in run("audit --since 1h")
+    for moment in {"before": Revision(1, 3)}, {"at": second.time}:
+        assert client.refs.restore(APP, dry_run=True, **moment).change_count == 1
+    for moment in {"before": Revision(1, 2)}, {"at": second.time - timedelta(seconds=1)}:
+        with pytest.raises(errors.ApiError, match="was cut up to"):
+            client.refs.restore(APP, **moment)
+    with pytest.raises(errors.ApiError, match="was cut up to"):
+        client.repositories.prune(APP, grace_s=29.5 * DAY_S)
+    assert client.repositories.prune(APP).objects_dropped
+
+
+@pytest.mark.usefixtures("long_ago")
+def test_the_leader_cuts_by_its_retention(api, client):
+    run_until(api, cut_regularly, lambda: len(list(client.refs.log(APP))) == 1)
