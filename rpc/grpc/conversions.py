@@ -210,15 +210,19 @@ async def check_ancestor(
 ) -> None:
     """`refuse_lost` for the event loop. The current incarnation needs no thread."""
     if 0 < wanted.incarnation < view.row.incarnation:
-        await edge.reads.in_group(view.group, lambda state: refuse_lost(state, view, wanted))
+        await edge.reads.in_group(
+            view.group, lambda state: refuse_lost(state, view, wanted, RevisionNotReached)
+        )
 
 
-def refuse_lost(state: Connection, view: RepositoryView, wanted: common_pb2.Revision) -> None:
-    """Raises RevisionNotReached unless a revision of an earlier incarnation leads to the view."""
+def refuse_lost(
+    state: Connection, view: RepositoryView, wanted: common_pb2.Revision, error: type[QuorepoError]
+) -> None:
+    """Raises `error` unless a revision of an earlier incarnation leads to the view."""
     last = last_counters(state, view.repository_id).get(wanted.incarnation)
     if last is None or wanted.counter > last:
         kept = "" if last is None else f" after {wanted.incarnation}.{last}"
-        raise RevisionNotReached(
+        raise error(
             f"revision {wanted.incarnation}.{wanted.counter} of {view.path!r} was lost: a restore "
             f"or recovery began another timeline{kept}",
             next_step="read the repository again from the start, and repeat the missing writes",

@@ -193,7 +193,7 @@ def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsR
     elif request.HasField("before"):
         before = request.before
         if 0 < before.incarnation < row.incarnation:
-            refuse_lost(connection, view, before)
+            refuse_lost(connection, view, before, InvalidArgument)
         elif before.incarnation != row.incarnation or before.counter > row.counter:
             raise InvalidArgument(
                 f"{view.path!r} has no revision {before.incarnation}.{before.counter}; "

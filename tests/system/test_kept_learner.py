@@ -21,7 +21,8 @@ LEARNER = {
 
 
 def behind_s(demo, ask):
-    return demo.status(ask)["nodes"][2]["behind_s"]
+    with quorepo.Client(demo.nodes[ask].grpc, token=demo.token) as client:
+        return client.cluster.nodes()[2].behind_s
 
 
 def age_of_a_local_read_s(demo):
@@ -63,7 +64,7 @@ def test_a_learner_follows_purges_and_serves_reads_with_their_age(tmp_path, work
             start_newcomer(demo, "n3", **LEARNER)
             wait_until_waiting(demo, "n3", "n1")
             demo.cli(*add_command(demo, "n3", "--learner"), node="n1")
-            demo.cli("node", "wait", "n3", node="n1")
+            eventually(lambda: client.cluster.nodes()[2].ready)
             purge_and_wait(demo, client, "second")
         lead(demo, "n1", "n1")
         eventually(lambda: 0 < (behind_s(demo, "n1") or 0) < 3)
@@ -75,7 +76,7 @@ def test_a_learner_follows_purges_and_serves_reads_with_their_age(tmp_path, work
         age_s = age_of_a_local_read_s(demo)
         assert age_s > 4
         demo.kill("n3")
-        assert behind_s(demo, "n1") > 5
+        assert demo.status("n1")["nodes"][2]["behind_s"] > 5
 
         demo.kill("n1")
         demo.restart("n3", **LEARNER)

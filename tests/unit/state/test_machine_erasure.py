@@ -103,7 +103,7 @@ def test_one_batch_and_a_snapshot_give_the_same_state(machine, store, tmp_path):
     other = GroupLayout(tmp_path / "other", 1)
     other.create()
     store.copy_to(copy := other.state_dir / "copy")
-    install(other, copy)
+    install(other, 1, copy)
     with contextlib.closing(StateStore.open(other)) as received:
         assert received.export() == machine.export()
 
