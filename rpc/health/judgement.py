@@ -39,6 +39,8 @@ KINDS = (
     *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
     *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
     *("users_files_differ", "users_file_unusable", "file_users_only"),
+    *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
+    *("backup_unsound", "backup_unverified"),
     *("removed_member", "drained", "learner"),
 )
 _ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
@@ -121,6 +123,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_clocks(offsets_s),
         *(problem for node in status.nodes for problem in _of_node(node, status)),
         *_of_groups(status),
+        *_of_backup(status),
         *_of_users([node for node in status.nodes if node.reachable and _member(node)]),
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
@@ -244,6 +247,13 @@ def _of_fences(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
             f"{without[0].condition.lease_problem}",
             "make backup.url reachable from the node; writes then go on by themselves",
         )
+
+
+def _of_backup(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """rpc/backup/backup_picture.py has these rules, because they need the node's configuration."""
+    for one in status.backup.problems:
+        severity: Severity = "info" if one.severity == "info" else "warning"
+        yield Problem(one.kind, severity, one.what, one.next_step)
 
 
 def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
