@@ -107,6 +107,11 @@ class EdgeMetrics:
         )
 
     def _declare_health(self) -> None:
+        self.learner_behind = Gauge(
+            "quorepo_learner_behind_seconds",
+            "How old this learner's state may be: below 2 while it keeps up, and 0 on a voter.",
+            registry=self.registry,
+        )
         self.ready = Gauge(
             "quorepo_ready",
             "1 while this node serves git clients all that they ask for, as /readyz says.",
@@ -257,11 +262,6 @@ class EdgeMetrics:
             self.config_reloads.labels(result)
 
     def _declare_fetches(self) -> None:
-        self.learner_behind = Gauge(
-            "quorepo_learner_behind_seconds",
-            "How old this learner's state may be: below 2 while it keeps up, and 0 on a voter.",
-            registry=self.registry,
-        )
         self.old_reads = Counter(
             "quorepo_reads_without_majority",
             "Answers to git clients from what this node has, while no majority was there"

@@ -43,9 +43,9 @@ def wait_for_an_old_clone(demo, target):
     assert "what you get may be" in eventually(cloned)
 
 
-def purge_and_wait(demo, client, path):
+def purge_and_wait(demo, client, path, *names):
     gone = client.repositories.purge(client.repositories.delete(path).repository_id).repository_id
-    groups = [node.data_dir / "groups" / "1" for node in demo.nodes.values()]
+    groups = [demo.nodes[name].data_dir / "groups" / "1" for name in names]
     folders = [
         group / kind / f"{gone}.git" for group in groups for kind in ("repositories", "retired")
     ]
@@ -60,12 +60,12 @@ def test_a_learner_follows_purges_and_serves_reads_with_their_age(tmp_path, work
         with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
             client.repositories.fork("first", "second")
             client.repositories.fork("second", "fork")
-            purge_and_wait(demo, client, "first")  # so the learner gets a snapshot of format 4
+            purge_and_wait(demo, client, "first", "n1", "n2")  # so n3 gets a snapshot of format 4
             start_newcomer(demo, "n3", **LEARNER)
             wait_until_waiting(demo, "n3", "n1")
             demo.cli(*add_command(demo, "n3", "--learner"), node="n1")
             eventually(lambda: client.cluster.nodes()[2].ready)
-            purge_and_wait(demo, client, "second")
+            purge_and_wait(demo, client, "second", "n3")  # that snapshot pins its sender's log
         lead(demo, "n1", "n1")
         eventually(lambda: 0 < (behind_s(demo, "n1") or 0) < 3)
         assert " s behind" in demo.cli("node", "list", node="n1").stdout
