@@ -107,6 +107,11 @@ class EdgeMetrics:
         )
 
     def _declare_health(self) -> None:
+        self.learner_behind = Gauge(
+            "quorepo_learner_behind_seconds",
+            "How old this learner's state may be: below 2 while it keeps up, and 0 on a voter.",
+            registry=self.registry,
+        )
         self.ready = Gauge(
             "quorepo_ready",
             "1 while this node serves git clients all that they ask for, as /readyz says.",

@@ -65,8 +65,9 @@ Global___ObjectType: _TypeAlias = ObjectType  # noqa: Y015
 
 @_typing.final
 class Revision(_message.Message):
-    """A repository's version: every applied change advances `counter`, and `incarnation` advances when
-    counters can't be compared with earlier ones. A repository that is made again at the path of a
+    """A repository's version: every applied change advances `counter`, and `incarnation` advances with
+    each restore or recovery of the cluster, which may use counters again. A read refuses a revision
+    that was lost in this way. A repository that is made again at the path of a
     deleted one has another `repository_id` and counts from the beginning.
     """
 
@@ -115,7 +116,9 @@ class Consistency(_message.Message):
 
     @_typing.final
     class Local(_message.Message):
-        """Shows what this node has; never waits, may be stale, and works without a leader."""
+        """Shows what this node has; never waits, may be stale, and works without a leader. A learner
+        says how old the answer may be in the trailer `quorepo-state-age-ms`.
+        """
 
         DESCRIPTOR: _descriptor.Descriptor
 
