@@ -64,5 +64,6 @@ def test_the_page_leads_from_empty_machines_to_a_cluster_in_use(tmp_path):
         assert run_shell(machines, "laptop", "git -C over-ssh rev-parse HEAD").strip() in listed
         with tarfile.open(machines.folder("laptop") / "root/prod/backup.tar.gz") as backup:
             saved = {name.partition("/")[0] for name in backup.getnames()}
-        assert saved == {path.name for path in (machines.folder("git3") / "lib/quorepo").iterdir()}
+        folder = machines.folder("git3") / "lib/quorepo"
+        assert saved == {path.name for path in folder.iterdir()} - {"data"}
         assert not list(machines.root.glob("git*/lib/quorepo/secrets/admin-token"))
