@@ -14,7 +14,7 @@ from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, add_recovery_tables
+from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, add_recovery_tables, group_cut
 from quorepo.internal.v1 import access_pb2
 
 __all__ = ["Narrowing", "carry_revocations"]
@@ -56,6 +56,7 @@ class _Comparison:
         parting = (min(ours[common], theirs[common]),)
         query = "SELECT EXISTS (SELECT 1 FROM access_history WHERE log_index < ?)"
         (self._is_history_whole,) = later.execute(query, parting).fetchone()
+        self._is_cut = group_cut(later)[0] >= parting[0]
         self._history = later.execute(
             "SELECT action, subject, scope, detail FROM access_history WHERE log_index >= ?"
             " ORDER BY log_index",
@@ -64,6 +65,8 @@ class _Comparison:
         self._events = {row[:length] for row in self._history for length in (1, 2, 3, 4)}
 
     def changes(self) -> _Changes:
+        if self._is_cut and not self._descends:
+            yield "check users and grants: another timeline cut its history of revocations", None
         yield from self._users()
         yield from self._grants()
         yield from self._issuers()

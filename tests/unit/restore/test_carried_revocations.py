@@ -128,3 +128,17 @@ def test_a_timeline_that_branched_off_earlier_revokes_only_what_it_removed(lost,
     report = node.restore("--timeline", "1")
     assert (report["revoked"], report["new_timeline"]) == (["user early is removed"], 3)
     assert node.rows("SELECT * FROM grants") == [("late", "/", "write")]
+
+
+def test_a_cut_that_hides_another_timelines_revocations_is_told(lost, node):
+    with contextlib.closing(LostCluster(lost.folder, timeline=2)) as second:
+        for cluster in (lost, second):
+            cluster.add_user("early")
+        lost.add_user("late")
+        lost.save()
+        second.directory.apply(log_pb2.BeginTimeline(number=2))
+        second.access(remove_user={"user": "early"})
+        second.directory.log.now_ms += 2 * 86_400_000
+        second.directory.apply(log_pb2.CutHistory(before_ms=2**62))
+        second.save()
+    assert "cut its history" in node.restore("--timeline", "1")["revoked"][0]
