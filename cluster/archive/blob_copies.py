@@ -129,8 +129,8 @@ def _read_piece(blob: Blob, files: Sequence[BinaryIO], offset: int) -> bytes:
 def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> None:
     """Writes the blob's files from the first sound copy. Raises ArchiveDamaged if it has none."""
 
-    def read(name: str) -> bytes:
-        piece = archive.read(name)
+    def read(name: str) -> memoryview:
+        piece = archive.view(name)
         if piece is None:
             raise ArchiveDamaged(f"{name} is missing")
         return piece
@@ -155,7 +155,9 @@ def stored_copies(archive: Archive, blob: Blob) -> Iterator[str]:
     yield from sorted(names - {first})
 
 
-def write_checked(blob: Blob, chunks: Iterable[bytes], targets: Sequence[Path]) -> None:
+def write_checked(
+    blob: Blob, chunks: Iterable[bytes | memoryview], targets: Sequence[Path]
+) -> None:
     """Writes the blob's files, without a sync. A file gets its name only if its digest is right.
 
     Raises ArchiveDamaged.
@@ -169,9 +171,18 @@ def write_checked(blob: Blob, chunks: Iterable[bytes], targets: Sequence[Path]) 
                     taken, rest = rest[:left], rest[left:]
                     digest.update(taken)
                     left -= file.write(taken)
+                    if left:
+                        _start_writeback(file)
             if digest.digest() != expected:
                 raise ArchiveDamaged(f"{blob.name} is damaged: its digest differs")
             partial.replace(target)
         except BaseException:
             partial.unlink(missing_ok=True)
             raise
+
+
+def _start_writeback(file: BinaryIO) -> None:
+    """The disk then works during the download, and not only in the sync after it."""
+    if hasattr(os, "posix_fadvise"):
+        start = max(0, file.tell() - PIECE_BYTES)
+        os.posix_fadvise(file.fileno(), start, 0, os.POSIX_FADV_DONTNEED)

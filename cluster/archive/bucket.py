@@ -82,10 +82,10 @@ class Bucket:
         with self._doing(f"delete {name} from"), contextlib.suppress(FileNotFoundError):
             obstore.delete(self._store, name)
 
-    def get(self, name: str) -> bytes | None:
+    def get(self, name: str) -> memoryview | None:
         """An object's bytes; None if it does not exist."""
         with self._doing(f"read {name} from"), contextlib.suppress(FileNotFoundError):
-            return obstore.get(self._store, name).bytes().to_bytes()
+            return memoryview(obstore.get(self._store, name).bytes())
         return None
 
     def exists(self, name: str) -> bool:

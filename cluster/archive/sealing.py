@@ -73,9 +73,9 @@ class Sealer:
             head += key_id + nonce
         return b"".join((head, body, _check(name.encode() + head, body)))
 
-    def open(self, name: str, stored: bytes) -> bytes:
+    def open(self, name: str, stored: bytes | memoryview) -> memoryview:
         """The body of an object. Raises ArchiveDamaged, ArchiveUnusable."""
-        head, body = stored[:_HEAD_BYTES], stored[_HEAD_BYTES:-_CHECK_BYTES]
+        head, body = bytes(stored[:_HEAD_BYTES]), memoryview(stored)[_HEAD_BYTES:-_CHECK_BYTES]
         if head[:-2] != _MAGIC or stored[-_CHECK_BYTES:] != _check(name.encode() + head, body):
             raise ArchiveDamaged(f"{name} is damaged: its checksum differs")
         version, flags = head[-2:]
@@ -85,16 +85,16 @@ class Sealer:
                 next_step="use a newer quorepo",
             )
         if flags & _ENCRYPTED:
-            body = self._decrypt(name, head, body)
+            body = memoryview(self._decrypt(name, head, body))
         elif self._ciphers:  # or anybody who can write to the store could forge objects
             raise ArchiveUnusable(
                 f"a key was given, but {name} is not encrypted",
                 next_step="leave the key out, or begin an encrypted archive at a new URL",
             )
-        return _inflate(name, body) if flags & _COMPRESSED else body
+        return memoryview(_inflate(name, body)) if flags & _COMPRESSED else body
 
-    def _decrypt(self, name: str, head: bytes, body: bytes) -> bytes:
-        key_id, start = body[:_KEY_ID_BYTES], _KEY_ID_BYTES + _NONCE_BYTES
+    def _decrypt(self, name: str, head: bytes, body: memoryview) -> bytes:
+        key_id, start = bytes(body[:_KEY_ID_BYTES]), _KEY_ID_BYTES + _NONCE_BYTES
         cipher = self._ciphers.get(key_id)
         if cipher is None:
             given = "another key" if self._ciphers else "no key"
@@ -112,11 +112,11 @@ def _derived(key: bytes, purpose: bytes) -> bytes:
     return hmac.digest(key, b"quorepo archive " + purpose, "sha256")
 
 
-def _check(start: bytes, body: bytes) -> bytes:
+def _check(start: bytes, body: bytes | memoryview) -> bytes:
     return zlib.crc32(body, zlib.crc32(start)).to_bytes(_CHECK_BYTES, "big")
 
 
-def _inflate(name: str, body: bytes) -> bytes:
+def _inflate(name: str, body: memoryview) -> bytes:
     inflater = zlib.decompressobj()
     try:
         inflated = inflater.decompress(body, _BODY_BYTES_MAX)

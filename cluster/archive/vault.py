@@ -49,6 +49,11 @@ class Archive:
 
     def read(self, name: str) -> bytes | None:
         """None if the object does not exist."""
+        body = self.view(name)
+        return None if body is None else bytes(body)
+
+    def view(self, name: str) -> memoryview | None:
+        """`read` without a copy of the bytes."""
         stored = self.bucket.get(name)
         return None if stored is None else self.sealer.open(name, stored)
 

@@ -80,7 +80,7 @@ def _traces(archive: Archive) -> set[object]:
     """Contents that no other cluster's archive has. Many URLs can lead to one archive."""
     traces: set[object] = set()
     for number in timeline_numbers(archive):
-        traces.add(archive.bucket.get(timeline_name(number)))
+        traces.add(bytes(archive.bucket.get(timeline_name(number)) or b""))
         for group in groups_of(archive, number):
             traces.update(ArchivedLog(archive, number, group).bases())
-    return traces - {None}
+    return traces - {b""}

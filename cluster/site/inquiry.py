@@ -8,12 +8,13 @@ from __future__ import annotations
 
 import dataclasses
 import math
+import time
 from pathlib import Path
 
 from quorepo.cluster.archive.bucket import Bucket
 from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnavailable
 from quorepo.cluster.archive.sealing import Sealer, read_keys
-from quorepo.cluster.archive.timelines import read_timeline, timeline_numbers
+from quorepo.cluster.archive.timelines import read_timeline, timeline_name, timeline_numbers
 from quorepo.cluster.archive.vault import Archive
 from quorepo.cluster.site.standing import Standing
 from quorepo.cluster.site.succession import lease_name
@@ -21,6 +22,7 @@ from quorepo.cluster.site.succession import lease_name
 __all__ = ["Inquiry", "ask_standing", "owner_of"]
 
 _TIMEOUT_S = 3.0
+_LISTING_INTERVAL_S = 60.0
 
 
 def owner_of(archive: Archive, timeline: int) -> str | None:
@@ -52,17 +54,32 @@ class Inquiry:
     key_file: Path | None
     lease_s: float
     _archive: Archive | None = None
+    _listed_at: float = -math.inf
 
     def __call__(self, known: Standing) -> Standing:
         if self._archive is None:
             keys = read_keys(self.key_file) if self.key_file else ()
             self._archive = Archive(Bucket(self.url, timeout_s=_TIMEOUT_S), Sealer(keys))
         archive, lease_ms = self._archive, math.ceil(self.lease_s * 1000)
+        if not lease_ms:
+            return self._ask_cheaply(archive, known)
         # The answer counts for a lease only if the announcement existed before the question.
-        if not lease_ms or archive.bucket.exists(lease_name(known.timeline, lease_ms)):
+        if archive.bucket.exists(lease_name(known.timeline, lease_ms)):
             return ask_standing(archive, known)
         found = ask_standing(archive, known)
         if found.superseded_by:
             return found
         archive.create(lease_name(found.timeline, lease_ms))
         return ask_standing(archive, found)
+
+    def _ask_cheaply(self, archive: Archive, known: Standing) -> Standing:
+        """Stores charge ten times more for a listing, which only a skipped number needs."""
+        if (
+            time.monotonic() < self._listed_at + _LISTING_INTERVAL_S
+            and owner_of(archive, known.timeline) == known.cluster_id
+            and not archive.bucket.exists(timeline_name(known.timeline + 1))
+        ):
+            return known
+        found = ask_standing(archive, known)
+        self._listed_at = time.monotonic()
+        return found

@@ -47,7 +47,7 @@ def command(
       quorepo backup expire --keep 30d --from file:///mnt/backup --yes
     """
     from quorepo.cluster.archive.replay import time_text
-    from quorepo.cluster.archive.upkeep.expiry import WAIT_MS, expire, plan_expiry
+    from quorepo.cluster.archive.upkeep.archive_expiry import WAIT_MS, expire, plan_expiry
 
     if (wait_s := parse_seconds(wait)) is None:
         raise click.BadParameter(f"{wait!r} is no time; write 0, 6h or 2d", param_hint="--wait")

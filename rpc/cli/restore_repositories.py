@@ -24,7 +24,7 @@ from quorepo.rpc.cli.ref_undo import change_document, change_lines
 from quorepo.rpc.cli.shared_options import Settings
 from quorepo.rpc.restoring.past import Former
 from quorepo.rpc.restoring.present import head_of
-from quorepo.rpc.restoring.restore_plan import Plan, plan_restore
+from quorepo.rpc.restoring.repository_plan import Plan, plan_restore
 from quorepo.rpc.restoring.restorer import Restorer
 from quorepo.rpc.restoring.wanted import Wanted
 from quorepo.storage.errors import QuorepoError, Rejected, Unavailable

@@ -9,7 +9,7 @@ from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.replay import time_text
 from quorepo.cluster.archive.unpacking import Fetched, fetch_packs
 from quorepo.rpc.restoring.past import Former
-from quorepo.rpc.restoring.restore_plan import Plan
+from quorepo.rpc.restoring.repository_plan import Plan
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.packs.pack_set import PackFile, PackSet
 from quorepo.storage.upkeep.consolidate import merge_packs

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from quorepo import Client
 from quorepo.rpc.restoring.present import lacking_objects
-from quorepo.rpc.restoring.restore_plan import Plan
+from quorepo.rpc.restoring.repository_plan import Plan
 from quorepo.rpc.writes.push_checks import ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF
 from quorepo.storage.errors import OutcomeUnknown, Rejected
 from quorepo.storage.git.commit_reader import CommitReader

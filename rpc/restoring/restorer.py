@@ -17,7 +17,7 @@ from quorepo import Client, errors
 from quorepo.rpc.restoring.fetched_objects import fetch_objects
 from quorepo.rpc.restoring.object_push import ObjectPush
 from quorepo.rpc.restoring.present import in_batches, live_repository
-from quorepo.rpc.restoring.restore_plan import Plan, compare
+from quorepo.rpc.restoring.repository_plan import Plan, compare
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.types import RefChange, RefUpdate, Revision
 

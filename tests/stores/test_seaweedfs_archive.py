@@ -68,7 +68,7 @@ def damage_is_found_and_healed(site):
     site.cli("backup", "now")
     assert site.cli("backup", "verify", "--all", "-o", "json")["repositories"] == 1
     (name,) = site.holding(large)
-    stored = site.archive.bucket.get(name)
+    stored = bytes(site.archive.bucket.get(name))
     assert large not in stored
     site.archive.bucket.replace(name, stored[:-1])
     assert name in site.cli("backup", "verify", code=EXIT_FOUND)

@@ -9,7 +9,7 @@ from support.archives import flip_byte
 
 from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnavailable
 from quorepo.cluster.archive.replay import EMPTY, starts
-from quorepo.cluster.archive.upkeep.expiry import expire, plan_expiry
+from quorepo.cluster.archive.upkeep.archive_expiry import expire, plan_expiry
 from quorepo.storage.errors import NotFound
 
 

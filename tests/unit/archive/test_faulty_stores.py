@@ -6,8 +6,8 @@ from support.s3_servers import fake_s3
 
 from quorepo.cluster.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.archive.timelines import claim
+from quorepo.cluster.archive.upkeep.archive_expiry import expire, plan_expiry
 from quorepo.cluster.archive.upkeep.archive_purge import purge
-from quorepo.cluster.archive.upkeep.expiry import expire, plan_expiry
 from quorepo.cluster.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 
