@@ -90,6 +90,10 @@ class Compactor:
         extent = (await asyncio.wrap_future(self._host.extents()))[group]
         if extent.first_index < index:
             kept = self._archive_pin(group, extent) if self._archive_pin else None
+            if kept == index - 1:
+                # The archive has the entry at `index`, and pins the entry before only to compare
+                # logs. In a quiet group that pin would never move.
+                kept = index
             await self._cut(group, extent, kept, index)
 
     async def _holds_back(self, group: int, extent: LogExtent) -> bool:

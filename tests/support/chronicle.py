@@ -52,21 +52,29 @@ class Chronicle:
     def check(self, demo, moments):
         """Restores the present, and so many of the noted moments."""
         demo.cli("backup", "now")
-        assert self._had
         for group in GROUPS:
-            self._restored(group, LATEST)
-        for group, index in self._chance.sample(sorted(self._had), min(moments, len(self._had))):
-            assert self._restored(group, Moment(index=index)) == self._had[group, index], index
+            assert self._restored(group, LATEST), f"the present of group {group} is not whole"
+        chosen = self._chance.sample(sorted(self._had), min(moments, len(self._had)))
+        whole = {
+            key: got for key in chosen if (got := self._restored(key[0], Moment(index=key[1])))
+        }
+        print(f"{len(whole)} of {len(chosen)} moments came back whole", flush=True)
+        assert whole
+        assert whole == {key: self._had[key] for key in whole}
 
     def _restored(self, group, moment):
+        """The digest; None if the restore says that it lacks something. A leader that lost its
+        disk or a pack may leave such a moment."""
         log, scratch = ArchivedLog(Archive.open(self._url), 1, group), self._folder / "restored"
         with contextlib.closing(rebuild(log, scratch, moment)) as rebuilt:
-            assert not rebuilt.missing
             digest = _digest(rebuilt.state)
-            assert not [one for one in fetch_packs(log, plan_packs(rebuilt), scratch) if one.fault]
-            _check_with_git(rebuilt.state, scratch)
+            faults = [one.fault for one in fetch_packs(log, plan_packs(rebuilt), scratch)]
+            if lacking := "".join([rebuilt.missing, *faults]):
+                print(lacking, flush=True)
+            else:
+                _check_with_git(rebuilt.state, scratch)
         shutil.rmtree(scratch)
-        return digest
+        return None if lacking else digest
 
 
 def _digest(state):

@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from support.demo import Demo
 from support.git import clone, refs_of
+from support.waiting import eventually
 
 pytestmark = pytest.mark.system
 
@@ -15,7 +16,8 @@ PATH = "team/app"
 
 def test_a_moment_comes_back_after_a_consolidation_and_a_prune(tmp_path, work):
     archive = (tmp_path / "archive").as_uri()
-    with Demo(tmp_path / "demo", "--set", f"backup.url={archive}") as demo:
+    options = f"--set=backup.url={archive}", "--set=storage.sweep_interval_s=1"
+    with Demo(tmp_path / "demo", *options) as demo:
         url = demo.url("n1", PATH)
         for content in ("small", os.urandom(200_000), "small again"):
             work.commit("change", {"file": content})
@@ -37,3 +39,10 @@ def test_a_moment_comes_back_after_a_consolidation_and_a_prune(tmp_path, work):
         for path, refs in (("team/old", then), ("team/pruned", now), (PATH, then)):
             assert refs_of(demo.url("n2", path)) == refs
             clone(demo.url("n3", path), tmp_path / path)
+
+        # A purge that is the log's last entry frees the disks too, and binds restores.
+        demo.cli("repo", "delete", PATH, "--yes")
+        purged = json.loads(demo.cli("repo", "purge", PATH, "--yes", "-o", "json").stdout)
+        folders = f"n?/groups/1/re*/{purged['repository_id']}.git"
+        eventually(lambda: not any(demo.directory.glob(folders)), timeout_s=120, what="the sweep")
+        assert "purged" in demo.cli(*restore, "--at", at, check=False).stderr

@@ -1,9 +1,12 @@
-"""An archive in an S3 store that is unfit, full, refuses, or gives old listings."""
+"""An archive in an S3 store that is unfit, slow, full, refuses, or gives old listings."""
+
+import threading
 
 import pytest
 from support.archived_cluster import DAY_MS, id_of, now_ms
 from support.s3_servers import fake_s3
 
+from quorepo.cluster.archive.bucket import Bucket
 from quorepo.cluster.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.archive.timelines import claim
 from quorepo.cluster.archive.upkeep.archive_expiry import expire, plan_expiry
@@ -30,6 +33,21 @@ def test_a_store_without_conditional_writes_is_refused_by_name(store, archive, s
     with pytest.raises(ArchiveUnusable, match="s3://backup has no conditional writes"):
         claim(archive, archive_pb2.Timeline(number=1))
     assert not store.objects("timelines")
+
+
+def test_a_slow_write_that_lands_after_its_timeout_harms_nothing(store, site, archive):
+    site.push("app", b"one")
+    patient, archive.bucket = archive.bucket, Bucket(store.url, timeout_s=0.2)
+    awake = threading.Event()
+    store.refusal = lambda method, name: "log/1/1/" in name and not awake.wait()
+    try:
+        with pytest.raises(ArchiveUnavailable):
+            site.push("app", b"two")
+    finally:
+        awake.set()
+    archive.bucket = patient
+    site.push("app", b"three")
+    assert site.restored("app") == {b"one", b"two", b"three"}
 
 
 def test_a_full_store_gets_no_segment_without_its_pack(store, site):
