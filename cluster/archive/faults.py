@@ -14,8 +14,6 @@ class ArchiveUnavailable(Unavailable):
 class ArchiveDamaged(Rejected):
     """One object is missing or has wrong bytes. The other objects may be sound."""
 
-    grpc_code = "DATA_LOSS"
-
 
 class ArchiveUnusable(Rejected):
     """A wrong key, a newer format, an unfit store or another cluster's archive."""

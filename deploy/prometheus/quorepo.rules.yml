@@ -119,12 +119,12 @@ groups:
           summary: "{{ $labels.instance }} has no connection with {{ $labels.peer }}, though that one answers"
           action: "is the peer port open both ways, and are the certificates of one CA? quorepo doctor on both"
       - alert: QuorepoLearnerBehind
-        expr: quorepo_learner_behind_seconds > 60
+        expr: max by (job) (quorepo_health_problems{kind="learner_behind"}) > 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "the learner {{ $labels.instance }} may lack the writes of the last {{ humanizeDuration $value }}"
-          action: "quorepo cluster health on it says which nodes it does not reach; check the link between the sites, and its disk"
+          summary: "a learner may lack more than a minute of writes"
+          action: "quorepo cluster health names it; check the link between the sites, and its disk"
       - alert: QuorepoReplicaBehind
         expr: max by (job) (quorepo_health_problems{kind="replica_behind"}) > 0
         for: 5m

@@ -765,6 +765,7 @@ class PurgeRepositoryResponse(_message.Message):
     FORKS_FIELD_NUMBER: _builtins.int
     FORK_COUNT_FIELD_NUMBER: _builtins.int
     HAS_BACKUP_FIELD_NUMBER: _builtins.int
+    REVISION_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     path: _builtins.str
     """the path before the deletion"""
@@ -775,6 +776,10 @@ class PurgeRepositoryResponse(_message.Message):
     def forks(self) -> _containers.RepeatedCompositeFieldContainer[Global___PurgeRepositoryResponse.Fork]:
         """Its forks, their forks, and other repositories that have one of its packs; at most 1000."""
 
+    @_builtins.property
+    def revision(self) -> _common_pb2.Revision:
+        """of the tombstone; a purge does not change it"""
+
     def __init__(
         self,
         *,
@@ -783,10 +788,11 @@ class PurgeRepositoryResponse(_message.Message):
         forks: _abc.Iterable[Global___PurgeRepositoryResponse.Fork] | None = ...,
         fork_count: _builtins.int = ...,
         has_backup: _builtins.bool = ...,
+        revision: _common_pb2.Revision | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["fork_count", b"fork_count", "forks", b"forks", "has_backup", b"has_backup", "path", b"path", "repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["fork_count", b"fork_count", "forks", b"forks", "has_backup", b"has_backup", "path", b"path", "repository_id", b"repository_id", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

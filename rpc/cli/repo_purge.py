@@ -47,7 +47,7 @@ def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Set
             again = f"quorepo repo purge --id {plan.repository_id} --yes"
             confirm(f"Purge the deleted repository {name} for good?", yes=yes, again=again)
             client.repositories.purge(plan.repository_id)
-    document = {**dataclasses.asdict(plan), "purged": not dry_run}
+    document = {**dataclasses.asdict(plan), "revision": str(plan.revision), "purged": not dry_run}
     emit_done(document, settings.output, f"{name} {'would be' if dry_run else 'is'} purged")
 
 

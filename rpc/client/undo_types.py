@@ -50,6 +50,7 @@ class Purge:
     forks: tuple[SharingFork, ...]
     fork_count: int
     has_backup: bool
+    revision: Revision
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -18,6 +18,7 @@ from quorepo.rpc.reads.reads import GROUP_DIRECTORY, READ_INDEX_TIMEOUT_S
 from quorepo.rpc.writes.origin import Origin
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 from quorepo.storage.names import normalize_path
+from quorepo.v1.common_pb2 import Revision
 from quorepo.v1.repository_pb2 import PurgeRepositoryRequest, PurgeRepositoryResponse
 
 __all__ = ["purge_repository"]
@@ -100,6 +101,7 @@ async def _described(edge: EdgeContext, group: int, row: RepositoryRow) -> Purge
 
     return PurgeRepositoryResponse(
         repository_id=row.repository_id,
+        revision=Revision(incarnation=row.incarnation, counter=row.counter),
         path=row.deleted_path or "",
         forks=await edge.reads.in_group(GROUP_DIRECTORY, named),
         fork_count=len(forks),

@@ -138,8 +138,7 @@ def test_a_configuration_that_stays_wrong_is_told_and_a_half_written_one_is_not(
 
 
 def test_a_learner_that_falls_behind_is_told(tmp_path):
-    check_alerts(tmp_path, node("n1", quorepo_learner_behind_seconds=2), {})
-    series = node("n1", quorepo_learner_behind_seconds=61)
+    series = node("n1") | problem("n1", "learner_behind")
     check_alerts(tmp_path, series, {"QuorepoLearnerBehind": (MINUTE, None)})
 
 

@@ -297,7 +297,14 @@ class Repositories:
             pb.PurgeRepositoryResponse, "RepositoryService/PurgeRepository", request
         )
         forks = tuple(SharingFork(f.repository_id, f.path, f.deleted) for f in answer.forks)
-        return Purge(answer.repository_id, answer.path, forks, answer.fork_count, answer.has_backup)
+        return Purge(
+            answer.repository_id,
+            answer.path,
+            forks,
+            answer.fork_count,
+            answer.has_backup,
+            codecs.revision(answer.revision),
+        )
 
     async def optimize(
         self,

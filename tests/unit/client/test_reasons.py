@@ -48,6 +48,7 @@ def test_every_reason_of_the_client_is_one_of_the_api() -> None:
         "CORRUPT_PACK",
         "DAMAGED_PACK",
         "DEADLINE_EXCEEDED",
+        "HISTORY_CUT",
         "INTERNAL",
         "MALFORMED_OBJECT",
         "MEMBERSHIP_BUSY",
