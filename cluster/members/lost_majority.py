@@ -88,6 +88,7 @@ class Survivor:
     repositories: tuple[tuple[str, int], ...]  # (path, revision counter)
     timeline: int
     others: tuple[tuple[str, str], ...]  # (replica id, peer address) of the other members
+    peer_address: str = ""  # its own, as the members know it
 
     @property
     def access_as_of_ms(self) -> int:
@@ -161,7 +162,7 @@ async def look(data_dir: Path, groups: Sequence[int]) -> Survivor:
         timeline = max(s.read("reading", current_timeline) for s in disk.stores.values())
         replicas = (r for group in groups for r in _in_force(disk, identity, group).replicas)
         others = {r.replica_id: r.peer_address for r in replicas}
-    others.pop(identity.replica_id, None)
+    own_address = others.pop(identity.replica_id, "")
     cluster_id = begun.former if begun else identity.cluster_id
     return Survivor(
         data_dir,
@@ -172,6 +173,7 @@ async def look(data_dir: Path, groups: Sequence[int]) -> Survivor:
         repositories,
         timeline,
         tuple(others.items()),
+        own_address,
     )
 
 

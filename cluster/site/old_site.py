@@ -1,4 +1,4 @@
-"""Asks the other members of a survivor's cluster, before and during a promotion."""
+"""Asks the members of a survivor's cluster, before and during a takeover."""
 
 from __future__ import annotations
 
@@ -28,13 +28,15 @@ class OldSite:
     def __init__(self, survivor: Survivor, credentials: Credentials) -> None:
         self._survivor, self._credentials = survivor, credentials
         self._members = {key.partition("@")[0]: address for key, address in survivor.others}
+        if survivor.peer_address:  # the disk may be a copy of a node that runs
+            self._members[survivor.node] = survivor.peer_address
         self._answers: dict[str, core_pb2.CoreStatus] = {}
 
     def ask(self) -> None:
         asyncio.run(self._ask_all())
 
     async def _ask_all(self) -> None:
-        clients, asked = PeerClients(self._credentials), {self._survivor.node}
+        clients, asked = PeerClients(self._credentials), set[str]()
         try:
             while new := self._members.keys() - asked:
                 asked |= new
@@ -66,7 +68,8 @@ class OldSite:
                 for status in self._answers.values()
                 for group in status.groups
                 if not status.condition.superseded_by
-                and group.leader not in ("", self._survivor.node)
+                and group.leader
+                and (group.leader != self._survivor.node or group.leader in self._answers)
                 and any(one.votes and one.node == status.node for one in group.replicas)
             }
         )

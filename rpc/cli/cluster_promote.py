@@ -13,6 +13,7 @@ from quorepo.rpc.cli.failures import EXIT_REFUSED, Failure
 from quorepo.rpc.cli.shared_options import config_option, output_option
 from quorepo.rpc.cli.takeover_dialog import (
     access_line,
+    after_claim,
     report_lines,
     stopped_node,
     takeover_settings,
@@ -105,9 +106,10 @@ def _promote(node: NodeConfig, config: str, flags: dict[str, bool]) -> Report:
         again=f"quorepo cluster promote --config {shlex.quote(config)}{given} --yes",
     )
     takeover.claim(note)
-    if planned:
-        old.hand_over(takeover.logs, note)
-    return known | takeover.complete(old.committed, must_be_whole=planned)
+    with after_claim():
+        if planned:
+            old.hand_over(takeover.logs, note)
+        return known | takeover.complete(old.committed, must_be_whole=planned)
 
 
 def _check(old: OldSite, node: NodeConfig, flags: dict[str, bool]) -> None:

@@ -14,6 +14,7 @@ from quorepo.rpc.cli.failures import EXIT_REFUSED, Failure
 from quorepo.rpc.cli.shared_options import config_option, output_option
 from quorepo.rpc.cli.takeover_dialog import (
     access_line,
+    after_claim,
     iso_time,
     report_lines,
     stopped_node,
@@ -87,6 +88,8 @@ def recover(
         if dry_run:
             note("dry run: nothing was changed")
             return
+        if node.backup.url and not takeover.is_prepared:
+            _refuse_working_cluster(best, node)
         confirm_by_name(
             "what the lost members acknowledged and this disk never received is lost for good"
             + (", unless the archive has it" if takeover.logs else ""),
@@ -97,7 +100,8 @@ def recover(
             + (" --without-archive" if without_archive else ""),
         )
         takeover.claim(note)
-        report = takeover.complete({})
+        with after_claim():
+            report = takeover.complete({})
 
     def lines() -> None:
         new_id = report["new_cluster_id"]
@@ -107,6 +111,23 @@ def recover(
         click.echo(f"next: start {best.node}; empty the other data directories; quorepo node add")
 
     emit(_document(best, survivors, report), output, lines)
+
+
+def _refuse_working_cluster(survivor: Survivor, node: NodeConfig) -> None:
+    """A trial on a copy of a disk must not stop the writes of the original."""
+    from quorepo.cluster.site.old_site import OldSite
+    from quorepo.rpc.config.node_config import load_peer_credentials
+
+    old = OldSite(survivor, load_peer_credentials(node))
+    old.ask()
+    if old.leaders:
+        raise Failure(
+            f"the cluster still works, led by {', '.join(old.leaders)}, and a recovery would "
+            "supersede it; nothing was changed",
+            next_step="for a trial on a copy, remove backup.url from its configuration; otherwise "
+            "stop the other nodes first",
+            exit_code=EXIT_REFUSED,
+        )
 
 
 def _show(

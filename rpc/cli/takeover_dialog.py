@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorepo.rpc.cli.failures import EXIT_REFUSED, Failure
+from quorepo.rpc.cli.failures import EXIT_REFUSED, EXIT_UNKNOWN, Failure
 
 if TYPE_CHECKING:
     from quorepo.cluster.site.takeover import Report, TakeoverSettings
@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "access_line",
+    "after_claim",
     "iso_time",
     "report_lines",
     "stopped_node",
@@ -58,6 +59,24 @@ def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfi
             if isinstance(error, ArchiveUnavailable):
                 step = "make backup.url reachable and run this again, or add --without-archive"
             raise Failure(error.message, next_step=step, exit_code=EXIT_REFUSED) from error
+
+
+@contextlib.contextmanager
+def after_claim() -> Iterator[None]:
+    """The old cluster may be superseded, so a failure must not say that nothing was changed."""
+    import sqlite3
+
+    from quorepo.storage.errors import FatalError, QuorepoError
+
+    try:
+        yield
+    except (QuorepoError, FatalError, OSError, sqlite3.OperationalError) as error:
+        why, step = str(error), "remove the cause and run this again"
+        if isinstance(error, QuorepoError):
+            why, step = error.message, error.next_step or step
+        raise Failure(
+            f"the takeover is not complete: {why}", next_step=step, exit_code=EXIT_UNKNOWN
+        ) from error
 
 
 def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) -> TakeoverSettings:

@@ -4,8 +4,11 @@ import asyncio
 import contextlib
 import dataclasses
 import shutil
+from unittest import mock
 
+import grpc
 import pytest
+from click.testing import CliRunner
 from support.archives import ArchivedGroup
 from support.every_failpoint import at_every_failpoint
 from support.state_log import REPOSITORY, replacement, update
@@ -18,12 +21,18 @@ from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.members.lost_majority import look, refuse_unfinished
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.site import old_site
 from quorepo.cluster.site.takeover import Takeover, TakeoverSettings
 from quorepo.cluster.state.pack_table import live_packs
 from quorepo.cluster.state.store import StateStore
-from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.cli.cluster_recover import recover
+from quorepo.rpc.config import node_config
+from quorepo.rpc.config.backup_config import BackupSection
+from quorepo.storage import failpoints
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Rejected
+from quorepo.storage.limits import StorageLimits
 
 
 class Lost:
@@ -220,3 +229,41 @@ def test_a_repeat_goes_on_after_a_break_at_each_step(lost, archive):
     } < broken
     assert timeline_numbers(archive) == [1, 2]
     assert pushes(disk) == "abc"
+
+
+@pytest.fixture
+def recover_command(lost, monkeypatch):
+    """Runs `quorepo cluster recover`. Its argument maps addresses to the leaders they name."""
+    lost.push("a")
+    node = mock.Mock(limits=StorageLimits(), backup=BackupSection(url=lost.root.as_uri()))
+    node.node.data_dir, node.advertise.peer_address = lost.survivor(), "elsewhere"
+    monkeypatch.setattr(node_config, "load_config", lambda path: node)
+    monkeypatch.setattr(node_config, "load_peer_credentials", lambda node: None)
+
+    def run(leaders):
+        def status(peer, *_):
+            if (leader := leaders.get(peer[1])) is None:
+                raise grpc.RpcError
+            groups = [{"leader": leader, "replicas": [{"node": peer.node, "votes": True}]}]
+            return core_pb2.CoreStatus(cluster_id="tested", node=peer.node, groups=groups)
+
+        clients = mock.AsyncMock(**{"status.side_effect": status})
+        monkeypatch.setattr(old_site, "PeerClients", lambda credentials: clients)
+        return CliRunner().invoke(
+            recover, ["--config", __file__, "--force", "--cluster-name=tested"]
+        )
+
+    return run
+
+
+def test_a_copy_of_a_disk_does_not_supersede_a_cluster_that_works(recover_command, archive):
+    for leaders in ({"there": "n9"}, {"here": "n1"}):
+        assert "still works" in recover_command(leaders).stderr
+    assert timeline_numbers(archive) == [1]
+    assert recover_command({"there": "n1"}).exit_code == 0  # it remembers the stopped survivor
+
+
+def test_a_failure_after_the_claim_does_not_say_that_nothing_changed(recover_command):
+    with failpoints.enabled("recover.before_prepared", "error"):
+        assert recover_command({}).exit_code == 4
+    assert recover_command({}).exit_code == 0
