@@ -8,12 +8,14 @@ import math
 import re
 import shlex
 from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from rich.filesize import decimal
 
 from quorepo import Client, errors
+from quorepo.cluster.archive.store_url import StoreUrl
 from quorepo.rpc.cli.api import api_client, text
 from quorepo.rpc.cli.archive_options import ArchiveOptions
 from quorepo.rpc.cli.confirm import confirm
@@ -32,6 +34,7 @@ from quorepo.storage.errors import QuorepoError, Rejected, Unavailable
 __all__ = ["restore_repositories"]
 
 _SHOWN_MAX = 50  # refs of one repository; -o json has all
+_CLOCK_SKEW_S, _CATCH_UP_S = 5.0, 30.0
 _REPEAT = "repeat the command; it goes on where it stopped"
 
 
@@ -57,6 +60,7 @@ def restore_repositories(
         source.scratch() as scratch,
         contextlib.ExitStack() as stack,
     ):
+        _catch_up(client, archive.bucket.url, wanted)
         found, purged, items = wanted.find(archive, scratch, stack), archive.purged(), []
         for former in found:
             if former.row.repository_id not in purged:
@@ -77,6 +81,22 @@ def restore_repositories(
                 confirm("Restore this?", yes=False, again="repeat the command with --yes")
             _run(client, due, scratch)
     _report(items, settings, dry_run=dry_run)
+
+
+def _catch_up(client: Client, url: StoreUrl, wanted: Wanted) -> None:
+    """Without this, a restore of a recent moment would lack the last pushes before it."""
+    age_s = (
+        (datetime.now(UTC) - wanted.at).total_seconds() if isinstance(wanted.at, datetime) else 0
+    )
+    try:
+        status = client.backup.status()
+        is_its_archive = status.url and StoreUrl.parse(status.url).location == url.location
+        if is_its_archive and status.behind_s and age_s <= status.behind_s + _CLOCK_SKEW_S:
+            client.backup.now(timeout_s=_CATCH_UP_S)
+    except (errors.PermissionDenied, errors.Unauthenticated):
+        return  # the plan says what the archive cannot know
+    except errors.ApiError as error:
+        note(f"warning: the archive may lack the latest changes: {_failure(error).message}")
 
 
 def _run(client: Client, items: Sequence[_Item], scratch: Path) -> None:
@@ -133,6 +153,9 @@ def _report(items: Sequence[_Item], settings: Settings, *, dry_run: bool) -> Non
     failures = [item.failure for item in items if item.failure]
     if failures:
         worst = max(failures, key=lambda failure: failure.exit_code)
+        if any(item.restored or item.undo for item in items):
+            # The other codes promise that nothing was changed.
+            worst = Failure(worst.message, next_step=worst.next_step, exit_code=EXIT_UNKNOWN)
         if len(items) > 1:
             restored = sum(item.restored for item in items)
             counts = f"of {len(items)} repositories, {restored} restored and {len(failures)} failed"

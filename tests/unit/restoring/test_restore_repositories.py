@@ -5,6 +5,7 @@ import os
 import re
 import shlex
 from datetime import datetime
+from types import SimpleNamespace
 
 import pytest
 from support.access import add_user
@@ -13,6 +14,7 @@ from support.git import WorkTree, clone
 from quorepo.cluster.archive.blob_copies import Blob
 from quorepo.rpc.cli import restore_repositories
 from quorepo.rpc.cli.archive_options import ArchiveOptions
+from quorepo.rpc.client.synchronous.backup import Backup
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
 from quorepo.rpc.client.synchronous.transfers import Transfers
@@ -254,7 +256,7 @@ def test_below_goes_past_a_refusal_and_leaves_the_purged_out(site, path, app, oi
     assert "purged for good" in site.refusal(f"{path}/purged", site.moment(), "--as", f"{app}2")
     repositories.create(f"{path}/old/app")
     options = "--below", path, "--as", f"{path}/old", "--yes", "-o", "json"
-    assert "2 restored and 1 failed" in site.command(*options, code=1).stderr
+    assert "2 restored and 1 failed" in site.command(*options, code=4).stderr
     repositories.delete(f"{path}/old/app")
     site.moment()
     done = json.loads(site.command(*options).stdout)["repositories"]
@@ -357,3 +359,12 @@ def test_scratch_is_private_and_that_of_a_killed_command_goes(tmp_path):
             assert set(tmp_path.iterdir()) == {first, second}
             assert second.stat().st_mode & 0o777 == 0o700
     assert not list(tmp_path.iterdir())
+
+
+def test_a_recent_moment_waits_for_the_archive(site, app, oids, monkeypatch):
+    site.moment()
+    site.set(app, "refs/heads/late", oids[0])
+    status = SimpleNamespace(url=site.folder.as_uri(), behind_s=3600.0)
+    monkeypatch.setattr(Backup, "status", lambda _: status)
+    monkeypatch.setattr(Backup, "now", lambda _, timeout_s: site.moment())
+    assert site.restore(app, "now")["changes"] == []
