@@ -83,7 +83,12 @@ class Archive:
 
     def purged(self) -> set[str]:
         """The ids of the repositories that no restore may bring back."""
-        return {one.name.rpartition("/")[2] for one in self.bucket.listing(_PURGES)}
+        return set(self.purge_times())
+
+    def purge_times(self) -> dict[str, int]:
+        """The same ids, with the time of each purge in Unix ms."""
+        listed = self.bucket.listing(_PURGES)
+        return {one.name.rpartition("/")[2]: one.modified_ms for one in listed}
 
 
 def side_by_side(work: Callable[[A], B], items: Iterable[A], width: int = 8) -> Iterator[B]:

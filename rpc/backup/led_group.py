@@ -19,7 +19,7 @@ from quorepo.cluster.archive.replay import time_text
 from quorepo.internal.v1 import archiver_pb2
 from quorepo.rpc.backup.archive_survey import last_verification
 from quorepo.rpc.backup.log_upload import LogUpload
-from quorepo.rpc.backup.needed_objects import NeededObjects
+from quorepo.rpc.backup.needed_objects import NeededObjects, PackPurged
 from quorepo.rpc.backup.own_timeline import OwnTimeline
 from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.storage.errors import Rejected
@@ -125,6 +125,8 @@ class LedGroup:
             if needed is None or needed.stamp != stamp:
                 needed = self._adopt(stamp)
             needed.check(index, again=again)
+        except PackPurged as fault:
+            return str(fault)
         except ArchiveDamaged as fault:
             self._broken_ms = self._broken_ms or now_ms()
             since_ms = needed.time_ms if needed and needed.index < index else stamp.time_ms

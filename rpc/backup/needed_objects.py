@@ -14,11 +14,15 @@ from quorepo.cluster.archive.blob_copies import PACKS, Blob, download
 from quorepo.cluster.archive.catalog import Catalog
 from quorepo.cluster.archive.chain import is_blob
 from quorepo.cluster.archive.faults import ArchiveDamaged
-from quorepo.cluster.archive.vault import side_by_side
+from quorepo.cluster.archive.vault import MARKS, side_by_side
 
-__all__ = ["NeededObjects"]
+__all__ = ["NeededObjects", "PackPurged"]
 
 _SINGLE_LOOKS_MAX = 200  # for more names, listings are cheaper
+
+
+class PackPurged(ArchiveDamaged):
+    """A purge has deleted a pack that the newest base or its log names. No moment is lost."""
 
 
 class NeededObjects:
@@ -57,11 +61,20 @@ class NeededObjects:
         if len(unlisted) > _SINGLE_LOOKS_MAX and (again or not self._seen):
             for folder in (PACKS, f"{self._log.folder}/segments"):
                 unlisted.difference_update(one.name for one in bucket.listing(folder))
+        purged = ""
         for name, exists in zip(unlisted, side_by_side(bucket.exists, unlisted), strict=True):
             if not exists:
-                raise ArchiveDamaged(f"{name} is missing")
+                if not self._is_purged(name):
+                    raise ArchiveDamaged(f"{name} is missing")
+                purged = name
+        if purged:
+            raise PackPurged(f"{purged} was purged")
         self._seen |= self._unseen
         self._unseen = set()
+
+    def _is_purged(self, name: str) -> bool:
+        first_copy = f"{name.partition('.')[0]}.0"
+        return self._log.archive.read(f"{MARKS}/{first_copy}") == b"purged"
 
     def _follow(self, index: int) -> None:
         log, marks = self._log, self._log.archive.marks()

@@ -607,6 +607,8 @@ def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
     spare = worst.working - worst.majority
     if spare < 0 or any(not group.leader for group in status.groups):
         return "pushes and up-to-date clones have stopped already"
+    if any(node.condition.superseded_by for node in status.nodes):
+        return "pushes have stopped already"
     if len(worst.voters) == 1:
         return f"without {worst.voters[0]} nothing is served, and its disk has the only copy"
     if spare == 0:

@@ -88,7 +88,8 @@ def _spans(log: ArchivedLog, view: TimelineView, marks: set[str], small: set[str
     for start, end in itertools.zip_longest(known, known[1:]):
         first_ms = start.time_ms
         if start == EMPTY and (segment := log.segment(1)):
-            first_ms = segment.entries[0].time_ms
+            times = (entry.time_ms for entry in segment.entries)  # the founding entry has none
+            first_ms = next(filter(None, times), end.time_ms if end else view.record.begun_ms)
         within = range(start.log_index + 1, end.log_index + 1 if end else _OPEN)
         is_long = sum(index in within for index in listed) > _READ_SEGMENTS_MAX
         if end and is_long and not any(index in within for index in doubtful):

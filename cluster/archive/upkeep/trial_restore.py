@@ -32,6 +32,7 @@ __all__ = ["Scope", "verify"]
 
 _BATCH_BYTES = 64 * 1024**2
 _BLOCK_BYTES = 4096
+_CLOCK_SKEW_MS = 60_000  # between the store and the nodes
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -54,6 +55,12 @@ def verify(
     """Any exception means that there is no verdict, as when the store does not answer."""
     trial = _Trial(archive, scope, scratch, room)
     newest = logs_of(archive, trial.report.timeline)
+    has_begun = any(log.bases() or log.receipts() for log in newest)
+    if not has_begun and len(timeline_numbers(archive)) > 1:
+        raise NotFound(
+            f"timeline {trial.report.timeline} has archived nothing yet",
+            next_step="start its node, run quorepo backup now, and verify again",
+        )
     trial.check_present(newest)
     for log in all_logs(archive) if scope.everything else newest:
         trial.check_log(log)
@@ -65,7 +72,7 @@ class _Trial:
     def __init__(self, archive: Archive, scope: Scope, scratch: Path, room: Room) -> None:
         self._archive, self._scope, self._scratch, self._room = archive, scope, scratch, room
         self.report = Report(str(scope), timeline_at(archive))
-        self._purged = archive.purged()
+        self._purged = archive.purge_times()
         self._paths: dict[str, str] = {}
         self._findings: dict[tuple[int, str], Finding] = {}
         self._faults: dict[tuple[int, bytes, int, int], str] = {}  # of the fetched packs
@@ -77,6 +84,7 @@ class _Trial:
                 if rebuilt := self._rebuild(log, folder):
                     stack.callback(rebuilt.close)
                     found += [(rebuilt, one) for one in self._repositories(rebuilt)]
+                    self._check_purged(rebuilt)
             if path := self._scope.path:
                 found = [one for one in found if self._paths.get(one[1]) == path]
                 if not found and self.report.passed:
@@ -117,6 +125,20 @@ class _Trial:
         query = "SELECT repository_id FROM repositories WHERE deleted_ms IS NULL OR purge_ms > ?"
         rows = state.execute(query, (rebuilt.position.log_time_ms,))
         return [one for (one,) in rows if one not in self._purged]
+
+    def _check_purged(self, rebuilt: Rebuilt) -> None:
+        """A cluster that a purge left out can undelete the repository, and no restore has it."""
+        query = "SELECT repository_id FROM repositories WHERE deleted_ms IS NULL"
+        # The note of a purge may reach the archive before the deletion does.
+        before_ms = (rebuilt.known_until_ms or 0) - _CLOCK_SKEW_MS
+        for (one,) in rebuilt.state.execute(query):
+            if self._purged.get(one, before_ms) < before_ms:
+                path = self._paths.get(one, one)
+                text = (
+                    f"{path} is in use, but was purged from the archive and has no backup: delete "
+                    "it; to keep its content, first push that to a new repository"
+                )
+                self._add(Finding(text, True, rebuilt.log.timeline, 0, None, {path}))
 
     def _check_repository(self, rebuilt: Rebuilt, repository_id: str) -> None:
         log, sources = rebuilt.log, plan_packs(rebuilt, repository_id)
@@ -193,7 +215,7 @@ class _Trial:
                 self.report.present_is_sound = False
 
     def _check_uses(self, log: ArchivedLog, stretch: Stretch) -> None:
-        uses = [use for use in stretch.uses.values() if use.repository_ids - self._purged]
+        uses = [use for use in stretch.uses.values() if use.repository_ids.difference(self._purged)]
         new = [use.source for use in uses if _key(log, use.source) not in self._faults]
         for batch in _batches(new):
             with self._folder() as folder:

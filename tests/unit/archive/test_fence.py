@@ -150,11 +150,11 @@ async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
 
 
 def test_a_repeated_question_lists_nothing_and_still_sees_a_successor(archive, root, monkeypatch):
-    claim(archive, archive_pb2.Timeline(number=1, cluster_id="old"))
+    claim(archive, Timeline(number=1, cluster_id="old"))
     ask = Inquiry(root.as_uri(), None, 0)
     known = ask(Standing("old"))
     with monkeypatch.context() as patch:
         patch.delattr(type(archive.bucket), "listing")
         assert ask(known) == known
-    claim(archive, archive_pb2.Timeline(number=2, cluster_id="new"))
+    claim(archive, Timeline(number=2, cluster_id="new"))
     assert ask(known).superseded_by == 2

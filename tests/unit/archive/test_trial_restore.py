@@ -1,10 +1,11 @@
 """A trial restore finds every harm to an archive, and the next base heals the present."""
 
+import dataclasses
 import os
 import random
 
 import pytest
-from support.archived_cluster import ALL
+from support.archived_cluster import ALL, id_of
 from support.archives import flip_byte
 from support.state_log import update
 
@@ -129,3 +130,29 @@ def test_a_closed_gap_is_listed_and_fails_nothing(site, monkeypatch, read_max):
     assert view.gaps == [told(report)] == ["the entries 3 to 3 of log/1/1 were never archived"]
     assert view.spans[-1] == (after.time_ms, view.last_ms)
     assert [last for _, last in view.spans[:-1]] == [before.time_ms + 1]  # by its receipt
+
+
+def test_a_purged_repository_that_is_in_use_fails(site, root):
+    site.push("app", b"content")
+    site.archive.note_purge(id_of("app"))
+    note, now_s = root / "purges" / id_of("app"), site.groups[1].log.now_ms / 1000
+    os.utime(note, (now_s, now_s))
+    assert site.verify().passed  # its deletion may be on the way
+    os.utime(note, (now_s - 3600, now_s - 3600))
+    assert not (report := site.verify(Scope(1))).passed
+    assert "app is in use" in told(report)
+
+
+def test_a_timeline_whose_node_has_not_started_gets_no_verdict(site):
+    site.push("app", b"content")
+    site.next_timeline()
+    with pytest.raises(NotFound, match="archived nothing yet"):
+        site.verify()
+
+
+def test_a_first_entry_without_a_time_is_not_the_oldest_moment(group, archive):
+    for name in ("a", "b"):
+        group.push(update(f"refs/heads/{name}", 1))
+    entries = group.log.entries
+    group.chain.append([dataclasses.replace(entries[0], time_ms=0), *entries[1:]])
+    assert overview.overview(archive).timelines[0].spans[0][0] == entries[1].time_ms

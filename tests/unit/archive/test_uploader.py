@@ -21,6 +21,7 @@ from quorepo.cluster.archive.replay import rebuild
 from quorepo.cluster.archive.sealing import Sealer
 from quorepo.cluster.archive.timelines import read_timeline
 from quorepo.cluster.archive.unpacking import fetch_packs, plan_packs
+from quorepo.cluster.archive.upkeep.archive_purge import purge
 from quorepo.cluster.archive.vault import Archive
 from quorepo.cluster.state.database import connect_writer
 from quorepo.cluster.state.export import export_lines
@@ -317,3 +318,10 @@ def test_a_follower_notices_that_its_folder_is_not_the_leaders(node, root, tmp_p
     Archiver(BackupSection(url=root.as_uri()), node)._upload(1)
     with pytest.raises(ArchiveDamaged, match="must share the folder"):
         Archiver(BackupSection(url=(tmp_path / "own").as_uri()), node)._upload(1)
+
+
+@pytest.mark.parametrize("new_leader", [False, True])
+def test_a_purge_of_the_archive_alone_is_no_gap(node, archive, tmp_path, new_leader):
+    led = back_up(node.lead())
+    assert purge(archive, REPOSITORY, tmp_path).copies
+    assert not back_up(node.lead() if new_leader else led).progress().gap

@@ -319,3 +319,8 @@ def test_the_exit_code_tells(run: Run):
     assert "\n  next: " in text
     gone = run("cluster", "health", "--endpoint", "127.0.0.1:1", "--timeout", "0.3")
     assert gone.exit_code == 3
+
+
+def test_a_superseded_cluster_does_not_promise_pushes():
+    condition(0, superseded_by=2)(status := picture())
+    assert judge(status).next_failure == "pushes have stopped already"
