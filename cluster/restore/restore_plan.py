@@ -114,12 +114,13 @@ class Plan:
         newest = timeline_at(archive, self._wanted.moment)
         numbers = [n for n in timeline_numbers(archive) if n <= newest and n < self._number]
         for number in reversed(numbers[1:]):
-            logs = self._logs(number)
-            if all(map(starts, logs)):
+            if all(map(starts, self._logs(number))):
                 return number
-            self.notes.append(f"timeline {number} has no base yet, so an earlier timeline is used")
-            if all(log.receipts() for log in logs):
-                self.missing.append(f"timeline {number} has archived entries, but no base for them")
+            # Its cluster may never have started, or the archive may lack all that it wrote.
+            self.missing.append(
+                f"timeline {number} has no base; if its cluster took no writes, name an earlier "
+                "timeline with --timeline"
+            )
         return min(numbers, default=newest)
 
     def _later_directories(self) -> Iterator[Rebuilt]:

@@ -11,9 +11,10 @@ import dataclasses
 import math
 import os
 import shutil
+import sqlite3
 import time
 import uuid
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,7 @@ from quorepo.cluster.restore.own_archive import OwnArchive
 from quorepo.cluster.restore.restore_plan import Plan, Wanted, planned
 from quorepo.cluster.restore.target_disk import Attempt, TargetDisk
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import Rejected
+from quorepo.storage.errors import FatalError, OutcomeUnknown, QuorepoError, Rejected
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.limits import StorageLimits
 
@@ -98,6 +99,20 @@ def refuse_hopeless(order: Order, report: Report) -> None:
         )
 
 
+@contextlib.contextmanager
+def _after_superseding() -> Iterator[None]:
+    """From here on, a failure must not say that nothing was changed."""
+    try:
+        yield
+    except (QuorepoError, FatalError, OSError, sqlite3.Error) as error:
+        step = error.next_step if isinstance(error, QuorepoError) else ""
+        raise OutcomeUnknown(
+            "the old cluster is superseded, but the restore is not complete: "
+            + str(error).removesuffix(f"; {step}"),
+            next_step=step or "remove the cause and run this again",
+        ) from error
+
+
 class _Run:
     def __init__(self, order: Order, *, may_write: bool) -> None:
         self._order, wanted, disk = order, order.wanted, order.disk
@@ -130,6 +145,7 @@ class _Run:
             self.own_archive.claim(plan, number, cluster_id, self._order.say)
             if self.own_archive.supersedes:
                 stack.close()
+                stack.enter_context(_after_superseding())
                 plan = stack.enter_context(planned(self.wanted, number, disk.scratch))
                 self._fetch(plan, advance)
             room = {key: report[key] for key in ("needed_bytes", "free_bytes")}

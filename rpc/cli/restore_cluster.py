@@ -26,9 +26,9 @@ from quorepo.rpc.access.narrowed_records import narrowed_callback, narrowed_issu
 from quorepo.rpc.cli.archive_options import ArchiveOptions
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.failures import (
-    EXIT_FAILED,
     EXIT_REFUSED,
     EXIT_UNAVAILABLE,
+    EXIT_UNKNOWN,
     EXIT_USAGE,
     Failure,
 )
@@ -124,7 +124,7 @@ def _as_failure() -> Iterator[None]:
         again = "remove the cause and run this again; the fetched packs are kept"
         raise Failure(f"the restore stopped: {error}", next_step=again) from error
     except QuorepoError as error:
-        code = EXIT_REFUSED if isinstance(error, Rejected) else EXIT_FAILED
+        code = EXIT_REFUSED if isinstance(error, Rejected) else EXIT_UNKNOWN
         code = EXIT_UNAVAILABLE if isinstance(error, Unavailable) else code
         raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
 

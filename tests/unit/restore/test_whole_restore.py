@@ -100,10 +100,22 @@ def test_one_of_two_restores_wins(lost, heir, app, tmp_path, step):
     rival = NewNode(tmp_path / "rival", lost.root, backup_url=lost.root.as_uri())
     with once_at(step, kill), pytest.raises(Killed):
         heir.restore()
-    report = rival.restore()
+    if step == "site.after_claim":  # it looks like a timeline whose log was deleted
+        assert "timeline 2 has no base" in rival.refusal("--yes")
+    report = rival.restore("--timeline", "1")
     assert report["cluster_id"] in heir.refusal("--yes")
-    assert (report["timeline"], set(rival.paths())) == (1, {"app"})
-    assert ("timeline 2 has no base" in str(report["notes"])) == (step == "site.after_claim")
+    assert set(rival.paths()) == {"app"}
+
+
+def test_a_failure_after_the_claim_says_that_the_old_cluster_is_superseded(heir, app):
+    def fail():
+        raise OSError("no room")
+
+    with once_at("restore.install.before_link", fail):
+        result = heir.run("--yes")
+    assert result.exit_code == 4
+    assert "the old cluster is superseded" in result.stderr
+    assert heir.restore()["whole"]
 
 
 def test_another_backup_url_gets_the_timeline_unless_it_is_taken(lost, app, tmp_path):
@@ -119,7 +131,7 @@ def test_a_timeline_that_lost_its_bases_is_not_passed_over(lost, node, app):
     with contextlib.closing(LostCluster(lost.folder, timeline=2)) as second:
         second.save()
     shutil.rmtree(lost.root / "log/2/1/segments")
-    assert "timeline 2 has archived entries" in node.refusal("--yes")
+    assert "timeline 2 has no base" in node.refusal("--yes")
 
 
 @pytest.mark.parametrize("damage", ["pack", "segment"])
