@@ -59,7 +59,7 @@ class Stock:
     def has(self, source: Source) -> bool:
         if not source.segment:
             blob = Blob.of_pack(source.pack)
-            copy = next(name for name in blob.copy_names() if name not in self._marks)
+            copy = blob.current_copy(self._marks)
             return self._pieces.issuperset(blob.pieces(copy))
         log = dataclasses.replace(self._log, timeline=source.timeline)
         if source.timeline not in self._segments:

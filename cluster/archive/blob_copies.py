@@ -13,7 +13,7 @@ import dataclasses
 import hashlib
 import itertools
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
@@ -65,6 +65,10 @@ class Blob:
     def copy_names(self) -> Iterator[str]:
         """The names that its copies get, without end. A mark names a copy."""
         return (f"{self.name}.{number}" for number in itertools.count())
+
+    def current_copy(self, marks: Container[str]) -> str:
+        """The copy that a writer counts on."""
+        return next(name for name in self.copy_names() if name not in marks)
 
     def pieces(self, copy: str) -> list[str]:
         return [f"{copy}.{number}" for number in range(-(-self.size_bytes // PIECE_BYTES))]

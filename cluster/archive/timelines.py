@@ -7,7 +7,7 @@ from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnusable
 from quorepo.cluster.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 
-__all__ = ["claim", "groups_of", "read_timeline", "timeline_name", "timeline_numbers"]
+__all__ = ["claim", "groups_of", "owner_of", "read_timeline", "timeline_name", "timeline_numbers"]
 
 
 def timeline_name(number: int) -> str:
@@ -16,6 +16,15 @@ def timeline_name(number: int) -> str:
 
 def read_timeline(archive: Archive, number: int) -> archive_pb2.Timeline | None:
     return archive.record(timeline_name(number), archive_pb2.Timeline)
+
+
+def owner_of(archive: Archive, timeline: int) -> str | None:
+    """The id of the timeline's cluster; None if its record is lost or damaged."""
+    try:
+        record = read_timeline(archive, timeline)
+    except ArchiveDamaged:
+        return None
+    return record.cluster_id if record else None
 
 
 def timeline_numbers(archive: Archive) -> list[int]:

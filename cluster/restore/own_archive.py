@@ -8,9 +8,9 @@ from pathlib import Path
 
 from quorepo.cluster.archive.archived_log import ArchivedLog
 from quorepo.cluster.archive.store_url import StoreUrl
-from quorepo.cluster.archive.timelines import groups_of, timeline_name, timeline_numbers
+from quorepo.cluster.archive.timelines import groups_of, owner_of, timeline_name, timeline_numbers
 from quorepo.cluster.archive.vault import Archive
-from quorepo.cluster.restore.restore_plan import CAUSE, Plan, cluster_of
+from quorepo.cluster.restore.restore_plan import CAUSE, Plan
 from quorepo.cluster.site.succession import supersede
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.errors import Rejected
@@ -39,9 +39,9 @@ class OwnArchive:
         own = Archive.open(url, key_file)
         numbers = timeline_numbers(own)
         self.next_number = max(self.next_number, max(numbers, default=0) + 1)
-        others = [n for n in numbers if cluster_of(own, n) not in own_clusters]
+        others = [n for n in numbers if owner_of(own, n) not in own_clusters]
         last = max(others or numbers[:1], default=0)
-        owner = cluster_of(own, last) or f"of timeline {last}"
+        owner = owner_of(own, last) or f"of timeline {last}"
         if _traces(own) & _traces(source):
             self.supersedes = owner
         elif others:
@@ -70,8 +70,9 @@ class OwnArchive:
         """Raises Rejected if a rival that started later has superseded the claimed timeline."""
         own = Archive.open(self._url, self._key_file) if self._url else None
         if own and own.bucket.exists(timeline_name(number + 1)):
+            rival = owner_of(own, number + 1) or ""
             raise Rejected(
-                f"cluster {cluster_of(own, number + 1)} has begun timeline {number + 1} meanwhile",
+                f"cluster {rival} has begun timeline {number + 1} meanwhile",
                 next_step="go on with that cluster: empty this directory and add the node there",
             )
 

@@ -13,7 +13,7 @@ from quorepo.cluster.archive.archived_log import ArchivedLog
 from quorepo.cluster.archive.catalog import Source
 from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.replay import LATEST, Moment, Rebuilt, rebuild, starts, timeline_at
-from quorepo.cluster.archive.timelines import groups_of, read_timeline, timeline_numbers
+from quorepo.cluster.archive.timelines import groups_of, owner_of, timeline_numbers
 from quorepo.cluster.archive.unpacking import plan_packs
 from quorepo.cluster.archive.vault import Archive
 from quorepo.cluster.restore.cut_operations import Mended, mend_cut_operations
@@ -23,7 +23,7 @@ from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.storage.errors import NotFound
 
-__all__ = ["CAUSE", "Plan", "Wanted", "cluster_of", "planned"]
+__all__ = ["CAUSE", "Plan", "Wanted", "planned"]
 
 CAUSE = "restore"
 
@@ -59,7 +59,7 @@ class Plan:
         self.revocations_known_until_ms = newest.known_until_ms or newest.position.log_time_ms
         states = {group: one.state for group, one in self.groups.items()}
         self.draft = draft = Draft(states, CAUSE, time.time_ns() // 1_000_000)
-        draft.begin_timeline(number, CAUSE, cluster_of(wanted.archive, self.timeline))
+        draft.begin_timeline(number, CAUSE, owner_of(wanted.archive, self.timeline) or "")
         draft.forget_members()
         self.purged = draft.purge(wanted.archive.purged())
         self.mended: list[Mended] = mend_cut_operations(draft, later[0].state if later else None)
@@ -148,12 +148,3 @@ def planned(wanted: Wanted, number: int, folder: Path) -> Iterator[Plan]:
     """The plan for the new timeline `number`. Raises NotFound and the archive's errors."""
     with contextlib.ExitStack() as stack:
         yield Plan(wanted, number, folder, stack)
-
-
-def cluster_of(archive: Archive, timeline: int) -> str:
-    """The id of the timeline's cluster; empty if the record is lost, which stops no restore."""
-    try:
-        record = read_timeline(archive, timeline)
-    except ArchiveDamaged:
-        return ""
-    return record.cluster_id if record else ""

@@ -12,26 +12,21 @@ import time
 from pathlib import Path
 
 from quorepo.cluster.archive.bucket import Bucket
-from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnavailable
+from quorepo.cluster.archive.faults import ArchiveUnavailable
 from quorepo.cluster.archive.sealing import Sealer, read_keys
-from quorepo.cluster.archive.timelines import read_timeline, timeline_name, timeline_numbers
+from quorepo.cluster.archive.timelines import (
+    owner_of,
+    timeline_name,
+    timeline_numbers,
+)
 from quorepo.cluster.archive.vault import Archive
 from quorepo.cluster.site.standing import Standing
 from quorepo.cluster.site.succession import lease_name
 
-__all__ = ["Inquiry", "ask_standing", "owner_of"]
+__all__ = ["Inquiry", "ask_standing"]
 
 _TIMEOUT_S = 3.0
 _LISTING_INTERVAL_S = 60.0
-
-
-def owner_of(archive: Archive, timeline: int) -> str | None:
-    """The id of the timeline's cluster; None if its record is lost or damaged."""
-    try:
-        record = read_timeline(archive, timeline)
-    except ArchiveDamaged:
-        return None
-    return record.cluster_id if record else None
 
 
 def ask_standing(archive: Archive, known: Standing) -> Standing:

@@ -19,6 +19,7 @@ from typing import Any
 
 from quorepo.cluster.archive.archived_log import ArchivedLog
 from quorepo.cluster.archive.faults import ArchiveUnusable
+from quorepo.cluster.archive.timelines import owner_of
 from quorepo.cluster.archive.vault import Archive
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.identity import NodeIdentity
@@ -28,7 +29,7 @@ from quorepo.cluster.restore.crowded import merge_crowded
 from quorepo.cluster.restore.cut_operations import mend_cut_operations
 from quorepo.cluster.restore.draft import Draft
 from quorepo.cluster.restore.installing import install_packs, install_state
-from quorepo.cluster.site.inquiry import ask_standing, owner_of
+from quorepo.cluster.site.inquiry import ask_standing
 from quorepo.cluster.site.longest_log import Gain, LongestLog, ScratchState
 from quorepo.cluster.site.standing import Standing
 from quorepo.cluster.site.succession import longest_lease_s, supersede

@@ -94,17 +94,13 @@ class NeededObjects:
         raise ArchiveDamaged(f"{log.folder} lacks the entries {self.index + 1} to {index}")
 
     def _need(self, blob: Blob, marks: Container[str]) -> None:
-        self._unseen.update(blob.pieces(_current_copy(blob, marks)))
+        self._unseen.update(blob.pieces(blob.current_copy(marks)))
 
     def _fetch(self, blob: Blob, target: Path, marks: Container[str]) -> None:
-        archive, copy = self._log.archive, _current_copy(blob, marks)
+        archive, copy = self._log.archive, blob.current_copy(marks)
         try:
             download(archive, blob, [target])
         except ArchiveDamaged:
             if all(map(archive.bucket.exists, blob.pieces(copy))):
                 archive.mark(copy, "damaged")  # or an equal catalog would count on this copy
             raise
-
-
-def _current_copy(blob: Blob, marks: Container[str]) -> str:
-    return next(name for name in blob.copy_names() if name not in marks)
