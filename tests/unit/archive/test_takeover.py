@@ -26,7 +26,7 @@ from quorepo.cluster.site.takeover import Takeover, TakeoverSettings
 from quorepo.cluster.state.pack_table import live_packs
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.cli.cluster_recover import recover
+from quorepo.rpc.cli.main import root
 from quorepo.rpc.config import node_config
 from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.storage import failpoints
@@ -249,9 +249,8 @@ def recover_command(lost, monkeypatch):
 
         clients = mock.AsyncMock(**{"status.side_effect": status})
         monkeypatch.setattr(old_site, "PeerClients", lambda credentials: clients)
-        return CliRunner().invoke(
-            recover, ["--config", __file__, "--force", "--cluster-name=tested"]
-        )
+        options = ["--config", __file__, "--force", "--cluster-name=tested"]
+        return CliRunner().invoke(root, ["cluster", "recover", *options])
 
     return run
 

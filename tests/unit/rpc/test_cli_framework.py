@@ -21,7 +21,6 @@ from quorepo.rpc.cli.confirm import confirm, confirm_by_name
 from quorepo.rpc.cli.contexts import contexts_path
 from quorepo.rpc.cli.failures import EXIT_CODES, Failure
 from quorepo.rpc.cli.progress import progress
-from quorepo.rpc.cli.reference import reference
 
 # They run a node, print a script or speak git: no results to give a format to.
 SHELLS = ("bash", "zsh", "fish")
@@ -344,4 +343,6 @@ def test_repositories_contexts_and_commands_are_completed(
 def test_the_reference_is_current() -> None:
     written = (Path(__file__).resolve().parents[3] / "docs" / "cli.md").read_text()
     hint = ".venv/bin/python -m quorepo.rpc.cli.reference > docs/cli.md"
-    assert reference() == written, f"run {hint}"
+    # In a new process, because click keeps the help option that a command got at its first use.
+    printed = subprocess.check_output([sys.executable, "-m", "quorepo.rpc.cli.reference"])
+    assert printed.decode() == written, f"run {hint}"
