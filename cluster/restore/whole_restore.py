@@ -77,6 +77,8 @@ def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -
         stack.callback(disk.drop_unused_scratch)
         if run.attempt.report is None:
             run.attempt.report = run.fill(consent, advance)
+        if run.own_archive.supersedes:
+            stack.enter_context(_after_superseding())
         disk.finish(run.attempt)
         return run.attempt.report
 

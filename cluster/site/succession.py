@@ -10,10 +10,11 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 
-from quorepo.cluster.archive.faults import ArchiveUnusable
+from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.archive.timelines import claim, read_timeline
 from quorepo.cluster.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.errors import OutcomeUnknown
 from quorepo.storage.failpoints import failpoint
 
 __all__ = ["lease_name", "longest_lease_s", "supersede"]
@@ -50,8 +51,29 @@ def supersede(
     the caller knows of, in case the listing is out of date.
 
     Returns the length of the lease; with 0, the old cluster may write for a moment longer. Raises
-    ArchiveUnusable if a rival has the timeline.
+    ArchiveUnusable if a rival has the timeline, ArchiveUnavailable if nothing was claimed, and
+    OutcomeUnknown if the store fails later.
     """
+    archive.bucket.check_conditional_writes()  # a store that refuses all writes leaves no doubt
+    try:
+        _claim(archive, timeline)
+        failpoint("site.after_claim")
+        claimed = time.monotonic()
+        lease_s = max(lease_s, longest_lease_s(archive, timeline.number))
+    except (ArchiveUnavailable, ArchiveDamaged) as error:
+        raise OutcomeUnknown(
+            f"timeline {timeline.number} may have begun, and then no earlier cluster of this "
+            f"archive takes writes: {error.message}",
+            next_step="remove the cause and run this again",
+        ) from error
+    if lease_s:
+        say(f"waiting {lease_s:g} s until the lease of the old cluster has ended")
+    while (left_s := claimed + lease_s * _CLOCK_RATE_MAX - time.monotonic()) > 0:
+        time.sleep(left_s)
+    return lease_s
+
+
+def _claim(archive: Archive, timeline: archive_pb2.Timeline) -> None:
     try:
         claim(archive, timeline)
     except ArchiveUnusable as error:
@@ -62,10 +84,3 @@ def supersede(
             f"cluster {rival.cluster_id} has begun timeline {rival.number} first ({rival.cause})",
             next_step="go on with that cluster: empty this data directory and add the node there",
         ) from error
-    failpoint("site.after_claim")
-    claimed = time.monotonic()
-    if lease_s := max(lease_s, longest_lease_s(archive, timeline.number)):
-        say(f"waiting {lease_s:g} s until the lease of the old cluster has ended")
-    while (left_s := claimed + lease_s * _CLOCK_RATE_MAX - time.monotonic()) > 0:
-        time.sleep(left_s)
-    return lease_s

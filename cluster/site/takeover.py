@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from quorepo.cluster.archive.archived_log import ArchivedLog
-from quorepo.cluster.archive.faults import ArchiveUnusable
+from quorepo.cluster.archive.faults import ArchiveUnavailable, ArchiveUnusable
 from quorepo.cluster.archive.timelines import owner_of
 from quorepo.cluster.archive.vault import Archive
 from quorepo.cluster.members.formation import voter
@@ -119,7 +119,7 @@ class Takeover:
             _remove(folder)
 
     def claim(self, say: Callable[[str], None]) -> None:
-        """Supersedes the old cluster. Raises ArchiveUnusable if a rival was first."""
+        """Supersedes the old cluster. Raises the errors of `supersede`."""
         self._record.save(self._data_dir)
         failpoint("recover.after_begin")
         if self._archive is None:
@@ -134,9 +134,9 @@ class Takeover:
         )
         try:
             supersede(self._archive, timeline, say, self._settings.lease_s)
-        except ArchiveUnusable:
+        except (ArchiveUnavailable, ArchiveUnusable):
             if not self._is_repeat:
-                Recovering.remove(self._data_dir)  # the loser may start, to be read
+                Recovering.remove(self._data_dir)  # nothing is claimed, so the node may start
             raise
 
     def complete(self, committed: Committed, *, must_be_whole: bool = False) -> Report:

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorepo.rpc.cli.failures import EXIT_REFUSED, EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
 
 if TYPE_CHECKING:
     from quorepo.cluster.site.takeover import Report, TakeoverSettings
@@ -41,7 +41,7 @@ def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfi
     """Locks the node's data directory and `others`, and turns errors into Failure."""
     from quorepo.cluster.archive.faults import ArchiveUnavailable
     from quorepo.rpc.config.node_config import load_config
-    from quorepo.storage.errors import ConfigError, FatalError, QuorepoError
+    from quorepo.storage.errors import ConfigError, FatalError, OutcomeUnknown, QuorepoError
 
     try:
         node = load_config(Path(config))
@@ -54,11 +54,12 @@ def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfi
             yield node
         except FatalError as error:
             raise Failure(str(error), exit_code=EXIT_REFUSED) from error
+        except ArchiveUnavailable as error:
+            step = "make backup.url reachable and run this again, or add --without-archive"
+            raise Failure(error.message, next_step=step, exit_code=EXIT_UNAVAILABLE) from error
         except QuorepoError as error:
-            step = error.next_step
-            if isinstance(error, ArchiveUnavailable):
-                step = "make backup.url reachable and run this again, or add --without-archive"
-            raise Failure(error.message, next_step=step, exit_code=EXIT_REFUSED) from error
+            code = EXIT_UNKNOWN if isinstance(error, OutcomeUnknown) else EXIT_REFUSED
+            raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
 
 
 @contextlib.contextmanager

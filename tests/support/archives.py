@@ -4,12 +4,15 @@ import contextlib
 import hashlib
 import tempfile
 from pathlib import Path
+from unittest import mock
 
 from quorepo.cluster.archive.archived_log import ArchivedLog, Stamp
 from quorepo.cluster.archive.bases import write_base
+from quorepo.cluster.archive.bucket import Bucket
 from quorepo.cluster.archive.chain import Chain
+from quorepo.cluster.archive.faults import ArchiveUnavailable
 from quorepo.cluster.archive.replay import LATEST, rebuild
-from quorepo.cluster.archive.timelines import claim
+from quorepo.cluster.archive.timelines import claim, timeline_name
 from quorepo.cluster.archive.unpacking import fetched_paths
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from support.state_log import START_MS, Machine
@@ -72,3 +75,16 @@ def flip_byte(path, at=None):
     data = bytearray(path.read_bytes())
     data[len(data) // 2 if at is None else at] ^= 0x10
     path.write_bytes(data)
+
+
+def failing_after_claim(request_name):
+    """Once timeline 2 exists, the store loses its answers to this method of Bucket."""
+    request = getattr(Bucket, request_name)
+
+    def failing(bucket, *arguments):
+        answer = request(bucket, *arguments)
+        if bucket.exists(timeline_name(2)):
+            raise ArchiveUnavailable("the store does not answer")
+        return answer
+
+    return mock.patch.object(Bucket, request_name, failing)

@@ -1,9 +1,13 @@
-"""A cluster that exists only as an archive, and `quorepo restore` of all of it in this process."""
+"""A cluster that exists only as an archive, and `quorepo restore` of all of it."""
 
 import contextlib
 import hashlib
 import json
+import os
+import signal
 import sqlite3
+import subprocess
+import sys
 
 from click.testing import CliRunner
 
@@ -126,6 +130,14 @@ class NewNode:
         result = self.run("--yes", "-o", "json", *options)
         assert result.exit_code == 0, result.output
         return json.loads(result.stdout)
+
+    def kill_at(self, failpoint, *options):
+        """Runs a restore in a new process, which gets SIGKILL at the failpoint."""
+        command = [sys.executable, "-m", "quorepo", "restore", "--from", self._source]
+        command += ["--config", self.config, "--yes", *options]
+        environment = os.environ | self.environment | {"QUOREPO_FAILPOINTS": f"{failpoint}=kill"}
+        done = subprocess.run(command, env=environment, capture_output=True, check=False)
+        assert done.returncode == -signal.SIGKILL, done.stderr
 
     def refusal(self, *options):
         result = self.run(*options)

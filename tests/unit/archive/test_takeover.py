@@ -9,7 +9,7 @@ from unittest import mock
 import grpc
 import pytest
 from click.testing import CliRunner
-from support.archives import ArchivedGroup
+from support.archives import ArchivedGroup, failing_after_claim
 from support.every_failpoint import at_every_failpoint
 from support.state_log import REPOSITORY, replacement, update
 
@@ -266,3 +266,21 @@ def test_a_failure_after_the_claim_does_not_say_that_nothing_changed(recover_com
     with failpoints.enabled("recover.before_prepared", "error"):
         assert recover_command({}).exit_code == 4
     assert recover_command({}).exit_code == 0
+
+
+@pytest.mark.parametrize("request_name", ["create", "listing"])
+def test_a_store_that_fails_after_the_claim_leaves_the_outcome_open(
+    recover_command, archive, request_name
+):
+    with failing_after_claim(request_name):
+        result = recover_command({})
+    assert (result.exit_code, timeline_numbers(archive)) == (4, [1, 2])
+    assert "timeline 2 may have begun" in result.stderr
+    assert recover_command({}).exit_code == 0
+
+
+def test_a_store_that_refuses_writes_leaves_the_survivor_able_to_start(recover_command, archive):
+    with failpoints.enabled("archive.create.before", "error"):
+        assert recover_command({}).exit_code == 3
+    assert timeline_numbers(archive) == [1]
+    refuse_unfinished(node_config.load_config(None).node.data_dir)

@@ -6,7 +6,7 @@ import time
 
 import pytest
 from click.testing import CliRunner
-from support.archives import flip_byte
+from support.archives import failing_after_claim, flip_byte
 from support.every_failpoint import at_every_failpoint
 from support.lost_cluster import LostCluster, NewNode, contents, id_of
 from support.state_log import command, oid
@@ -20,14 +20,6 @@ from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.cli.main import root
 from quorepo.storage.errors import FatalError
-
-
-class Killed(BaseException):
-    """Ends a restore at a failpoint."""
-
-
-def kill():
-    raise Killed
 
 
 def once_at(name, action):
@@ -98,8 +90,7 @@ def test_superseding_is_asked_for_and_reads_the_end_after_the_fence(lost, heir, 
 @pytest.mark.parametrize("step", ["restore.before_claim", "site.after_claim"])
 def test_one_of_two_restores_wins(lost, heir, app, tmp_path, step):
     rival = NewNode(tmp_path / "rival", lost.root, backup_url=lost.root.as_uri())
-    with once_at(step, kill), pytest.raises(Killed):
-        heir.restore()
+    heir.kill_at(step)
     if step == "site.after_claim":  # it looks like a timeline whose log was deleted
         assert "timeline 2 has no base" in rival.refusal("--yes")
     report = rival.restore("--timeline", "1")
@@ -107,11 +98,20 @@ def test_one_of_two_restores_wins(lost, heir, app, tmp_path, step):
     assert set(rival.paths()) == {"app"}
 
 
-def test_a_failure_after_the_claim_says_that_the_old_cluster_is_superseded(heir, app):
+@pytest.mark.parametrize("request_name", ["create", "listing"])
+def test_a_store_that_fails_after_the_claim_leaves_the_outcome_open(lost, heir, app, request_name):
+    with failing_after_claim(request_name):
+        result = heir.run("--yes")
+    assert (result.exit_code, timeline_numbers(lost.archive)) == (4, [1, 2])
+    assert heir.restore()["new_timeline"] == 2
+
+
+@pytest.mark.parametrize("step", ["restore.install.before_link", "restore.before_end"])
+def test_a_failure_after_the_claim_says_that_the_old_cluster_is_superseded(heir, app, step):
     def fail():
         raise OSError("no room")
 
-    with once_at("restore.install.before_link", fail):
+    with once_at(step, fail):
         result = heir.run("--yes")
     assert result.exit_code == 4
     assert "the old cluster is superseded" in result.stderr
@@ -175,8 +175,7 @@ def test_a_dry_run_tells_and_writes_nothing(lost, heir, app, tmp_path):
     ],
 )
 def test_a_killed_restore_goes_on_at_its_first_moment(lost, heir, app, step):
-    with once_at(step, kill), pytest.raises(Killed):
-        heir.restore("--at", "10m ago")
+    heir.kill_at(step, "--at", "10m ago")
     with pytest.raises(FatalError, match="did not end"):
         NodeIdentity.open(heir.data, "heir")
     lost.storage.log.now_ms = time.time_ns() // 1_000_000 - 600_000 + 1
