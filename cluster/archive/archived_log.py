@@ -3,9 +3,11 @@ segments in order."""
 
 from __future__ import annotations
 
+import bisect
 import dataclasses
 import hashlib
-from collections.abc import Generator, Iterator
+import itertools
+from collections.abc import Generator, Iterable, Iterator
 from typing import NamedTuple, cast
 
 from quorepo.cluster.archive.faults import ArchiveDamaged
@@ -91,8 +93,16 @@ class ArchivedLog:
 
     def segment_indexes(self, after: int = 0) -> list[int]:
         """The first indexes of the listed segments, in order."""
-        names = self._names("segments", self.segment_name(max(after, 0)))
-        return sorted(int(name) for name in names if name.isdecimal())
+        return list(self._indexes(after))
+
+    def _indexes(self, after: int) -> Iterator[int]:
+        """Lists one folder at a time, so a reader that stops early does not pay for the rest."""
+        for folder in filter(str.isdecimal, self.archive.bucket.folders(f"{self.folder}/segments")):
+            lowest = int(folder) * _ENTRIES_PER_FOLDER
+            if after < lowest + _ENTRIES_PER_FOLDER:
+                offset = self.segment_name(after) if after >= lowest else None
+                names = self._names(f"segments/{folder}", offset)
+                yield from sorted(int(name) for name in names if name.isdecimal())
 
     def bases(self) -> list[Stamp]:
         """Oldest first."""
@@ -114,7 +124,7 @@ class ArchivedLog:
             if len(parts) == len(Stamp._fields) and all(map(str.isdecimal, parts))
         )
 
-    def _names(self, kind: str, after: str) -> Iterator[str]:
+    def _names(self, kind: str, after: str | None) -> Iterator[str]:
         listed = self.archive.bucket.listing(f"{self.folder}/{kind}", after)
         return (one.name.rpartition("/")[2] for one in listed)
 
@@ -124,18 +134,22 @@ class ArchivedLog:
             for index, one in enumerate(segment.entries, segment.first_index)
         ]
 
-    def walk(self, after: int, hint: int = 0) -> Generator[archive_pb2.Segment | Hole, None, None]:
+    def walk(
+        self, after: int, hint: int = 0, listed: list[int] | None = None
+    ) -> Generator[archive_pb2.Segment | Hole, None, None]:
         """The segments with entries after index `after`, and the holes between them, to the end.
 
         A segment may begin with entries that came before. Each segment gives the name of the next,
         so an outdated listing loses nothing. `hint` is the first index of the first segment.
+        A caller that walks many times passes its `segment_indexes` as `listed`.
         """
         wanted, previous = after + 1, None
-        listed = self.segment_indexes(wanted - SEGMENT_ENTRIES_MAX)
-        start = hint or max((first for first in listed if first <= wanted), default=wanted)
-        listed = sorted({start, wanted, *(first for first in listed if first > wanted)})
+        if listed is None:
+            indexes = self._indexes(wanted - SEGMENT_ENTRIES_MAX)
+        else:
+            indexes = iter(listed[bisect.bisect(listed, wanted - SEGMENT_ENTRIES_MAX) :])
         is_in_hole = False
-        for first, found in self._in_order(listed):
+        for first, found in self._in_order(_from_entry(wanted, hint, indexes)):
             if isinstance(found, archive_pb2.Segment) and found.last_index < wanted:
                 continue
             if first > wanted and not is_in_hole:
@@ -157,11 +171,13 @@ class ArchivedLog:
             wanted, previous = found.last_index + 1, found
 
     def _in_order(
-        self, listed: list[int]
+        self, listed: Iterable[int]
     ) -> Iterator[tuple[int, archive_pb2.Segment | ArchiveDamaged]]:
         """The listed segments, each followed by its successors that the listing lacks."""
-        answers = side_by_side(self._segment_or_fault, listed)
-        for first, following, found in zip(listed, [*listed[1:], None], answers, strict=True):
+        asked, firsts, later = itertools.tee(listed, 3)
+        answers = side_by_side(self._segment_or_fault, asked)
+        followers = itertools.chain(itertools.islice(later, 1, None), [None])
+        for first, following, found in zip(firsts, followers, answers, strict=True):
             while found is not None:
                 yield first, found
                 if isinstance(found, ArchiveDamaged):
@@ -175,6 +191,17 @@ class ArchivedLog:
             return self.segment(first_index)
         except ArchiveDamaged as fault:
             return fault
+
+
+def _from_entry(wanted: int, hint: int, indexes: Iterator[int]) -> Iterator[int]:
+    """The segments that may hold the wanted entry, and all later segments."""
+    start = wanted
+    while (first := next(indexes, None)) is not None and first <= wanted:
+        start = first
+    yield from sorted({hint or start, wanted})
+    if first is not None:
+        yield first
+        yield from indexes
 
 
 def _follows(segment: archive_pb2.Segment, previous: archive_pb2.Segment | None) -> bool:

@@ -210,7 +210,7 @@ class _Planner:
         for index in listed:  # gaps too
             if index >= first:
                 self._need(log.segment_name(index), is_kept=is_kept)
-        for segment in segments_between(log, start, end, hint):
+        for segment in segments_between(log, listed, start, end, hint):
             if not isinstance(segment, Hole):
                 self._need(log.segment_name(segment.first_index), is_kept=is_kept)
                 for archived in segment.packs:

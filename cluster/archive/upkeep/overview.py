@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
 import dataclasses
 import functools
@@ -91,20 +92,22 @@ def _spans(log: ArchivedLog, view: TimelineView, marks: set[str], small: set[str
             times = (entry.time_ms for entry in segment.entries)  # the founding entry has none
             first_ms = next(filter(None, times), end.time_ms if end else view.record.begun_ms)
         within = range(start.log_index + 1, end.log_index + 1 if end else _OPEN)
-        is_long = sum(index in within for index in listed) > _READ_SEGMENTS_MAX
-        if end and is_long and not any(index in within for index in doubtful):
+        count = bisect.bisect_left(listed, within.stop) - bisect.bisect_left(listed, within.start)
+        if end and count > _READ_SEGMENTS_MAX and not any(index in within for index in doubtful):
             last_ms = end.time_ms
         else:
-            last_ms = _reach_ms(log, view, start, end)
+            last_ms = _reach_ms(log, listed, view, start, end)
         if spans and spans[-1][1] >= first_ms:
             first_ms = spans.pop()[0]
         spans.append((first_ms, last_ms))
     return spans
 
 
-def _reach_ms(log: ArchivedLog, view: TimelineView, start: Stamp, end: Stamp | None) -> int:
+def _reach_ms(
+    log: ArchivedLog, listed: list[int], view: TimelineView, start: Stamp, end: Stamp | None
+) -> int:
     index, time_ms, is_whole = start.log_index, start.time_ms, True
-    for segment in segments_between(log, start, end):
+    for segment in segments_between(log, listed, start, end):
         if isinstance(segment, Hole):
             view.gaps.append(segment.why)
             is_whole = False

@@ -64,7 +64,7 @@ def all_logs(archive: Archive) -> list[ArchivedLog]:
 
 
 def segments_between(
-    log: ArchivedLog, start: Stamp, end: Stamp | None, hint: int = 0
+    log: ArchivedLog, listed: list[int], start: Stamp, end: Stamp | None, hint: int = 0
 ) -> Iterator[archive_pb2.Segment | Hole]:
     """Like `walk`, but a log that ends before `end`, or before its last receipt, has a hole."""
     reached, is_in_hole = start.log_index, False
@@ -72,7 +72,7 @@ def segments_between(
     goal = (end or max(log.receipts(reached), default=start)).log_index
     if end and reached >= goal:
         return
-    with contextlib.closing(log.walk(reached, hint)) as segments:
+    with contextlib.closing(log.walk(reached, hint, listed)) as segments:
         for segment in segments:
             if end and segment.first_index > goal:
                 break
@@ -105,6 +105,7 @@ def stretches(
 class _Replayer:
     def __init__(self, log: ArchivedLog, scratch: Path, room: Room) -> None:
         self._log, self._scratch, self._room = log, scratch, room
+        self._listed = log.segment_indexes()
         self._files = contextlib.ExitStack()
         self._open: tuple[sqlite3.Connection, Catalog] | None = None  # None behind a hole
 
@@ -123,7 +124,7 @@ class _Replayer:
             packs = {pack.digest: pack for _, pack in live_additions(state)}
             for place in live_packs(state):
                 _use(stretch, catalog, place.repository_id, place.digest, packs.get(place.digest))
-        for segment in segments_between(self._log, stretch.start, stretch.end, hint):
+        for segment in segments_between(self._log, self._listed, stretch.start, stretch.end, hint):
             if isinstance(segment, Hole):
                 stretch.holes.append(segment)
                 self.close()
