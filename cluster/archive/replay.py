@@ -8,7 +8,7 @@ import contextlib
 import dataclasses
 import itertools
 import sqlite3
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from quorepo.cluster.archive.archived_log import ArchivedLog, Hole, Stamp
@@ -30,6 +30,7 @@ __all__ = [
     "Rebuilt",
     "fetch_base",
     "rebuild",
+    "start_ms",
     "starts",
     "time_text",
     "timeline_at",
@@ -45,6 +46,11 @@ class Moment:
 
     time_ms: int = _NEVER
     index: int = _NEVER
+
+    @classmethod
+    def at(cls, time: datetime) -> Moment:
+        """Rounds down, so that no later entry is included."""
+        return cls((time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1))
 
     def includes(self, index: int, time_ms: int) -> bool:
         return index <= self.index and time_ms <= self.time_ms
@@ -88,6 +94,13 @@ def starts(log: ArchivedLog) -> list[Stamp]:
     except ArchiveDamaged:
         first = None  # the bases remain
     return [EMPTY, *log.bases()] if first and first.entries else log.bases()
+
+
+def start_ms(log: ArchivedLog, start: Stamp) -> int:
+    """The first log time that one of the `starts` gives; 0 if it has only the founding entry."""
+    if start == EMPTY and (segment := log.segment(1)):
+        return next(filter(None, (entry.time_ms for entry in segment.entries)), 0)
+    return start.time_ms
 
 
 def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:

@@ -48,7 +48,7 @@ from quorepo.cluster.state.rows import (
     TransactionRow,
     repository_row,
 )
-from quorepo.cluster.state.timeline_lookups import timeline_at, timeline_starts
+from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, Unavailable
@@ -331,7 +331,7 @@ class StateReader:
             ).fetchall()
             starts = timeline_starts(connection)
             found = [
-                TransactionRow(index, repository_id, timeline_at(starts, index), *rest)
+                TransactionRow(index, repository_id, timeline_of_entry(starts, index), *rest)
                 for index, repository_id, *rest in rows
             ]
             if len(found) == limit:

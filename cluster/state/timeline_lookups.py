@@ -6,7 +6,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, has_recovery_tables
 
-__all__ = ["last_counters", "timeline_at", "timeline_starts"]
+__all__ = ["last_counters", "timeline_of_entry", "timeline_starts"]
 
 
 def timeline_starts(connection: Connection) -> dict[int, int]:
@@ -17,7 +17,7 @@ def timeline_starts(connection: Connection) -> dict[int, int]:
     return starts
 
 
-def timeline_at(starts: dict[int, int], log_index: int) -> int:
+def timeline_of_entry(starts: dict[int, int], log_index: int) -> int:
     """The timeline that wrote an entry, and so the incarnation of the entry's revision."""
     return max(number for number, start in starts.items() if start <= log_index)
 

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import math
-import re
 import time
 from collections.abc import Sequence
 
 from quorepo.cluster.archive.archived_log import ArchivedLog
-from quorepo.cluster.archive.replay import starts
+from quorepo.cluster.archive.replay import start_ms, starts
 from quorepo.cluster.archive.timelines import groups_of, timeline_numbers
+from quorepo.cluster.archive.upkeep.trial_report import last_verification
 from quorepo.cluster.archive.vault import Archive
 from quorepo.internal.v1 import archiver_pb2
 
-__all__ = ["Surveyor", "last_verification"]
+__all__ = ["Surveyor"]
 
-_VERIFICATION = re.compile(r"verifications/([0-9]{1,14})-(passed|failed)")
 _INTERVAL_S = 60.0
 _LISTING_INTERVAL_S = 3600.0
 _PAUSE_PER_OBJECT_S = 0.01  # between two listings, so that a large archive is listed rarely
@@ -51,22 +50,13 @@ class Surveyor:
         return survey
 
 
-def last_verification(archive: Archive) -> tuple[int, bool]:
-    """Its Unix time in ms, or 0, and whether it passed."""
-    names = (_VERIFICATION.fullmatch(one.name) for one in archive.bucket.listing("verifications"))
-    return max(((int(name[1]), name[2] == "passed") for name in names if name), default=(0, False))
-
-
 def _oldest_ms(archive: Archive) -> int:
     for number in timeline_numbers(archive):
-        times = [_start_ms(ArchivedLog(archive, number, g)) for g in groups_of(archive, number)]
+        times = [_first_ms(ArchivedLog(archive, number, g)) for g in groups_of(archive, number)]
         if times and all(times):
             return max(times)
     return 0
 
 
-def _start_ms(log: ArchivedLog) -> int:
-    stamps = starts(log)
-    first = log.segment(1) if stamps and not stamps[0].log_index else None
-    times = [entry.time_ms for entry in first.entries] if first else []
-    return min(filter(None, (*times, *(stamp.time_ms for stamp in stamps))), default=0)
+def _first_ms(log: ArchivedLog) -> int:
+    return min(filter(None, (start_ms(log, start) for start in starts(log))), default=0)

@@ -16,8 +16,8 @@ from quorepo.cluster.archive.bases import write_base
 from quorepo.cluster.archive.core_feed import now_ms
 from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.replay import time_text
+from quorepo.cluster.archive.upkeep.trial_report import last_verification
 from quorepo.internal.v1 import archiver_pb2
-from quorepo.rpc.backup.archive_survey import last_verification
 from quorepo.rpc.backup.log_upload import LogUpload
 from quorepo.rpc.backup.needed_objects import NeededObjects, PackPurged
 from quorepo.rpc.backup.own_timeline import OwnTimeline

@@ -57,7 +57,7 @@ def _list_repositories(source: ArchiveOptions, at: str | None, output: str) -> N
     from quorepo.cluster.archive.upkeep.overview import paths_at
 
     try:
-        moment = LATEST if at is None else Moment(round(parse_moment(at).timestamp() * 1000))
+        moment = LATEST if at is None else Moment.at(parse_moment(at))
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--at") from error
     with source.opened() as archive, source.scratch() as scratch:

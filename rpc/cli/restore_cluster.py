@@ -162,7 +162,7 @@ def _moment(at: datetime.datetime | Revision | None) -> Moment:
             next_step="add --repository PATH, or give a time from quorepo ref log PATH",
             exit_code=EXIT_USAGE,
         )
-    return Moment(round(at.timestamp() * 1e6) // 1000)
+    return Moment.at(at)
 
 
 def _restore(order: Order, consent: Callable[[Report], None]) -> Report:

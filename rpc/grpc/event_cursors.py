@@ -11,7 +11,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.lookups import applied_index_in
 from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, group_cut
-from quorepo.cluster.state.timeline_lookups import timeline_at, timeline_starts
+from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
 from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.v1.event_pb2 import WatchRequest
@@ -46,7 +46,7 @@ def start_of(request: WatchRequest, state: Connection) -> tuple[int, int]:
         return (group_cut(state)[0] if request.from_beginning else applied), WHOLE
     timeline, index, position = _parsed(request.cursor)
     starts = timeline_starts(state)
-    if timeline != timeline_at(starts, index):
+    if timeline != timeline_of_entry(starts, index):
         raise CursorOutOfRange(
             f"the cursor is at log index {index} of timeline {timeline}, which does not lead to "
             f"this cluster's timeline {max(starts)}: a restore or recovery undid those events",

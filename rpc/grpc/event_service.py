@@ -17,7 +17,7 @@ from functools import partial
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import TransactionRow
-from quorepo.cluster.state.timeline_lookups import timeline_at, timeline_starts
+from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
 from quorepo.rpc.access.visible_refs import hidden_from
 from quorepo.rpc.access.visible_repositories import could_read, deleted_at, may_read
 from quorepo.rpc.access.visits import user_served
@@ -114,7 +114,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         timelines = await self._edge.reads.in_group(GROUP_STORAGE, timeline_starts)
         self._feed.told(key, index)
         time_ms = await self._edge.reads.in_thread(self._storage.log_time_ms)
-        yield _progress(timeline_at(timelines, index), index, position, time_ms)
+        yield _progress(timeline_of_entry(timelines, index), index, position, time_ms)
         loop = asyncio.get_running_loop()
         heartbeat_s = self._edge.config.api.watch_heartbeat_s
         said = loop.time()
@@ -139,7 +139,7 @@ class EventService(event_pb2_grpc.EventServiceServicer):
             if len(rows) == _PAGE:
                 continue
             if loop.time() - said >= heartbeat_s:
-                yield _progress(timeline_at(timelines, index), index, position, time_ms)
+                yield _progress(timeline_of_entry(timelines, index), index, position, time_ms)
                 said = loop.time()
             await self._feed.wait(index, max(0.0, said + heartbeat_s - loop.time()))
         raise Unavailable("this node is stopping", next_step="resume on another node")

@@ -6,7 +6,7 @@ import contextlib
 from sqlite3 import Connection
 
 from quorepo.cluster.state.recovery_schema import repository_cut
-from quorepo.cluster.state.timeline_lookups import timeline_at, timeline_starts
+from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
 from quorepo.cluster.state.undo_lookups import changes_before
 from quorepo.rpc.access.visible_refs import hidden_from
 from quorepo.rpc.config.git_settings import is_hidden
@@ -68,7 +68,7 @@ async def list_ref_log(
                         old_oid=(old or b"").hex(),
                         new_oid=(new or b"").hex(),
                         revision=Revision(
-                            incarnation=timeline_at(timelines, index), counter=counter
+                            incarnation=timeline_of_entry(timelines, index), counter=counter
                         ),
                         time=timestamp(time_ms),
                         actor=actor,

@@ -20,7 +20,6 @@ from quorepo.types import Revision
 __all__ = ["Wanted"]
 
 _CLOCK_SKEW = timedelta(seconds=5)
-_EPOCH = datetime.fromtimestamp(0, UTC)
 
 
 @dataclasses.dataclass(slots=True)
@@ -52,9 +51,7 @@ class Wanted:
 
     def find(self, archive: Archive, scratch: Path, stack: ExitStack) -> list[Former]:
         """At least one repository. They are readable until `stack` closes."""
-        moment = LATEST
-        if isinstance(self.at, datetime):
-            moment = Moment((self.at - _EPOCH) // timedelta(milliseconds=1))
+        moment = Moment.at(self.at) if isinstance(self.at, datetime) else LATEST
         timeline = timeline_at(archive, moment) if self.timeline is None else self.timeline
         if timeline not in timeline_numbers(archive):
             raise NotFound(

@@ -11,7 +11,7 @@ from pathlib import Path
 
 from quorepo.cluster.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.archive.faults import ArchiveDamaged
-from quorepo.cluster.archive.replay import EMPTY, Moment, rebuild, starts, timeline_at
+from quorepo.cluster.archive.replay import EMPTY, Moment, rebuild, start_ms, starts, timeline_at
 from quorepo.cluster.archive.timelines import read_timeline, timeline_numbers
 from quorepo.cluster.archive.upkeep.stretches import logs_of, segments_between
 from quorepo.cluster.archive.vault import Archive
@@ -87,10 +87,7 @@ def _spans(log: ArchivedLog, view: TimelineView, marks: set[str], small: set[str
     doubtful = _indexes(log, marks) + [i for i in _indexes(log, small) if _lacks_entries(log, i)]
     spans: list[Span] = []
     for start, end in itertools.zip_longest(known, known[1:]):
-        first_ms = start.time_ms
-        if start == EMPTY and (segment := log.segment(1)):
-            times = (entry.time_ms for entry in segment.entries)  # the founding entry has none
-            first_ms = next(filter(None, times), end.time_ms if end else view.record.begun_ms)
+        first_ms = start_ms(log, start) or (end.time_ms if end else view.record.begun_ms)
         within = range(start.log_index + 1, end.log_index + 1 if end else _OPEN)
         count = bisect.bisect_left(listed, within.stop) - bisect.bisect_left(listed, within.start)
         if end and count > _READ_SEGMENTS_MAX and not any(index in within for index in doubtful):

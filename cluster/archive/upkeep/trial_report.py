@@ -4,15 +4,24 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import re
 import time
 from typing import Any
 
 from quorepo.cluster.archive.replay import time_text
 from quorepo.cluster.archive.vault import Archive
 
-__all__ = ["VERIFICATIONS", "Finding", "Report", "record_report", "verification_times"]
+__all__ = [
+    "VERIFICATIONS",
+    "Finding",
+    "Report",
+    "last_verification",
+    "record_report",
+    "verification_times",
+]
 
 VERIFICATIONS = "verifications"
+_NAME = re.compile(VERIFICATIONS + r"/([0-9]{1,14})-(?:passed|failed)")
 _RECORDED_FINDINGS_MAX = 1000
 
 
@@ -86,6 +95,11 @@ def record_report(archive: Archive, report: Report) -> None:
 
 def verification_times(archive: Archive) -> list[tuple[int, str]]:
     """The Unix time in ms and the name of each record, oldest first."""
-    names = (one.name for one in archive.bucket.listing(VERIFICATIONS))
-    times = ((name.rpartition("/")[2].partition("-")[0], name) for name in names)
-    return sorted((int(text), name) for text, name in times if text.isdecimal())
+    names = (_NAME.fullmatch(one.name) for one in archive.bucket.listing(VERIFICATIONS))
+    return sorted((int(name[1]), name[0]) for name in names if name)
+
+
+def last_verification(archive: Archive) -> tuple[int, bool]:
+    """Its Unix time in ms, or 0, and whether it passed."""
+    time_ms, name = max(verification_times(archive), default=(0, ""))
+    return time_ms, name.endswith("passed")
