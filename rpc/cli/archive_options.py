@@ -15,13 +15,20 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_USAGE, Failure
+from quorepo.rpc.cli.failures import (
+    EXIT_FAILED,
+    EXIT_UNAVAILABLE,
+    EXIT_UNKNOWN,
+    EXIT_USAGE,
+    CallFailure,
+    Failure,
+)
 from quorepo.storage.errors import ConfigError, InvalidArgument, QuorepoError, Unavailable
 
 if TYPE_CHECKING:
     from quorepo.cluster.archive.vault import Archive
 
-__all__ = ["ArchiveOptions", "archive_failures", "archive_options", "as_url"]
+__all__ = ["ArchiveOptions", "archive_failures", "archive_options", "as_url", "under_way"]
 
 _SCRATCH_PREFIX = "quorepo-scratch-"
 
@@ -92,6 +99,21 @@ def archive_failures() -> Iterator[None]:
             f"cannot use the local disk: {error}",
             next_step="make room, or name another folder with --scratch",
         ) from error
+
+
+@contextlib.contextmanager
+def under_way(work: str, again: str = "repeat the command") -> Iterator[None]:
+    """A failure in here must not claim that nothing was changed."""
+    try:
+        with archive_failures():
+            yield
+    except Failure as failure:
+        cause = failure.cause if isinstance(failure, CallFailure) else failure.message
+        raise Failure(
+            f"{work} is not complete: {cause}",
+            next_step=f"remove the cause, and {again} (harmless)",
+            exit_code=EXIT_UNKNOWN,
+        ) from failure
 
 
 def _failure(error: QuorepoError, exit_code: int) -> Failure:

@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.archive_options import ArchiveOptions
+from quorepo.rpc.cli.archive_options import ArchiveOptions, under_way
 from quorepo.rpc.cli.backup_source import backup_options
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.durations import Duration, parse_seconds
@@ -73,7 +73,8 @@ def command(
                 note(_lines(document, wait, is_done=False))
             question = f"Give up the moments before {document['keep_from']} in {source.url}?"
             confirm(question, yes=yes, again="repeat the command with --yes")
-            expire(archive, plan)
+            with under_way("the expiry"):
+                expire(archive, plan)
     emit_done(document, settings.output, _lines(document, wait, is_done=not dry_run))
 
 

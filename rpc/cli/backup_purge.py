@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
 from typing import Any
 
 import click
 
 from quorepo.cluster.archive.store_url import StoreUrl
 from quorepo.rpc.cli.api import api_client
-from quorepo.rpc.cli.archive_options import ArchiveOptions, archive_failures
+from quorepo.rpc.cli.archive_options import ArchiveOptions, under_way
 from quorepo.rpc.cli.backup_source import backup_options
 from quorepo.rpc.cli.confirm import confirm
-from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_UNKNOWN, CallFailure, Failure
+from quorepo.rpc.cli.failures import EXIT_FOUND, Failure
 from quorepo.rpc.cli.output import emit_done, note
 from quorepo.rpc.cli.shared_options import Settings
 from quorepo.storage.names import normalize_path
@@ -123,19 +122,8 @@ def _purge_in_cluster(settings: Settings, repository_id: str) -> None:
         client.backup.now(base=True, timeout_s=_WAIT_S)
 
 
-@contextlib.contextmanager
-def _under_way(repository_id: str) -> Iterator[None]:
-    """A failure in here must not claim that nothing was changed."""
-    try:
-        with archive_failures():
-            yield
-    except Failure as failure:
-        cause = failure.cause if isinstance(failure, CallFailure) else failure.message
-        raise Failure(
-            f"the purge is not complete: {cause}",
-            next_step=f"remove the cause, and repeat the command for {repository_id} (harmless)",
-            exit_code=EXIT_UNKNOWN,
-        ) from failure
+def _under_way(repository_id: str) -> contextlib.AbstractContextManager[None]:
+    return under_way("the purge", f"repeat the command for {repository_id}")
 
 
 def _lines(document: dict[str, Any]) -> str:

@@ -52,6 +52,14 @@ def test_nothing_changes_without_a_yes(site, backup, command):
     assert site.files() == before
 
 
+def test_an_expiry_that_breaks_off_does_not_say_that_nothing_changed(site, backup):
+    site.work()
+    with failpoints.enabled("archive.create.after", "error"):
+        assert "not complete" in backup("expire", "--keep", "1d", "--yes", code=EXIT_UNKNOWN)
+    assert site.archive.marks()
+    backup("expire", "--keep", "1d", "--yes")
+
+
 def test_purge_works_without_a_cluster_and_after_a_break(site, backup):
     site.work()
     with failpoints.enabled("archive.create.after", "error"):
