@@ -10,6 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 from support.demo import Demo
+from support.every_failpoint import written_failpoints
 from support.git import WorkTree
 from support.waiting import PATIENCE_S, eventually
 
@@ -29,12 +30,12 @@ SETTINGS = (
 class Story:
     """A cluster with an encrypted archive, and one repository."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, nodes=3):
         self.folder, self.root, self.key = folder, folder / "hidden", folder / "hidden.key"
         self.key.touch(0o600)
         self.key.write_text("ab" * 32)
         settings = (f"backup.url={self.root.as_uri()}", f"backup.key_file={self.key}", *SETTINGS)
-        self.demo = Demo(folder / "demo", *(f"--set={one}" for one in settings))
+        self.demo = Demo(folder / "demo", *(f"--set={one}" for one in settings), nodes=nodes)
         self.work = WorkTree(folder / "work")
         (folder / "store").mkdir()
         self.mount("store")
@@ -133,3 +134,28 @@ def a_long_outage_leaves_a_gap(story, client):
         story.demo.cli("cluster", "health", check=False).stdout.split()
     )
     eventually(lambda: "\nquorepo_backup_behind_seconds " in story.demo.metrics("n1"))
+
+
+def test_an_archiver_that_is_killed_at_any_failpoint_loses_nothing(tmp_path):
+    story = Story(tmp_path, nodes=1)
+    demo, log = story.demo, tmp_path / "n1.restart.log"
+
+    def restart(**environment):
+        demo.kill("n1")
+        log.write_text("")
+        demo.restart("n1", **environment)
+
+    def was_killed():
+        demo.cli("backup", "now", "--base", "--timeout", "1", check=False)
+        return re.search("archiver.*killed by SIGKILL", log.read_text())
+
+    with demo:
+        for point in sorted(name for name in written_failpoints() if name.startswith("archive.")):
+            restart(QUOREPO_FAILPOINTS=f"{point}=kill")
+            story.push(size_bytes=200_000)
+            eventually(was_killed, what=point)
+            restart()
+            told = eventually(lambda: demo.cli("backup", "now", "-o", "json"))
+            assert "backup_gap" not in told.stdout, point
+            story.check_restores()
+        demo.cli("backup", "verify", "--all")
