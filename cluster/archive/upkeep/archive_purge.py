@@ -106,7 +106,7 @@ def plan_purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
                     held.add((one.repository_id, one.pack.digest))
                 if one.pack.pack:
                     inline.setdefault(one.pack.digest, []).append((log, segment.first_index))
-        for stretch in stretches(log, starts(log), scratch):
+        for stretch in stretches(log, starts(log), scratch, compare_rows=False):
             held |= stretch.held
             unreadable += filter(None, [stretch.base_fault])
     own = {digest for holder, digest in held if holder == repository_id}

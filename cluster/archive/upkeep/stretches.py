@@ -86,10 +86,15 @@ def segments_between(
 
 
 def stretches(
-    log: ArchivedLog, starts: Sequence[Stamp], scratch: Path, room: Room = lambda size_bytes: None
+    log: ArchivedLog,
+    starts: Sequence[Stamp],
+    scratch: Path,
+    room: Room = lambda size_bytes: None,
+    *,
+    compare_rows: bool = True,
 ) -> Iterator[Stretch]:
     """One stretch for each start. The scratch folder holds at most two states at a time."""
-    with contextlib.closing(_Replayer(log, scratch, room)) as replayer:
+    with contextlib.closing(_Replayer(log, scratch, room, compare_rows)) as replayer:
         for start, end in itertools.zip_longest(starts, starts[1:]):
             stretch = Stretch(start, end, start.time_ms)
             try:
@@ -103,8 +108,9 @@ def stretches(
 
 
 class _Replayer:
-    def __init__(self, log: ArchivedLog, scratch: Path, room: Room) -> None:
+    def __init__(self, log: ArchivedLog, scratch: Path, room: Room, compare_rows: bool) -> None:
         self._log, self._scratch, self._room = log, scratch, room
+        self._compare_rows = compare_rows
         self._listed = log.segment_indexes()
         self._files = contextlib.ExitStack()
         self._open: tuple[sqlite3.Connection, Catalog] | None = None  # None behind a hole
@@ -146,7 +152,7 @@ class _Replayer:
             catalog = files.enter_context(contextlib.closing(Catalog(paths[1])))
             check_format(state, paths[0], log.group)
             state.execute("BEGIN")
-            if self._open:
+            if self._open and self._compare_rows:
                 stretch.rows_differ = _rows_digest(self._open[0]) != _rows_digest(state)
             self.close()
             self._open, self._files = (state, catalog), files.pop_all()
