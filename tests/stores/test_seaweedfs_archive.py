@@ -12,7 +12,7 @@ from support.waiting import eventually
 
 from quorepo.cluster.archive.vault import Archive
 from quorepo.rpc.backup.trial_schedule import NoVerdict, TrialProcess
-from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_UNAVAILABLE
+from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_UNAVAILABLE, EXIT_UNKNOWN
 
 
 class Site:
@@ -79,7 +79,7 @@ def damage_is_found_and_healed(site):
 
 def credentials_limit_the_commands(site, monkeypatch):
     expire = ("backup", "expire", "--keep", "0.001", "--wait", "0", "--yes")
-    assert "AccessDenied" in site.cli(*expire, code=EXIT_UNAVAILABLE)
+    assert "AccessDenied" in site.cli(*expire, code=EXIT_UNKNOWN)  # it may have marked objects
     use_keys(monkeypatch, "reader")
     assert "not recorded" in site.cli("backup", "verify", "--config", site.config)
     (other := site.folder / "other-key").touch(0o600)
