@@ -1,12 +1,13 @@
 """What the backup costs, and how fast it restores: `python -m bench.backups [PART…]`.
 
-Parts: cost, small, large, many. The archive is a folder on the nodes' disk.
+Parts: cost, small, large, history, many, old. The archive is a folder on the nodes' disk.
 """
 
 import argparse
 import concurrent.futures
 import contextlib
 import http.client
+import itertools
 import os
 import statistics
 import subprocess
@@ -19,10 +20,12 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from support import raw_http
+from support.archived_cluster import ArchivedCluster
 from support.demo import Demo
 from support.git import WorkTree, git, refs_of
 
 import quorepo
+from quorepo.cluster.archive.vault import Archive
 
 
 def archiving(folder, nodes=3):
@@ -125,6 +128,45 @@ def large(folder, arguments):
     restore_all(folder)
 
 
+def history(folder, arguments, count=200):
+    """A repository's last commits, one push each, thin as git sends them."""
+    source, sent = arguments.repository or Path(__file__).parent, 0
+    listed = git("rev-list", "--first-parent", "--reverse", f"-{count + 1}", "HEAD", cwd=source)
+    commits = listed.stdout.split()
+    with archiving(folder, nodes=1) as demo:
+        url = demo.url("n1", "bench/history")
+        git("push", url, f"{commits[0]}:refs/heads/main", cwd=source, timeout_s=1800)
+        demo.cli("backup", "now")
+        before = size_of(folder / "archive")
+        for old_tip, tip in itertools.pairwise(commits):
+            git("push", url, f"{tip}:refs/heads/main", cwd=source)
+            demo.cli("backup", "now")  # a segment for each push, as when people push
+            pack = ["git", "pack-objects", "-q", "--revs", "--thin", "--stdout"]
+            wanted = f"{tip}\n^{old_tip}\n".encode()
+            sent += len(subprocess.check_output(pack, input=wanted, cwd=source))
+        written = size_of(folder / "archive") - before
+    print(f"{len(commits) - 1} pushes sent {sent:,} bytes, wrote {written:,}: {written / sent:.2f}")
+
+
+def old(folder, _, days=100, pushes_a_day=100):
+    """The upkeep of an archive with a base for each day, and a segment for each push."""
+    root = folder / "archive"
+    archive = Archive.open(root.as_uri(), create=True)
+    with contextlib.closing(ArchivedCluster(archive, root, folder / "disk")) as site:
+        for _ in range(days):
+            for number in range(pushes_a_day):
+                site.push(f"bench/{number}", os.urandom(500))
+            site.base()
+            site.pass_days(1)
+        site.delete("bench/7")
+    print(f"{days} days: {len(site.files()):,} objects")
+    for line in ("list", "verify --all", "purge bench/7 --yes", "expire --keep 30d --yes"):
+        command = [sys.executable, "-m", "quorepo", "backup", *line.split(), "--from", root]
+        # Without the user's context and token, a purge asks no cluster.
+        options = {"env": {"HOME": str(folder)}, "check": True, "capture_output": True}
+        print(f"backup {line}: {timed(subprocess.run, command, **options):.1f} s")
+
+
 def many(folder, _, count=5000):
     with archiving(folder, nodes=1) as demo, concurrent.futures.ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda number: small_push(demo, f"bench/{number}"), range(count)))
@@ -158,10 +200,10 @@ def restore_all(folder):
 
 
 def main():
-    parts = {part.__name__: part for part in (cost, small, large, many)}
+    parts = {part.__name__: part for part in (cost, small, large, history, many, old)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=list(parts))
-    parser.add_argument("--repository", type=Path, help="for `large`, instead of 1 GB of noise")
+    parser.add_argument("--repository", type=Path, help="for `large` and `history`")
     arguments = parser.parse_args()
     for name in arguments.parts:
         with tempfile.TemporaryDirectory(prefix="quorepo-bench-") as folder:
