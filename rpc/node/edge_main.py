@@ -65,6 +65,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
         )
         tls = listener_certificates(config, edge.metrics)
         contexts = {name: certificate.ssl_context() for name, certificate in tls.items()}
+        ssh = await _start_ssh(edge)  # first: it is slow, and the others would say "ready" before
         metrics = await start_server(
             metrics_application(edge), config.listen.metrics, contexts.get("metrics")
         )
@@ -74,7 +75,6 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
         grpc_tls = tls["grpc"].grpc_credentials() if "grpc" in tls else None
         grpc_server = GrpcServer(edge, config.listen.grpc, grpc_tls)
         await grpc_server.start()
-        ssh = await _start_ssh(edge)
         for certificate in tls.values():
             _in_background(stack, certificate.watch(), f"tls {certificate.name}")
         _in_background(stack, ConfigWatch(edge, config_path).watch(), "configuration")

@@ -84,11 +84,12 @@ class SshServer:
         async def listen() -> asyncssh.SSHAcceptor:
             return await asyncssh.create_server(
                 lambda: _Connection(self),
-                host_to_bind(host),
+                host_to_bind(host) or "",  # asyncssh takes no None
                 port,
                 reuse_address=True,
                 server_host_keys=[self._host_key],
                 login_timeout=section.login_s,
+                max_startups=None,  # `_Connection` keeps to ssh.logins_max, and counts refusals
                 keepalive_interval=_KEEPALIVE_S,
                 encoding=None,
                 compression_algs=["none"],  # packs are compressed

@@ -64,9 +64,9 @@ def make_key(path: Path) -> str:
 
 @contextlib.contextmanager
 def running_ssh(
-    folder: Path, settings: Mapping[str, Any] | None = None, **limits: float
+    folder: Path, settings: Mapping[str, Any] | None = None, logins_max: int = 3, **limits: float
 ) -> Iterator[SshUnderTest]:
-    """An edge with three users; `ssh.logins_max` is 3. `settings` are of the section [git]."""
+    """An edge with three users. `settings` are of the section [git]."""
     names = {"read": "reader", "write": "writer", "admin": "boss"}
     keys = {role: folder / role for role in names}
     users = [f'token = "{TOKEN}"']
@@ -79,7 +79,7 @@ def running_ssh(
     make_key(folder / "host")
     config = edge_config(
         folder / "data",
-        ssh={"host_key_file": folder / "host", "logins_max": 3},
+        ssh={"host_key_file": folder / "host", "logins_max": logins_max},
         limits=limits,
         git=dict(settings or {}),
     )

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import socket
 import subprocess
 from pathlib import Path
 
 import pytest
 from support.git import WorkTree, git
-from support.ssh import SshUnderTest, make_key, needs_openssh, ssh_command, with_key
+from support.ssh import SshUnderTest, make_key, needs_openssh, running_ssh, ssh_command, with_key
 from support.waiting import eventually
 
 pytestmark = [needs_openssh, pytest.mark.thorough]
@@ -100,3 +101,11 @@ def test_who_does_not_log_in_takes_no_place_for_long(ssh: SshUnderTest, path: st
     for connection in silent:
         connection.close()
     eventually(lambda: run(ssh, ssh.keys["read"]).returncode == 1, what="there is room again")
+
+
+def test_as_many_may_log_in_at_once_as_the_configuration_says(tmp_path: Path) -> None:
+    """A CI farm connects all at once, and asyncssh has a lower limit of its own."""
+    with running_ssh(tmp_path, logins_max=150) as ssh, contextlib.ExitStack() as stack:
+        for _ in range(150):
+            connection = socket.create_connection(("127.0.0.1", int(ssh.port)))
+            assert stack.enter_context(connection).recv(4) == b"SSH-"
