@@ -17,7 +17,9 @@ class FetchFiles:
 
     def clear(self) -> None:
         """Makes the folder, and removes what an edge left in it that was here before."""
-        self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # The edge may start before the core, and `parents` would leave the data directory open.
+        for folder in (self._folder.parent, self._folder):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for path in (*self._folder.glob("fetch-*"), *self._folder.glob("read-*")):
             path.unlink(missing_ok=True)
         for folder in (*self._folder.glob("merge-*"), *self._folder.glob("preview-*")):

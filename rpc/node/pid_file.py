@@ -85,7 +85,7 @@ def pid_file(path: Path, config: str, wait_s: float = 5.0) -> Iterator[None]:
     Raises:
         AlreadyRunning: another process kept the lock for `wait_s`.
     """
-    path.parent.mkdir(parents=True, exist_ok=True)
+    path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)  # it may be the data directory
     descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
     try:
         _lock(descriptor, path, wait_s)

@@ -118,6 +118,13 @@ def files_in(folder: Path) -> FetchFiles:
     return files
 
 
+def test_an_edge_that_starts_before_its_core_keeps_the_data_directory_private(
+    tmp_path: Path,
+) -> None:
+    files_in(tmp_path / "data")
+    assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
+
+
 def builder(size: int, built: list[int]) -> Callable[[Path, Tell], Any]:
     async def build(out: Path, _tell: Tell) -> BuiltPack:
         built.append(size)

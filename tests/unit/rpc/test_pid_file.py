@@ -48,6 +48,11 @@ def test_a_running_node_is_found_and_stopped(tmp_path: Path) -> None:
     assert not running.send(signal.SIGTERM)
 
 
+def test_a_folder_that_is_made_for_the_file_is_private(tmp_path: Path) -> None:
+    with pid_file(tmp_path / "data" / "node.pid", "quorepo.toml"):
+        assert (tmp_path / "data").stat().st_mode & 0o777 == 0o700
+
+
 def test_a_node_runs_once_per_configuration(tmp_path: Path) -> None:
     path = tmp_path / "n1.pid"
     process = start_holder(path, "/etc/n1.toml")
