@@ -17,6 +17,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from quorepo.cluster.archive.derived_piece import upload_derived
 from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.vault import Archive, side_by_side
 from quorepo.internal.v1 import archive_pb2, log_pb2
@@ -73,6 +74,10 @@ class Blob:
     def pieces(self, copy: str) -> list[str]:
         return [f"{copy}.{number}" for number in range(-(-self.size_bytes // PIECE_BYTES))]
 
+    def derived_piece(self, copy: str) -> str:
+        """The piece behind the others. Only a large pack has it, and no copy needs it."""
+        return f"{copy}.{len(self.pieces(copy))}"
+
 
 def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bool:
     """Makes sure that the archive has a whole copy without a mark.
@@ -91,6 +96,8 @@ def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bo
     with _opened(blob, places) as files:
         if not files:
             return False
+        if blob.kind == PACKS:  # first, because nobody adds to a whole copy
+            upload_derived(archive, blob.derived_piece(copy), Path(files[0].name), blob.files[0][0])
 
         def send(number: int) -> bool:
             piece = _read_piece(blob, files, number * PIECE_BYTES)
@@ -130,8 +137,11 @@ def _read_piece(blob: Blob, files: Sequence[BinaryIO], offset: int) -> bytes:
     return piece
 
 
-def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> None:
-    """Writes the blob's files from the first sound copy. Raises ArchiveDamaged if it has none."""
+def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
+    """Writes the blob's files from the first sound copy, and returns that copy's name.
+
+    Raises ArchiveDamaged if no copy is sound.
+    """
 
     def read(name: str) -> memoryview:
         piece = archive.view(name)
@@ -146,7 +156,7 @@ def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> None:
         except ArchiveDamaged as fault:
             faults.append(fault)
         else:
-            return
+            return copy
     raise faults[-1]
 
 

@@ -11,12 +11,14 @@ from typing import NamedTuple
 from quorepo.cluster.archive.archived_log import ArchivedLog
 from quorepo.cluster.archive.blob_copies import Blob, download, has_content, write_checked
 from quorepo.cluster.archive.catalog import Source
+from quorepo.cluster.archive.derived_piece import fetch_derived
 from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.replay import Rebuilt
 from quorepo.cluster.archive.vault import side_by_side
 from quorepo.cluster.state.machine_packs import add_packs
 from quorepo.cluster.state.pack_table import live_additions
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
 
 __all__ = ["Fetched", "fetch_packs", "fetched_paths", "plan_packs"]
 
@@ -85,7 +87,9 @@ def _fetch(log: ArchivedLog, folder: Path, sources: list[Source]) -> list[Fetche
                 if inline := packs.get(source.pack.digest):
                     write_checked(blob, [inline.pack, inline.index], paths)
                 else:  # also if its segment is lost: a later base then made it a blob
-                    download(log.archive, blob, paths)
+                    piece = blob.derived_piece(download(log.archive, blob, paths))
+                    if source.pack.object_count >= ROOTS_OBJECTS_MIN:
+                        fetch_derived(log.archive, piece, folder, source.pack.digest)
             except ArchiveDamaged as error:
                 fault = why_not or str(error)
         fetched.append(Fetched(source, fault))

@@ -13,6 +13,7 @@ from pathlib import Path
 from sqlite3 import Connection
 from typing import Protocol
 
+from quorepo.cluster.archive.derived_piece import link_derived
 from quorepo.cluster.archive.unpacking import fetched_paths
 from quorepo.cluster.raft.entries import NO_OP, encode_entry
 from quorepo.cluster.raft.journal import Journal
@@ -20,7 +21,13 @@ from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.generations import install
 from quorepo.cluster.state.machine import Position
 from quorepo.cluster.state.pack_table import live_packs
-from quorepo.storage.disk.layout import GroupLayout, ensure_repositories, fsync_dir, promote_packs
+from quorepo.storage.disk.layout import (
+    ROOTS_KIND,
+    GroupLayout,
+    ensure_repositories,
+    fsync_dir,
+    promote_packs,
+)
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.failpoints import failpoint
 
@@ -56,7 +63,7 @@ def install_packs(
     formats = {place.repository_id: place.object_format for place in places}
     # This sync also makes the fetched files durable before they get their final names.
     ensure_repositories(layout, formats, sync=lambda _paths: sync_file_system(layout.state_dir))
-    held = []
+    held, with_derived = [], {path.stem for path in fetched.glob(f"*.{ROOTS_KIND}")}
     for place in (one for one in places if one.digest not in lost):
         targets = layout.pack_paths(place.repository_id, place.digest)
         for source, target in zip(fetched_paths(fetched, place.digest), targets, strict=True):
@@ -66,6 +73,8 @@ def install_packs(
             except (FileNotFoundError, FileExistsError):
                 if not target.exists():
                     held.append((place.repository_id, place.digest))
+        if place.digest.hex() in with_derived:
+            link_derived(fetched, targets[0], place.digest)
     promote_packs(layout, held)
     sync_file_system(layout.state_dir)
 

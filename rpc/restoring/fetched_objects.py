@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from quorepo.cluster.archive.derived_piece import link_derived
 from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.replay import time_text
 from quorepo.cluster.archive.unpacking import Fetched, fetch_packs
@@ -26,6 +27,7 @@ def fetch_objects(plan: Plan, folder: Path, on_bytes: Callable[[int], None]) -> 
     log, object_format = plan.former.group.log, plan.former.object_format
     layout = GroupLayout(folder, log.group)
     layout.quarantine.mkdir(parents=True)
+    layout.quarantine.with_name("info").mkdir()  # for derived files, as in a repository
     sizes, lost = {}, []
     for fetched in fetch_packs(log, plan.sources, layout.quarantine):
         pack = fetched.source.pack
@@ -33,6 +35,7 @@ def fetch_objects(plan: Plan, folder: Path, on_bytes: Callable[[int], None]) -> 
         on_bytes(pack.pack_bytes + pack.index_bytes)
         if fetched.fault:
             lost.append(fetched)
+        link_derived(layout.quarantine, layout.quarantine_paths(pack.digest)[0], pack.digest)
     if lost:
         raise _damage(plan.former, lost)
 

@@ -14,10 +14,10 @@ from quorepo.rpc.writes.push_checks import ATOMIC_FAILURE, DELETE_CURRENT, HIDDE
 from quorepo.storage.errors import OutcomeUnknown, Rejected
 from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.pack_builder import select_contents
 from quorepo.storage.git.pack_entries import encode_header
 from quorepo.storage.git.pack_writer import write_pack
 from quorepo.storage.git.pktline import FLUSH, encode, read_all
-from quorepo.storage.git.selection import select_objects
 from quorepo.storage.git.walk import commits_between
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import BLOB, PackFile, PackSet
@@ -92,8 +92,9 @@ class ObjectPush:
         zero = objects.object_format.zero.hex()
         options = f"\0report-status object-format={objects.object_format.value}"
         options += " atomic" if atomic else ""
-        request = FetchRequest(version=2, wants=wants, done=True)
-        selection = select_objects(CommitReader(objects), request, Negotiation(common=self._common))
+        request = FetchRequest(version=2, wants=wants, done=True, ofs_delta=True)
+        had = Negotiation(common=self._common)
+        selection = select_contents(CommitReader(objects), request, had, tags=(), tips=wants)
         with self._body.open("wb") as file:
             for change in changes:
                 ids = f"{change.old_oid or zero} {change.new_oid or zero} "

@@ -31,6 +31,7 @@ __all__ = [
     "encode_distance",
     "encode_header",
     "may_be_thin",
+    "select_contents",
     "write_pack",
 ]
 
@@ -61,7 +62,7 @@ def build_pack(
     synced, since it is thrown away after it was sent.
     """
     meter = _Meter(progress, clock)
-    selection = _select(reader, request, negotiation, tags, tips, meter)
+    selection = select_contents(reader, request, negotiation, tags, tips, meter.enumerating)
     meter.enumerated(len(selection))
     try:
         with out.open("xb", buffering=0) as file:
@@ -91,20 +92,18 @@ def may_be_thin(request: FetchRequest, negotiation: Negotiation) -> bool:
     return request.thin_pack and is_minded and bool(negotiation.common)
 
 
-def _select(
+def select_contents(
     reader: CommitReader,
     request: FetchRequest,
     negotiation: Negotiation,
     tags: Sequence[tuple[bytes, bytes]],
     tips: Sequence[bytes],
-    meter: _Meter,
+    count: Callable[[int], None] | None = None,
 ) -> Selection:
+    """`select_objects`, but a stored pack goes whole if `tips` reach all of it."""
     found = whole_pack_for(reader, request, negotiation, tips) if tips else None
     if found is None:
-        by_parts = request.ofs_delta
-        return select_objects(
-            reader, request, negotiation, tags, meter.enumerating, by_parts=by_parts
-        )
+        return select_objects(reader, request, negotiation, tags, count, by_parts=request.ofs_delta)
     pack, roots = found
     kinds = request.filter and request.filter.types_kept()
     part = part_of_types(reader.objects, pack, kinds) if kinds else None
@@ -113,7 +112,7 @@ def _select(
     others = replace(request, wants=tuple(oid for oid in request.wants if pack.find(oid) is None))
     selection = Selection()
     if others.wants:
-        selection = select_objects(reader, others, as_had, tags, meter.enumerating)
+        selection = select_objects(reader, others, as_had, tags, count)
     if request.include_tag:
         wanted = [tag for tag, peeled in tags if pack.find(peeled) is not None]
         selection.chosen.update(dict.fromkeys(reader.roots(wanted).tags, 0))

@@ -114,7 +114,7 @@ def small(folder, _, rate=100, seconds=40):
 
 
 def large(folder, arguments):
-    work = WorkTree(folder / "work")
+    work, archive = WorkTree(folder / "work"), str(folder / "archive")
     work.git("config", "core.compression", "0")
     work.git("config", "core.bigFileThreshold", "1m")
     if not arguments.repository:
@@ -122,9 +122,20 @@ def large(folder, arguments):
     with archiving(folder) as demo:
         with telling_lag(demo, "one large push"):
             source, url = arguments.repository or work.path, demo.url("n1", "bench/large")
-            git("push", url, "HEAD:refs/heads/main", cwd=source, timeout_s=1800)
+            push = timed(git, "push", url, "HEAD:refs/heads/main", cwd=source, timeout_s=1800)
         pushed = size_of(demo.nodes["n1"].data_dir, "*.pack")
         print(f"bytes written per byte pushed: {size_of(folder / 'archive') / pushed:.3f}")
+        before = timed(git, "clone", "--bare", url, str(folder / "before"), timeout_s=1800)
+        options = ["--repository", "bench/large", "--as", "back", "--yes"]
+        back = timed(demo.cli, "restore", "--from", archive, *options, timeout_s=1800)
+        print(f"restore --as: {back:.1f} s, the push {push:.1f} s")
+        demo.cli("repo", "delete", "back", "--yes")
+        demo.cli("repo", "purge", "back", "--yes")
+        demo.cli("backup", "now")
+    with Demo(folder / "rehearsal", "--restore-from", archive, nodes=1) as demo:
+        url = demo.url("n1", "bench/large")
+        after = timed(git, "clone", "--bare", url, str(folder / "after"), timeout_s=1800)
+    print(f"first clone: {after:.1f} s after a whole restore, {before:.1f} s after the push")
     restore_all(folder)
 
 

@@ -176,14 +176,14 @@ class Demo:
         return f"http://admin:{self.token}@{parts.netloc}/{path}"
 
     def cli(
-        self, *arguments: str, node: str | None = None, check: bool = True
+        self, *arguments: str, node: str | None = None, check: bool = True, timeout_s: float = 120
     ) -> subprocess.CompletedProcess[str]:
         """Runs the `quorepo` command against a node."""
         endpoint = next(iter(self.nodes.values())) if node is None else self.nodes[node]
         process = subprocess.run(
             [sys.executable, "-m", "quorepo", "--endpoint", endpoint.grpc, *arguments],
             env={**os.environ, "QUOREPO_TOKEN": self.token, "NO_COLOR": "1"},
-            capture_output=True, text=True, timeout=120, check=False,
+            capture_output=True, text=True, timeout=timeout_s, check=False,
         )  # fmt: skip
         assert not check or process.returncode == 0, process.stdout + process.stderr
         return process
