@@ -24,6 +24,7 @@ from quorepo.internal.v1 import archive_pb2, log_pb2
 
 __all__ = [
     "PACKS",
+    "PIECE_BYTES",
     "STATES",
     "Blob",
     "download",

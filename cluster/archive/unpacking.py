@@ -5,11 +5,18 @@ from __future__ import annotations
 import dataclasses
 import functools
 from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
 from quorepo.cluster.archive.archived_log import ArchivedLog
-from quorepo.cluster.archive.blob_copies import Blob, download, has_content, write_checked
+from quorepo.cluster.archive.blob_copies import (
+    PIECE_BYTES,
+    Blob,
+    download,
+    has_content,
+    write_checked,
+)
 from quorepo.cluster.archive.catalog import Source
 from quorepo.cluster.archive.derived_piece import fetch_derived
 from quorepo.cluster.archive.faults import ArchiveDamaged
@@ -21,6 +28,8 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
 
 __all__ = ["Fetched", "fetch_packs", "fetched_paths", "plan_packs"]
+
+_LARGE_AT_ONCE = 8  # each has several pieces under way
 
 
 class Fetched(NamedTuple):
@@ -71,8 +80,15 @@ def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> It
     for source in sources:
         key = (source.timeline, source.segment) if source.segment else source.pack.digest
         batches.setdefault(key, []).append(source)
-    for fetched in side_by_side(functools.partial(_fetch, log, folder), batches.values()):
+    large = [one for one in batches.values() if _has_many_pieces(one[0])]
+    small = [one for one in batches.values() if not _has_many_pieces(one[0])]
+    fetch = functools.partial(_fetch, log, folder)
+    for fetched in chain(side_by_side(fetch, large, _LARGE_AT_ONCE), side_by_side(fetch, small)):
         yield from fetched
+
+
+def _has_many_pieces(source: Source) -> bool:
+    return source.pack.pack_bytes + source.pack.index_bytes > PIECE_BYTES
 
 
 def _fetch(log: ArchivedLog, folder: Path, sources: list[Source]) -> list[Fetched]:

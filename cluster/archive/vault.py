@@ -91,8 +91,11 @@ class Archive:
         return {one.name.rpartition("/")[2]: one.modified_ms for one in listed}
 
 
-def side_by_side(work: Callable[[A], B], items: Iterable[A], width: int = 8) -> Iterator[B]:
-    """`map` with `width` calls under way, because a store answers slowly but answers many."""
+def side_by_side(work: Callable[[A], B], items: Iterable[A], width: int = 32) -> Iterator[B]:
+    """`map` with `width` calls under way, because a store answers slowly but answers many.
+
+    Each call may hold an object of several MiB, so work on several objects takes a smaller width.
+    """
     with ThreadPoolExecutor(width, thread_name_prefix="archive") as pool:
         running: collections.deque[Future[B]] = collections.deque()
         for item in items:

@@ -14,7 +14,7 @@ from quorepo.cluster.restore.restore_plan import Plan
 
 __all__ = ["absent_packs", "fetch_seconds"]
 
-_SAMPLE_OBJECTS = 16
+_SAMPLE_OBJECTS = 32  # as many as a restore reads at once
 _WRITTEN_BYTES_PER_S = 200e6  # hashed, written and synced; a dry run does not try the disk
 _PACKS_PER_S = 1000
 

@@ -1,6 +1,6 @@
 """What the backup costs, and how fast it restores: `python -m bench.backups [PART…]`.
 
-Parts: cost, small, large, history, many, old. The archive is a folder on the nodes' disk.
+Parts: cost, small, large, history, many, old, far. All but `far` archive to the nodes' disk.
 """
 
 import argparse
@@ -19,10 +19,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 from urllib.parse import urlsplit
 
+import pytest
 from support import raw_http
 from support.archived_cluster import ArchivedCluster
 from support.demo import Demo
 from support.git import WorkTree, git, refs_of
+from support.lost_cluster import NewNode
+from support.s3_servers import fake_s3
 
 import quorepo
 from quorepo.cluster.archive.vault import Archive
@@ -178,6 +181,26 @@ def old(folder, _, days=100, pushes_a_day=100):
         print(f"backup {line}: {timed(subprocess.run, command, **options):.1f} s")
 
 
+def far(folder, _, pushes=2000, answer_s=0.05):
+    """A store that answers late, and a segment for each push since the last base."""
+    root = folder / "archive"
+    archive = Archive.open(root.as_uri(), create=True)
+    with contextlib.closing(ArchivedCluster(archive, root, folder / "disk")) as site:
+        for number in range(pushes):
+            site.push(f"bench/{number % 20}", os.urandom(500))
+        site.delete("bench/7")
+    for receipt in site.files("receipts/*")[:-1]:  # a busy cluster writes one a minute
+        receipt.unlink()
+    config = NewNode(folder / "new", root).config
+    with pytest.MonkeyPatch.context() as patch, fake_s3(root, patch) as store:
+        patch.setenv("HOME", str(folder))  # see `old`
+        store.on_request = lambda _method, _path: threading.Event().wait(answer_s)
+        for line in (f"restore --config {config} --yes", "backup purge bench/7 --yes"):
+            command = [sys.executable, "-m", "quorepo", *line.split(), "--from", store.url]
+            seconds = timed(subprocess.run, command, check=True, capture_output=True)
+            print(f"{line.partition(' --')[0]}: {seconds:.1f} s")
+
+
 def many(folder, _, count=5000):
     with archiving(folder, nodes=1) as demo, concurrent.futures.ThreadPoolExecutor(8) as pool:
         list(pool.map(lambda number: small_push(demo, f"bench/{number}"), range(count)))
@@ -211,7 +234,7 @@ def restore_all(folder):
 
 
 def main():
-    parts = {part.__name__: part for part in (cost, small, large, history, many, old)}
+    parts = {part.__name__: part for part in (cost, small, large, history, many, old, far)}
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("parts", nargs="*", default=list(parts))
     parser.add_argument("--repository", type=Path, help="for `large` and `history`")

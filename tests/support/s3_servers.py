@@ -112,6 +112,7 @@ class FakeS3(ThreadingHTTPServer):
         self.root = root
         self.url = f"s3://backup?endpoint=http://127.0.0.1:{self.server_port}"
         self.refusal = lambda method, name: None  # or a status and an error code
+        self.on_request = lambda method, path: None  # may wait, without holding others up
         self.ignores_conditions = False
         self.old_listing = None  # an earlier result of `objects`
         self.lock = threading.Lock()
@@ -140,6 +141,7 @@ class FakeS3(ThreadingHTTPServer):
 class _Handler(BaseHTTPRequestHandler):
     def _serve(self):
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
+        self.server.on_request(self.command, self.path)
         with self.server.lock:
             status, answer = self._answer(self.server, body)
         self.send_response(status)

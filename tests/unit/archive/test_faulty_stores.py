@@ -97,3 +97,12 @@ def test_an_old_listing_misleads_neither_expiry_nor_purge(store, site, archive):
     store.old_listing = None
     assert not any(map(site.holds, [b"old and small", b"small secret", b"large secret"]))
     assert not site.verify().findings
+
+
+def test_a_restore_asks_a_distant_store_for_many_objects_at_once(store, site):
+    contents = {b"%d" % number for number in range(32)}
+    for content in contents:
+        site.push("app", content, inline=False)
+    barrier = threading.Barrier(len(contents), timeout=60)
+    store.on_request = lambda _method, path: "/packs/" in path and barrier.wait()
+    assert site.restored("app") == contents

@@ -27,9 +27,9 @@ def listed(archive, monkeypatch):
 
 @pytest.fixture
 def moments(site, monkeypatch):
-    """The moments of 40 pushes, in a log of several folders."""
+    """The moments of 100 pushes, in a log of several folders."""
     monkeypatch.setattr(archived_log, "_ENTRIES_PER_FOLDER", 10)
-    return [site.push("app", b"%d" % number) for number in range(40)]
+    return [site.push("app", b"%d" % number) for number in range(100)]
 
 
 def test_no_command_lists_the_log_again_for_each_base(site, archive, listed, tmp_path):
@@ -49,8 +49,8 @@ def test_no_command_lists_the_log_again_for_each_base(site, archive, listed, tmp
 
 def test_an_old_moment_needs_no_listing_of_the_whole_log(site, moments, listed):
     assert site.restored("app", moments[1]) == {b"0", b"1"}
-    assert 0 < len(listed) < 20
-    assert len(site.restored("app")) == 40
+    assert 0 < len(listed) < 50
+    assert len(site.restored("app")) == 100
 
 
 def test_a_lost_folder_of_segments_is_a_hole(site, moments, root):
