@@ -174,6 +174,10 @@ def test_receiver_and_source_killed_in_the_middle_again_and_again(
             before = begin_anew()
     assert in_the_middle
     check_equal(demo, "snap/repo", tmp_path)
-    assert metric(demo, away, "snapshots_total", group="1", outcome="installed") == 1
+    # The last victim led. Its successor may cut its log while the old snapshot still arrives, and
+    # then a second snapshot follows, which brings no pack again.
+    count = metric(demo, away, "snapshots_total", group="1", outcome="installed")
+    lacking = re.findall(r'"packs of a snapshot" group=1 missing=(\d+)', restart_log(demo, away))
+    assert count == 1 or (count, lacking[-1]) == (2, "0")
     push_some(demo, work, away, "snap/repo", 2)
     check_equal(demo, "snap/repo", tmp_path)
