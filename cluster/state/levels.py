@@ -14,11 +14,12 @@ from quorepo.internal.v1 import log_pb2
 __all__ = ["LEVEL", "LEVEL_MIN", "SINCE", "cluster_level", "level_of", "registered_version", "told"]
 
 LEVEL_MIN = 1  # of a new cluster, until all its members have registered
-LEVEL = 6  # of this program
+LEVEL = 7  # of this program
 
 # The level that each kind of command needs. A member with a lower level exits on such an entry.
 # The kinds of levels 1 to 4 are not listed, because every release knows them. Nor are the fields
 # `RefUpdate.refused` and `ForkRepository.judged_counter`: only a `change_access` leads to them.
+# The proposer of any later field sets `Command.level`.
 SINCE: Mapping[str, int] = {
     "change_access": 5,
     "begin_timeline": 6,
@@ -31,7 +32,7 @@ _MARK = "+level."
 
 def level_of(command: log_pb2.Command) -> int:
     """The level that the cluster must have reached before `command` may be proposed."""
-    return SINCE.get(command.WhichOneof("kind") or "", LEVEL_MIN)
+    return max(command.level, SINCE.get(command.WhichOneof("kind") or "", LEVEL_MIN))
 
 
 def registered_version(version: str, level: int) -> str:

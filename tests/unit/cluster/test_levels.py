@@ -56,6 +56,13 @@ def test_a_new_cluster_takes_the_commands_of_the_first_release_at_once() -> None
         assert Levels().held_back(command) is None, kind
 
 
+def test_a_later_field_of_an_older_kind_waits_for_its_level() -> None:
+    mixed = levels(registered("n1"), registered("n2", LEVEL - 1), reached=LEVEL - 1)
+    held = mixed.held_back(log_pb2.Command(transaction=log_pb2.Transaction(), level=LEVEL))
+    assert held is not None
+    assert "n2 (0.1.0) run an older quorepo" in held.reason
+
+
 def test_what_a_node_registers_says_its_level() -> None:
     assert told(registered_version("0.2.0", 3)) == ("0.2.0", 3)
     for text in ("0.1.0", "", "0.1.0+level.", "0.1.0+level.x"):
