@@ -14,6 +14,7 @@ from quorepo.rpc.cli.completers import complete_repository
 from quorepo.rpc.cli.groups import CommandGroup
 from quorepo.rpc.cli.output import emit, note, print_table
 from quorepo.rpc.cli.shared_options import Settings, common_options
+from quorepo.rpc.cli.sizes import Size
 
 __all__ = ["rule"]
 
@@ -22,7 +23,7 @@ _FLAGS = {
     "no_delete": "Allow no deletion.",
 }
 _SIZES = {
-    "max_file_bytes": "The largest file that may be added.",
+    "max_file_bytes": "The largest file that may be added, such as 10MB or 1GiB.",
     "max_push_bytes": "The largest pack that one push may bring.",
     "max_repository_bytes": "The most bytes of its own that each repository may have.",
 }
@@ -37,16 +38,12 @@ def _option(key: str) -> str:
 
 def _restrictions(*, hidden: bool) -> Callable[[_Function], _Function]:
     """The function gets the keyword arguments of `client.rules.set`."""
-    size = click.IntRange(min=1)
     options = [
         *(click.option(_option(k), is_flag=True, help=h, hidden=hidden) for k, h in _FLAGS.items()),
         click.option(
             "--pusher", "pushers", multiple=True, metavar="NAME", help=_PUSHER, hidden=hidden
         ),
-        *(
-            click.option(_option(k), type=size, metavar="N", help=h, hidden=hidden)
-            for k, h in _SIZES.items()
-        ),
+        *(click.option(_option(k), type=Size(), help=h, hidden=hidden) for k, h in _SIZES.items()),
     ]
 
     def decorate(function: _Function) -> _Function:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quorepo.rpc.cli.moments import parse_moment
+from quorepo.rpc.cli.moments import PointInTime
 from quorepo.rpc.cli.output import emit, note, say
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
@@ -18,13 +18,6 @@ if TYPE_CHECKING:
 __all__ = ["command"]
 
 _REFS_IN_A_LINE = 3
-
-
-def _since(_context: click.Context, _option: click.Parameter, text: str) -> datetime | None:
-    try:
-        return None if text == "all" else parse_moment(text)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
 
 
 @click.command("audit")
@@ -40,8 +33,7 @@ def _since(_context: click.Context, _option: click.Parameter, text: str) -> date
     "--since",
     default="24h",
     show_default=True,
-    metavar="TIME",
-    callback=_since,
+    type=PointInTime(or_all=True),
     help="2h, '10m ago', yesterday, a date, ISO 8601 (local time without a zone), or all.",
 )
 @click.option(

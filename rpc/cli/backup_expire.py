@@ -10,7 +10,7 @@ import click
 from quorepo.rpc.cli.archive_options import ArchiveOptions, under_way
 from quorepo.rpc.cli.backup_source import backup_options
 from quorepo.rpc.cli.confirm import confirm
-from quorepo.rpc.cli.durations import Duration, parse_seconds
+from quorepo.rpc.cli.durations import Duration, Retention, duration_text
 from quorepo.rpc.cli.output import emit_done, note
 from quorepo.rpc.cli.shared_options import Settings
 
@@ -19,11 +19,16 @@ __all__ = ["command"]
 
 @click.command("expire")
 @click.option(
-    "--keep", "keep_s", type=Duration(), required=True, help="How far back a restore must reach."
+    "--keep",
+    "keep_s",
+    type=Retention(needs_unit=True),
+    required=True,
+    help="How far back a restore must reach, such as 30d or 6mo.",
 )
 @click.option(
     "--wait",
-    metavar="TIME",
+    "wait_s",
+    type=Duration(min_s=0),
     default="1d",
     show_default=True,
     help="Delete only what was marked this long ago. Less can harm a running upload or restore.",
@@ -32,7 +37,12 @@ __all__ = ["command"]
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @backup_options
 def command(
-    source: ArchiveOptions, settings: Settings, keep_s: float, wait: str, dry_run: bool, yes: bool
+    source: ArchiveOptions,
+    settings: Settings,
+    keep_s: float,
+    wait_s: float,
+    dry_run: bool,
+    yes: bool,
 ) -> None:
     """Removes what no moment within --keep needs. Run it daily, from one machine.
 
@@ -49,12 +59,13 @@ def command(
     from quorepo.cluster.archive.replay import time_text
     from quorepo.cluster.archive.upkeep.archive_expiry import WAIT_MS, expire, plan_expiry
 
-    if (wait_s := parse_seconds(wait)) is None:
-        raise click.BadParameter(f"{wait!r} is no time; write 0, 6h or 2d", param_hint="--wait")
+    wait = duration_text(wait_s)
     now_ms, wait_ms = time.time_ns() // 1_000_000, int(wait_s * 1000)
     keep_ms = min(int(keep_s * 1000), now_ms)
     if wait_ms < WAIT_MS:
-        note("warning: with a --wait below a day, a running upload or restore can lose objects")
+        note(
+            f"warning: --wait is {wait}; below a day, a running upload or restore can lose objects"
+        )
     with source.opened() as archive, source.scratch() as scratch:
         plan = plan_expiry(archive, scratch, now_ms=now_ms, keep_ms=keep_ms, wait_ms=wait_ms)
         document = {

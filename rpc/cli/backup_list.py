@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from quorepo.rpc.cli.archive_options import ArchiveOptions
 from quorepo.rpc.cli.backup_source import backup_options
-from quorepo.rpc.cli.moments import parse_moment
+from quorepo.rpc.cli.moments import PointInTime, moment_line
 from quorepo.rpc.cli.output import emit, note, print_table, say
 from quorepo.rpc.cli.shared_options import Settings
 
@@ -20,9 +21,13 @@ __all__ = ["command"]
 
 @click.command("list")
 @click.option("--repositories", is_flag=True, help="List the repositories' paths instead.")
-@click.option("--at", metavar="TIME", help="With --repositories: at this time, such as '2h ago'.")
+@click.option(
+    "--at", type=PointInTime(), help="With --repositories: at this time, such as '2h ago'."
+)
 @backup_options
-def command(source: ArchiveOptions, settings: Settings, repositories: bool, at: str | None) -> None:
+def command(
+    source: ArchiveOptions, settings: Settings, repositories: bool, at: datetime | None
+) -> None:
     """Shows the archive's timelines, the moments that can be restored, gaps, bases and bytes.
 
     It judges by the archived log; only quorepo backup verify reads packs. Without --from and
@@ -52,20 +57,18 @@ def command(source: ArchiveOptions, settings: Settings, repositories: bool, at: 
     emit(document, settings.output, lambda: _print(document))
 
 
-def _list_repositories(source: ArchiveOptions, at: str | None, output: str) -> None:
+def _list_repositories(source: ArchiveOptions, at: datetime | None, output: str) -> None:
     from quorepo.cluster.archive.replay import LATEST, Moment
     from quorepo.cluster.archive.upkeep.overview import paths_at
 
-    try:
-        moment = LATEST if at is None else Moment.at(parse_moment(at))
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--at") from error
+    moment = LATEST if at is None else Moment.at(at)
     with source.opened() as archive, source.scratch() as scratch:
         paths, missing = paths_at(archive, moment, scratch)
     if missing:
         note(f"warning: the list is of an earlier moment, because {missing}")
     document = [{"path": path, "repository_id": found} for path, found in paths.items()]
-    emit(document, output, lambda: print_table("", ("path", "id"), list(paths.items())))
+    title = moment_line(at) if at else ""
+    emit(document, output, lambda: print_table(title, ("path", "id"), list(paths.items())))
 
 
 def _timeline(view: TimelineView) -> dict[str, Any]:

@@ -8,9 +8,11 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.durations import Duration
 from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_USAGE, Failure
 from quorepo.rpc.cli.groups import CommandGroup
 from quorepo.rpc.cli.shared_options import config_option, output_option
+from quorepo.rpc.units import DAY_S
 
 __all__ = ["command"]
 
@@ -123,7 +125,12 @@ def renew(config: str, output: str) -> None:
     metavar="NAME",
     help="Issue it for a client listener with this host name or IP address; may be repeated.",
 )
-@click.option("--days", type=click.IntRange(1, 825), help="Days until the certificate expires.")
+@click.option(
+    "--days",
+    "life_s",
+    type=Duration(min_s=DAY_S, max_s=825 * DAY_S, bare_s=DAY_S),
+    help="Days until the certificate expires, or a time such as 1y.",
+)
 @click.option(
     "--out",
     required=True,
@@ -135,7 +142,7 @@ def issue(
     config: str,
     node: str | None,
     hosts: tuple[str, ...],
-    days: int | None,
+    life_s: float | None,
     out: Path,
     output: str,
 ) -> None:
@@ -158,7 +165,7 @@ def issue(
             next_step="quorepo certificate issue --help",
             exit_code=EXIT_USAGE,
         )
-    lifetime = None if days is None else datetime.timedelta(days=days)
+    lifetime = None if life_s is None else datetime.timedelta(seconds=life_s)
     with _told():
         written = issue_files(_loaded(config), node or "", hosts, lifetime, out, _now())
     text = "\n".join(f"wrote {path}" for path in written)

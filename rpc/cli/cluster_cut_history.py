@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+from datetime import datetime
+
 import click
 
-from quorepo.rpc.cli.moments import parse_moment
+from quorepo.rpc.cli.moments import PointInTime
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["cut_history"]
 
 
 @click.command("cut-history")
-@click.option("--before", metavar="TIME", required=True, help="ISO 8601, or '90d ago'.")
+@click.option(
+    "--before", type=PointInTime(deletes=True), required=True, help="ISO 8601, or '90d ago'."
+)
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @common_options
-def cut_history(before: str, yes: bool, settings: Settings) -> None:
+def cut_history(before: datetime, yes: bool, settings: Settings) -> None:
     """Removes old ref logs, events and audited changes for good.
 
     Refs and commits stay. So does the history of the last storage.prune_grace_s, and at least of
@@ -28,10 +32,7 @@ def cut_history(before: str, yes: bool, settings: Settings) -> None:
     from quorepo.rpc.cli.confirm import confirm
     from quorepo.rpc.cli.output import emit_done, note
 
-    try:
-        wanted = parse_moment(before).replace(microsecond=0)
-    except ValueError as error:
-        raise click.BadParameter(str(error), param_hint="--before") from None
+    wanted = before.replace(microsecond=0)
     again = f"quorepo cluster cut-history --before {moment(wanted)} --yes"
     confirm(f"Remove the history before {moment(wanted)} for good?", yes=yes, again=again)
     with api_client(settings) as client:

@@ -12,7 +12,7 @@ import click
 
 from quorepo.rpc.cli.archive_options import ArchiveOptions, as_url
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, Failure
-from quorepo.rpc.cli.moments import parse_at
+from quorepo.rpc.cli.moments import PointInTime
 
 if TYPE_CHECKING:
     from quorepo.types import Revision
@@ -65,7 +65,9 @@ _DEFAULT_DATA_DIR = "demo-data"
     help="Begin with everything that this archive holds. The demo only reads the archive.",
 )
 @click.option(
-    "--at", metavar="TIME", callback=parse_at, help="The moment to restore: ISO 8601, or '10m ago'."
+    "--at",
+    type=PointInTime(or_revision=True),
+    help="The moment to restore: ISO 8601, or '10m ago'.",
 )
 @click.option(
     "--key-file",

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
+from quorepo.rpc.cli.durations import Duration
 from quorepo.rpc.cli.failures import EXIT_FOUND
 from quorepo.rpc.cli.shared_options import config_option, output_option, resolve_settings
 
@@ -28,10 +29,10 @@ __all__ = ["command"]
 @click.option(
     "--timeout",
     "timeout_s",
-    type=click.FloatRange(min=0.1),
-    default=3.0,
+    type=Duration(min_s=0.1, or_never=True),
+    default="3s",
     show_default=True,
-    help="Seconds to wait for each other node.",
+    help="How long to wait for each other node.",
 )
 @click.option("--strict", is_flag=True, help="Treat warnings as errors.")
 @output_option

@@ -1,61 +1,81 @@
-"""Lengths of time as people write them: 90, 15m, 1h30m, "2 weeks"."""
+"""The type of every option that takes a length of time."""
 
 from __future__ import annotations
 
 import math
-import re
 
 import click
 
-__all__ = ["Duration", "parse_seconds"]
+from quorepo.rpc.units import DAY_S, parse_seconds, refuse_unclear_minutes
 
-_DAY_S = 86_400
-_UNITS = {
-    word: length_s
-    for words, length_s in {
-        "s sec secs second seconds": 1,
-        "m min mins minute minutes": 60,
-        "h hr hrs hour hours": 3600,
-        "d day days": _DAY_S,
-        "w week weeks": 7 * _DAY_S,
-        "mo month months": 30 * _DAY_S,
-        "y year years": 365 * _DAY_S,
-    }.items()
-    for word in words.split()
-}
-_NUMBER = r"[0-9]{1,12}(?:\.[0-9]+)?"
-_PART = rf"({_NUMBER}) *([A-Za-z]+) *"
+__all__ = ["Duration", "Retention", "duration_text", "is_bare_number"]
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
-    """An option whose value is a number of seconds above 0."""
+    """An option whose value is a number of seconds."""
 
     name = "time"
 
-    def __init__(self, *, or_never: bool = False) -> None:
-        """With `or_never`, the word "never" gives `math.inf`."""
-        self._or_never = or_never
+    def __init__(
+        self,
+        *,
+        min_s: float = 0.001,
+        max_s: float = math.inf,
+        bare_s: float = 1,
+        or_never: bool = False,
+    ) -> None:
+        """`bare_s` is the unit of a bare number. With `or_never`, "never" gives `math.inf`."""
+        self._min_s, self._max_s, self._bare_s, self._or_never = min_s, max_s, bare_s, or_never
 
     def convert(
         self, value: object, param: click.Parameter | None, ctx: click.Context | None
     ) -> float:
         text = str(value).strip()
-        if self._or_never and text.lower() == "never":
+        if self._or_never and text.lower() in ("never", "inf", "infinity"):
             return math.inf
-        if length_s := parse_seconds(text):
-            return length_s
-        examples = "90s, 15m, 1h30m, 7d or 1y" + (", or never" if self._or_never else "")
-        raise click.BadParameter(f"{text!r} is no time above 0; write it as in {examples}")
+        try:
+            length_s = self._seconds(text)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+        if length_s < self._min_s:
+            raise click.BadParameter(f"{text!r} is less than {duration_text(self._min_s)}")
+        if length_s > self._max_s:
+            raise click.BadParameter(f"{text!r} is more than {duration_text(self._max_s)}")
+        return length_s
+
+    def _seconds(self, text: str) -> float:
+        return parse_seconds(text) * (self._bare_s if is_bare_number(text) else 1)
 
 
-def parse_seconds(text: str) -> float | None:
-    """None: the text is no length of time."""
-    if re.fullmatch(_NUMBER, text):
-        return float(text)
-    if not re.fullmatch(f"(?:{_PART})+", text):
-        return None
-    parts = re.findall(_PART, text)
-    # "M" means months in some tools and minutes in others.
-    if any(unit == "M" or unit.lower() not in _UNITS for _number, unit in parts):
-        return None
-    return sum(float(number) * _UNITS[unit.lower()] for number, unit in parts)
+class Retention(Duration):
+    """A length of time after which something is deleted, so that its unit must be clear."""
+
+    def __init__(self, *, needs_unit: bool, min_s: float = 0.001) -> None:
+        """With `needs_unit` a bare number below a day is refused, otherwise it gets a warning."""
+        super().__init__(min_s=min_s)
+        self._needs_unit = needs_unit
+
+    def _seconds(self, text: str) -> float:
+        refuse_unclear_minutes(text)
+        length_s = parse_seconds(text)
+        if is_bare_number(text) and 0 < length_s < DAY_S:
+            if self._needs_unit:
+                raise ValueError(
+                    f"{text!r} has no unit, and a wrong guess deletes data; write it as in "
+                    "30d (days), 6mo (months), 6min (minutes) or 30s (seconds)"
+                )
+            click.echo(f"warning: {text} means {text} seconds; days are written {text}d", err=True)
+        return length_s
+
+
+def is_bare_number(length: str) -> bool:
+    """Whether a valid length of time has no unit."""
+    return not length.rstrip(" ,.")[-1:].isalpha()
+
+
+def duration_text(length_s: float) -> str:
+    """A length of time in the largest unit that divides it."""
+    for unit, unit_s in (("d", DAY_S), ("h", 3600), ("min", 60)):
+        if length_s and not length_s % unit_s:
+            return f"{length_s / unit_s:.0f}{unit}"
+    return f"{length_s:.15g}s"

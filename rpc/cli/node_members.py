@@ -11,6 +11,7 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.durations import Duration
 from quorepo.rpc.cli.failures import EXIT_UNAVAILABLE, Failure
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
@@ -179,9 +180,9 @@ def _run(settings: Settings, method: str, request: Any, **how: Any) -> None:
 @click.option(
     "--wait",
     "wait_s",
-    type=click.FloatRange(min=0),
+    type=Duration(min_s=0, or_never=True),
     default=0,
-    help="Seconds to wait for a newcomer that does not answer yet.",
+    help="How long to wait for a newcomer that does not answer yet.",
 )
 @click.option("--learner", is_flag=True, help="Keep it a learner until `quorepo node promote`.")
 @_change_options

@@ -2,21 +2,21 @@
 
 from __future__ import annotations
 
+import math
 import os
-import re
 import uuid
 from pathlib import Path
 from typing import Any
 
 import click
 
+from quorepo.rpc.cli.durations import Duration
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.groups import CommandGroup
 from quorepo.rpc.cli.shared_options import Settings, common_options
+from quorepo.rpc.units import DAY_S
 
 __all__ = ["token"]
-
-_UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 @click.group("token", cls=CommandGroup, invoke_without_command=True)
@@ -28,9 +28,10 @@ _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 )
 @click.option(
     "--ttl",
+    "ttl_s",
+    type=Duration(max_s=7 * DAY_S),
     default="1h",
     show_default=True,
-    metavar="TIME",
     help="Lifetime, such as 30m or 4h; at most 7d.",
 )
 @click.option(
@@ -42,7 +43,7 @@ _UNITS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 @common_options
 @click.pass_context
 def token(
-    context: click.Context, /, node: str, ttl: str, path: Path | None, settings: Settings
+    context: click.Context, /, node: str, ttl_s: float, path: Path | None, settings: Settings
 ) -> None:
     """Creates a token that lets one node join once. Subcommands list and revoke tokens.
 
@@ -57,15 +58,15 @@ def token(
       quorepo node token list
     """
     if context.invoked_subcommand is None:
-        _make(node, ttl, path, settings)
+        _make(node, ttl_s, path, settings)
 
 
-def _make(node: str, ttl: str, path: Path | None, settings: Settings) -> None:
+def _make(node: str, ttl_s: float, path: Path | None, settings: Settings) -> None:
     from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit, note
     from quorepo.v1 import cluster_pb2
 
-    request = cluster_pb2.CreateJoinTokenRequest(node=node, lifetime_s=_seconds(ttl))
+    request = cluster_pb2.CreateJoinTokenRequest(node=node, lifetime_s=math.ceil(ttl_s))
     if path is not None and path.exists():
         raise Failure(
             f"{str(path)!r} exists; nothing was tried",
@@ -165,17 +166,6 @@ def revoke(settings: Settings, token_id: str, request_id: uuid.UUID | None) -> N
     emit_done(
         _document(answer.token), settings.output, f"revoked {answer.token.id}: it lets nobody in"
     )
-
-
-def _seconds(text: str) -> int:
-    found = re.fullmatch(r"([1-9][0-9]{0,6})([smhd])", text)
-    if found is None:
-        raise Failure(
-            f"{text!r} is no time; nothing was tried",
-            next_step="write it as in 30m, 4h or 7d",
-            exit_code=EXIT_USAGE,
-        )
-    return int(found[1]) * _UNITS[found[2]]
 
 
 def _write_private(path: Path, token: str) -> None:

@@ -8,13 +8,13 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.completers import complete_node
+from quorepo.rpc.cli.durations import Duration
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, CallFailure, Failure
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 __all__ = ["wait"]
 
 _POLL_INTERVAL_S = 0.3
-_DEFAULT_S = 300.0
 _KNOWN_AFTER_S = 15.0  # the cluster has heard of a joining node by then
 
 
@@ -23,10 +23,9 @@ _KNOWN_AFTER_S = 15.0  # the cluster has heard of a joining node by then
 @click.option(
     "--for",
     "limit_s",
-    type=click.FloatRange(min=0),
-    default=_DEFAULT_S,
+    type=Duration(min_s=0, or_never=True),
+    default="5min",
     show_default=True,
-    metavar="SECONDS",
     help="Longest time to wait.",
 )
 @common_options

@@ -15,7 +15,7 @@ from quorepo.rpc.cli.api import api_client, moment, text
 from quorepo.rpc.cli.completers import complete_repository
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.failures import EXIT_UNKNOWN, Failure
-from quorepo.rpc.cli.moments import parse_at
+from quorepo.rpc.cli.moments import PointInTime, moment_line
 from quorepo.rpc.cli.output import emit, emit_done, note, print_table
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
@@ -87,8 +87,7 @@ def log(repository: str, name: str, limit: int, settings: Settings) -> None:
 @click.option(
     "--at",
     required=True,
-    metavar="TIME",
-    callback=parse_at,
+    type=PointInTime(or_revision=True),
     help="ISO 8601, '10m ago', or before:REVISION with a revision from `quorepo ref log`.",
 )
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
@@ -135,9 +134,9 @@ def restore(
             planned = call(dry_run=True, expected_plan=plan)
             plan, again = planned.plan, f"{same} --plan {planned.plan} --yes"
             if dry_run or not planned.changes:
-                _emit(planned, settings, f"nothing was changed; to do it: {again}", undo=None)
+                _emit(planned, at, settings, f"nothing was changed; to do it: {again}", undo=None)
                 return
-            note(change_lines(planned.changes, planned.change_count))
+            note(_heading(at) + change_lines(planned.changes, planned.change_count))
             confirm(f"Change these refs of {repository!r}?", yes=False, again=again)
         try:
             done = call(expected_plan=plan)
@@ -145,11 +144,23 @@ def restore(
             again = f"{same}{plan and f' --plan {plan}'} --yes --request-id {error.request_id}"
             raise Failure(str(error), next_step=again, exit_code=EXIT_UNKNOWN) from error
     undo = f"{start} --at before:{done.revision}" if done.changes else None
-    _emit(done, settings, f"restored; to undo it: {undo}", undo=undo)
+    _emit(done, at, settings, f"restored; to undo it: {undo}", undo=undo)
 
 
-def _emit(result: RefRestore, settings: Settings, last_line: str, *, undo: str | None) -> None:
+def _heading(at: datetime | Revision) -> str:
+    return f"{moment_line(at)}\n" if isinstance(at, datetime) else ""
+
+
+def _emit(
+    result: RefRestore,
+    at: datetime | Revision,
+    settings: Settings,
+    last_line: str,
+    *,
+    undo: str | None,
+) -> None:
     document = {
+        "at": moment(at) if isinstance(at, datetime) else None,
         "restored": undo is not None,
         "revision": str(result.revision),
         "changes": [change_document(change) for change in result.changes],
@@ -159,7 +170,7 @@ def _emit(result: RefRestore, settings: Settings, last_line: str, *, undo: str |
     }
     told = f"{change_lines(result.changes, result.change_count)}\n{last_line}"
     unchanged = "the refs are as they were then; nothing was changed"
-    emit_done(document, settings.output, told if result.changes else unchanged)
+    emit_done(document, settings.output, _heading(at) + (told if result.changes else unchanged))
 
 
 def change_lines(changes: Sequence[RefChange], count: int) -> str:

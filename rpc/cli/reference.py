@@ -26,6 +26,14 @@ Generated from the `--help` texts by `python -m quorepo.rpc.cli.reference`; do n
 - **`-o table|json|yaml`**, before or after the command. JSON and YAML are the same document.
   Names in it stay: later versions may add some, so ignore what you do not know. Times are RFC
   3339 in UTC, sizes are bytes, what is not known is `null`. `table` is for people and may change.
+- **A length of time** is `90s`, `15min`, `1h30m`, `30d`, `2w`, `6mo` (30 days each), `1y` or
+  `P30D`. A bare number is seconds. Where a wrong guess deletes data, `6m` is refused, and so is
+  `--keep 30`.
+- **A moment** is `2h`, `10min ago`, `yesterday 14:00`, ISO 8601, `@SECONDS`, or a date as `git
+  log`, `date`, mail or Go print it. Without a zone it is local time. What has two meanings is
+  refused: `01/02/2030`, `CST`, the hour that a change of the clocks repeats. A plan prints the
+  moment in UTC.
+- **A size** is bytes, or has a unit: `MB` is 10^6 bytes; `MiB`, `Mi` and, as in git, `M` are 2^20.
 - **An error** says what happened, whether anything was changed, and after `next:` the command to
   try.
 - **`ls`, `rm`, `get`, `show`**, the verbs of other tools, work as aliases of the matching command.

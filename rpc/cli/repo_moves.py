@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 import uuid
+from datetime import datetime
 from typing import TYPE_CHECKING
 
 import click
 
 from quorepo.rpc.cli.completers import complete_repository
-from quorepo.rpc.cli.moments import parse_moment
+from quorepo.rpc.cli.moments import PointInTime
 from quorepo.rpc.cli.repo_mint import Mint, emit_new_repository, mint_option
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
@@ -115,7 +116,7 @@ def deleted(settings: Settings) -> None:
 @click.option(
     "--below", metavar="PATH", help="Restore all that were deleted at or below this path."
 )
-@click.option("--since", metavar="TIME", help="With --below: ISO 8601, or '10m ago'.")
+@click.option("--since", type=PointInTime(), help="With --below: ISO 8601, or '10m ago'.")
 @click.option("--dry-run", is_flag=True, help="With --below: show the plan and change nothing.")
 @click.option("--yes", is_flag=True, help="With --below: do not ask.")
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
@@ -124,7 +125,7 @@ def undelete(
     repository: str | None,
     path: str,
     below: str | None,
-    since: str | None,
+    since: datetime | None,
     dry_run: bool,
     yes: bool,
     request_id: uuid.UUID | None,
@@ -145,11 +146,7 @@ def undelete(
     from quorepo.rpc.cli.repo_undelete_below import undelete_below
 
     if below and since and not (repository or path or request_id):
-        try:
-            start = parse_moment(since)
-        except ValueError as error:
-            raise click.BadParameter(str(error), param_hint="--since") from None
-        undelete_below(below, start, settings, dry_run=dry_run, yes=yes)
+        undelete_below(below, since, settings, dry_run=dry_run, yes=yes)
         return
     if repository is None or below or since or dry_run:
         raise click.UsageError(

@@ -10,6 +10,7 @@ from quorepo import Client, errors
 from quorepo.rpc.cli.api import api_client, moment
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.moments import moment_line
 from quorepo.rpc.cli.output import emit, note, say
 from quorepo.rpc.cli.shared_options import Settings
 
@@ -36,11 +37,11 @@ def undelete_below(
         planned = [row for row in rows if row["outcome"] == "planned"]
         if planned and not dry_run:
             if not yes:
-                note(_lines(rows))
+                note(_lines(rows, since))
             confirm("Undelete the planned repositories?", yes=yes, again=again)
             _undelete(client, planned)
     nothing = f"no repository that was deleted below {below!r} since {moment(since)} is kept"
-    emit(rows, settings.output, lambda: say(_lines(rows) or nothing))
+    emit(rows, settings.output, lambda: say(_lines(rows, since) if rows else nothing))
     left = [row["outcome"] for row in rows if row["outcome"] != "undeleted"]
     if left and not dry_run:
         elsewhere = "quorepo repo undelete REPOSITORY_ID --to NEW_PATH"
@@ -63,8 +64,8 @@ def _undelete(client: Client, rows: list[dict[str, Any]]) -> None:
                 return  # each further request would wait for its timeout too
 
 
-def _lines(rows: list[dict[str, Any]]) -> str:
-    lines = []
+def _lines(rows: list[dict[str, Any]], since: datetime) -> str:
+    lines = [moment_line(since)]
     for row in rows:
         lines.append(
             f"{row['outcome'].replace('_', ' '):10}  {row['repository_id']}  {row['path']}"

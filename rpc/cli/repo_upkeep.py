@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.completers import complete_repository
+from quorepo.rpc.cli.durations import Retention
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
@@ -57,10 +58,9 @@ def optimize(
 @click.option(
     "--grace",
     "grace_s",
-    type=click.FloatRange(min=0),
-    metavar="SECONDS",
-    help="Keep objects that arrived or were reachable within this time; default: the node's "
-    "configuration.",
+    type=Retention(needs_unit=False, min_s=0),
+    help="Keep objects that arrived or were reachable within this time, such as 14d. A bare number "
+    "is seconds.  [default: storage.prune_grace_s]",
 )
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
@@ -75,7 +75,7 @@ def prune(
     \b
     Examples:
       quorepo repo prune team/app
-      quorepo repo prune team/app --grace 86400
+      quorepo repo prune team/app --grace 1d
     """
     from quorepo.rpc.cli.api import api_client
 

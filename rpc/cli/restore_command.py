@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.archive_options import ArchiveOptions, archive_options
-from quorepo.rpc.cli.moments import parse_at
+from quorepo.rpc.cli.moments import PointInTime
 from quorepo.rpc.cli.shared_options import Settings, common_options, config_option
 
 if TYPE_CHECKING:
@@ -21,8 +21,7 @@ __all__ = ["command"]
 @archive_options
 @click.option(
     "--at",
-    metavar="TIME",
-    callback=parse_at,
+    type=PointInTime(or_revision=True),
     help="ISO 8601, '10m ago', or before:REVISION with a revision from `quorepo ref log`.  "
     "[default: the latest moment]",
 )

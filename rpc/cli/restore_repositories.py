@@ -16,10 +16,11 @@ from rich.filesize import decimal
 
 from quorepo import Client, errors
 from quorepo.cluster.archive.store_url import StoreUrl
-from quorepo.rpc.cli.api import api_client, text
+from quorepo.rpc.cli.api import api_client, moment, text
 from quorepo.rpc.cli.archive_options import ArchiveOptions
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.moments import moment_line
 from quorepo.rpc.cli.output import emit, note, say
 from quorepo.rpc.cli.progress import progress
 from quorepo.rpc.cli.ref_undo import change_document, change_lines
@@ -54,6 +55,7 @@ def restore_repositories(
     source: ArchiveOptions, wanted: Wanted, settings: Settings, *, dry_run: bool, yes: bool
 ) -> None:
     """A repository that is refused does not hold up the others."""
+    at = wanted.at if isinstance(wanted.at, datetime) else None
     with (
         source.opened() as archive,
         api_client(settings) as client,
@@ -77,10 +79,10 @@ def restore_repositories(
         due = [item for item in items if item.plan and item.plan.action != "none"]
         if due and not dry_run:
             if not yes:
-                note(_told(items, with_cost=True))
+                note(_told(items, at, with_cost=True))
                 confirm("Restore this?", yes=False, again="repeat the command with --yes")
             _run(client, due, scratch)
-    _report(items, settings, dry_run=dry_run)
+    _report(items, at, settings, dry_run=dry_run)
 
 
 def _catch_up(client: Client, url: StoreUrl, wanted: Wanted) -> None:
@@ -140,16 +142,19 @@ def _failure(error: QuorepoError | errors.ApiError) -> Failure:
     return Failure(cause, next_step=step)
 
 
-def _report(items: Sequence[_Item], settings: Settings, *, dry_run: bool) -> None:
+def _report(
+    items: Sequence[_Item], at: datetime | None, settings: Settings, *, dry_run: bool
+) -> None:
     fetch_bytes, estimated_s = _cost(items)
     document = {
         "dry_run": dry_run,
+        "at": moment(at) if at else None,
         "fetch_bytes": fetch_bytes,
         "estimated_s": estimated_s,
         "repositories": [_document(item) for item in items],
     }
     ending = "\nnothing was changed" if dry_run else ""
-    emit(document, settings.output, lambda: say(_told(items, with_cost=dry_run) + ending))
+    emit(document, settings.output, lambda: say(_told(items, at, with_cost=dry_run) + ending))
     failures = [item.failure for item in items if item.failure]
     if failures:
         worst = max(failures, key=lambda failure: failure.exit_code)
@@ -187,8 +192,9 @@ def _document(item: _Item) -> dict[str, Any]:
     }
 
 
-def _told(items: Sequence[_Item], *, with_cost: bool) -> str:
-    lines = ["\n".join(_lines(item)).replace("\n", "\n  ") for item in items]
+def _told(items: Sequence[_Item], at: datetime | None, *, with_cost: bool) -> str:
+    lines = [moment_line(at)] if at else []
+    lines += ["\n".join(_lines(item)).replace("\n", "\n  ") for item in items]
     if with_cost:
         size, seconds = _cost(items)
         room = f", up to about {decimal(2 * max(_cost([one])[0] for one in items))} of scratch"

@@ -16,6 +16,7 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.durations import Duration
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
 from quorepo.rpc.node.places import DEFAULT_CONFIG
@@ -147,10 +148,10 @@ def common_options(
     @click.option(
         "--timeout",
         "timeout_s",
-        type=click.FloatRange(min=0.1),
-        default=_DEFAULT_TIMEOUT_S,
+        type=Duration(min_s=0.1, or_never=True),
+        default=f"{_DEFAULT_TIMEOUT_S:g}s",
         show_default=True,
-        help="Seconds to wait for an answer.",
+        help="How long to wait for an answer.",
     )
     @functools.partial(output_option, formats=formats)
     @click.pass_context

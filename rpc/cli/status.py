@@ -10,12 +10,12 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.durations import Duration
 from quorepo.rpc.cli.failures import Failure
 from quorepo.rpc.cli.shared_options import OUTPUT_FORMATS, Settings, common_options
 
 __all__ = ["ask_status", "command", "node_state", "status_document"]
 
-_INTERVAL_S = 2.0
 _WIDE = "wide"  # the table, with addresses
 _COLUMNS = 80  # of the narrowest terminal that people have
 _COMMAND = re.compile(r"(quorepo|systemctl)( [^\s,;:()]+){1,6}")
@@ -27,10 +27,10 @@ _GLUE = "\N{NO-BREAK SPACE}"
 @click.option(
     "--interval",
     "interval_s",
-    type=click.FloatRange(min=0.1),
-    default=_INTERVAL_S,
+    type=Duration(min_s=0.1),
+    default="2s",
     show_default=True,
-    help="With --watch: seconds between refreshes.",
+    help="With --watch: the time between refreshes.",
 )
 @functools.partial(common_options, formats=(*OUTPUT_FORMATS, _WIDE))
 def command(watch: bool, interval_s: float, settings: Settings) -> None:

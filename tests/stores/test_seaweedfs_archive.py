@@ -78,7 +78,7 @@ def damage_is_found_and_healed(site):
 
 
 def credentials_limit_the_commands(site, monkeypatch):
-    expire = ("backup", "expire", "--keep", "0.001", "--wait", "0", "--yes")
+    expire = ("backup", "expire", "--keep", "0.001s", "--wait", "0", "--yes")
     assert "AccessDenied" in site.cli(*expire, code=EXIT_UNKNOWN)  # it may have marked objects
     use_keys(monkeypatch, "reader")
     assert "not recorded" in site.cli("backup", "verify", "--config", site.config)
@@ -106,7 +106,7 @@ def purge_and_expiry_spare_the_present(site):
     assert not site.cli("backup", "verify", "--all", "-o", "json")["findings"]
     before = site.cli("backup", "list", "-o", "json")
     for _ in range(2):
-        site.cli("backup", "expire", "--keep", "0.001", "--wait", "0", "--yes")
+        site.cli("backup", "expire", "--keep", "0.001s", "--wait", "0", "--yes")
     assert site.cli("backup", "list", "-o", "json")["objects"] < before["objects"]
     site.push("app", 1000)
     site.cli("backup", "now")

@@ -272,7 +272,7 @@ def test_a_time_is_read_as_people_write_it(text, length_s):
     assert Duration()(text) == length_s
 
 
-@pytest.mark.parametrize("text", ["", "0", "0s", "-1h", "1h30", "3M", "5ms", "nan", "never"])
+@pytest.mark.parametrize("text", ["", "0", "0s", "-1h", "1h30", "3M", "5ns", "nan", "never"])
 def test_a_time_that_is_not_clear_is_refused(text):
     with pytest.raises(click.BadParameter):
         Duration()(text)

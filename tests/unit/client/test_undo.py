@@ -116,7 +116,8 @@ def test_a_force_push_is_undone_and_so_is_the_restore(api, repo, work, oids, run
     assert "older changes" not in run(f"ref log {repo.path} -n 5")
     line = f"ref restore {repo.path} --at {first['time']}"
     assert "needs a yes" in run(line, 5)
-    *plan, last = run(f"{line} --dry-run").splitlines()
+    understood, *plan, last = run(f"{line} --dry-run").splitlines()
+    assert understood.startswith(f"the moment is {first['time']}")
     assert [row.split()[0] for row in plan] == ["move", "delete", "create"]
     assert repo.refs() == bad
     done = run(f"{last.partition('to do it: ')[2]} -o json")

@@ -204,7 +204,7 @@ def test_a_token_goes_to_a_file_of_ones_own(stub: Stub, run: Run, tmp_path: Path
     assert "exists; nothing was tried" in again.output
     printed = run("node", "token", "-o", "json")
     assert json.loads(printed.stdout)["token"] == "quorepo-join-1:secret"
-    for ttl in ("1", "0h", "1w", "-1h"):
+    for ttl in ("soon", "0h", "2w", "-1h"):
         wrong = run("node", "token", f"--ttl={ttl}")
         assert wrong.exit_code == 2
-        assert "is no time" in wrong.output
+        assert f"'--ttl': '{ttl}' is " in wrong.output

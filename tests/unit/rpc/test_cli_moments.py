@@ -1,41 +1,181 @@
-"""Times as people write them."""
+"""Moments, lengths of time and sizes as people and other programs write them."""
 
+import re
 import time
 from datetime import UTC, datetime
 
+import click
 import pytest
+from click.testing import CliRunner
 
-from quorepo.rpc.cli.moments import parse_moment
+from quorepo.rpc.cli.durations import Duration
+from quorepo.rpc.cli.main import root
+from quorepo.rpc.cli.moments import PointInTime, moment_line, parse_moment
+from quorepo.rpc.cli.sizes import Size
 
 NOW = datetime(2030, 1, 31, 12, tzinfo=UTC)
+BERLIN = "CET-1CEST,M3.5.0,M10.5.0/3"
 
 
 @pytest.fixture
-def two_hours_east():
+def local_zone():
     with pytest.MonkeyPatch.context() as patch:
-        patch.setenv("TZ", "EET-2")
-        time.tzset()
-        yield
+        yield lambda zone: (patch.setenv("TZ", zone), time.tzset())
     time.tzset()
 
 
-@pytest.mark.usefixtures("two_hours_east")
-def test_every_form_is_understood():
+def test_every_form_is_understood(local_zone):
+    local_zone("EET-2")
     expected = {
         "now": "31 12:00",
         "10m ago": "31 11:50",
         "1h30m": "31 10:30",
         "1.5 days ago": "30 00:00",
+        "2.days.ago": "29 12:00",
+        "1 week, 2 days ago": "22 12:00",
+        "an hour ago": "31 11:00",
         "yesterday": "29 22:00",
+        "Yesterday at 14:00": "30 12:00",
+        "9:30 UTC": "31 09:30",
         "2030-01-10": "09 22:00",
+        "20300110": "09 22:00",
         "2030-01-10 08:00": "10 06:00",
         "2030-01-10T08:00:00Z": "10 08:00",
         "2030-01-10T08:00-01:00": "10 09:00",
+        "Jan 10, 2030 12:05 AM": "09 22:05",
     }
     assert {text: f"{parse_moment(text, NOW):%d %H:%M}" for text in expected} == expected
 
 
-@pytest.mark.parametrize("text", ["", "5", "-2h", "5ms", "1M", "2030-02-30", "9" * 12 + "w"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Tue Jan 15 09:04:05 2030 -0500",  # git log
+        "Tue Jan 15 22:04:05 2030",
+        "2030-01-15 19:34:05 +0530",
+        "1894716245 +0100",
+        "Tue Jan 15 14:04:05 UTC 2030",  # date
+        "Tue Jan 15 22:04:05 CST 2030",
+        "Tue Jan 15 17:04:05 +03 2030",
+        "Tue 15 Jan 2030 03:04:05\N{NARROW NO-BREAK SPACE}PM CET",
+        "Tue, 15 Jan 2030 06:04:05 -0800 (PST)",  # mail
+        "Tue, 15 Jan 2030 14:04:05 GMT",
+        "2030-01-15 15:04:05.000000001 +0100 CET m=+0.012",  # Go
+        "2030-01-15 17:04:05 +0300 +03",
+        "2030/01/15 22:04:05",
+        "Tue Jan 15 2030 15:04:05 GMT+0100 (Central European Standard Time)",  # JavaScript
+        "15/Jan/2030:14:04:05 +0000",  # a web server's log
+        "2030-01-15 14:04:05 UTC",
+        "2030-01-15t14:04:05z",
+        "20300115T140405Z",
+        "15.01.2030 15:04:05 Europe/Berlin",
+        "1/15/2030, 9:04:05 AM EST",
+        "January 15th, 2030 14:04:05 utc",
+        "@1894716245",
+        "1894716245000",
+    ],
+)
+def test_a_date_is_read_as_other_programs_print_it(text, local_zone):
+    local_zone("CST-8")
+    assert parse_moment(text, NOW) == datetime(2030, 1, 15, 14, 4, 5, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    "text",
+    ["", "5", "2030", "-2h", "1M", "2030-02-30", "9" * 12 + "w", "@" + "9" * 12, "13:00 PM", "UTC"],
+)
 def test_anything_else_is_refused(text):
     with pytest.raises(ValueError, match="is no time"):
         parse_moment(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "cause"),
+    [
+        ("01/02/2030", "ambiguous; write 2030-01-02 or 2030-02-01"),
+        ("10/11/12", "no year of four digits"),
+        ("Jan 15 14:04:05", "no year"),
+        ("2030-01-15 14:00 IST", "zone 'IST', which is ambiguous"),
+        ("2030-01-15 14:00 CST", "zone 'CST', which is ambiguous"),
+        ("2030-01-15 14:00 Europe/Nowhere", "zone 'Europe/Nowhere'"),
+        ("Mon Jan 15 14:04:05 2030", "which is a Tuesday"),
+        ("2030-10-27 02:30", r"showed it twice .* \+0200 or \+0100"),
+        ("2030-03-31T02:30", "skipped by the clocks"),
+        ("2030-11-03 01:30 America/New_York", "-0400 or -0500"),
+    ],
+)
+def test_a_time_with_two_meanings_is_refused_by_name(text, cause, local_zone):
+    local_zone(BERLIN)
+    with pytest.raises(ValueError, match=cause):
+        parse_moment(text)
+
+
+def test_a_plan_shows_the_moment_in_utc_and_in_local_time(local_zone):
+    local_zone(BERLIN)
+    assert moment_line(parse_moment("2030-10-27 02:30 CET")) == (
+        "the moment is 2030-10-27T01:30:00Z (2030-10-27 02:30:00 +0100 in local time)"
+    )
+
+
+def test_lengths_of_time_and_sizes_are_understood():
+    lengths = {"500ms": 0.5, "720h0m0s": 2_592_000, "P1DT1M": 86_460, "1e3": 1000, ".5": 0.5}
+    assert {text: Duration()(text) for text in lengths} == lengths
+    sizes = {"1_000": 1000, "1,000 bytes": 1000, "10MB": 10**7, "1.1 gb": 1_100_000_000}
+    sizes |= {"1MiB": 2**20, "2Gi": 2**31, "1k": 1024, "1,024.0 MiB": 2**30}
+    assert {text: Size()(text) for text in sizes} == sizes
+
+
+@pytest.mark.parametrize("text", ["", "0", "-1", "1.000", "1,5GB", "1,500MB", "1Mbit", "9999PiB"])
+def test_a_size_that_is_not_clear_is_refused(text):
+    with pytest.raises(click.BadParameter, match=re.escape(repr(text))):
+        Size()(text)
+
+
+def options(command=root, words=()):
+    for option in command.params:
+        yield " ".join([*words, option.opts[-1]]), option
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from options(command.get_command(context, name), (*words, name))
+
+
+def test_no_option_has_a_parser_of_its_own():
+    kinds = {
+        r"bytes|size": Size,
+        r"--(at|since|until|before|after)$": PointInTime,
+        r"_m?s$|timeout|ttl|wait|grace|interval|--(for|keep|days|hours)$": Duration,
+    }
+    found = set()
+    for line, option in options():
+        names = [*option.opts, option.name]
+        kind = next((k for p, k in kinds.items() if any(re.search(p, n) for n in names)), None)
+        if kind and not getattr(option, "is_flag", False):
+            assert isinstance(option.type, kind), line
+            found.add(kind)
+        assert not isinstance(option.type, click.types.FloatParamType | click.DateTime), line
+        assert option.metavar not in ("TIME", "SECONDS", "SIZE"), f"{line}: the type names it"
+    assert found == set(kinds.values())
+
+
+@pytest.mark.parametrize(
+    "line",
+    [
+        *(f"backup expire --keep {keep}" for keep in ("30", "6m", "6ms", "1y6m")),
+        "cluster cut-history --before 6m",
+        "repo prune app --grace 6m",
+    ],
+)
+def test_a_unit_is_never_guessed_where_that_deletes_data(line):
+    result = CliRunner().invoke(root, line.split())
+    assert result.exit_code == 2
+    assert re.search("30d.*6mo.*6min", result.output)
+
+
+def test_a_clear_unit_is_taken_where_data_is_deleted(capsys):
+    types = {line: option.type for line, option in options()}
+    kept = {"6min": 360, "30s": 30, "1h30m": 5400, "86400": 86_400, "1440m": 86_400}
+    assert {text: types["backup expire --keep"](text) for text in kept} == kept
+    assert [types["repo prune --grace"](text) for text in ("0", "14")] == [0, 14]
+    assert capsys.readouterr().err == "warning: 14 means 14 seconds; days are written 14d\n"
+    assert types["certificate issue --days"]("90") == types["certificate issue --days"]("90d")
