@@ -16,6 +16,7 @@ import time
 from pathlib import Path
 
 from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError, Unavailable
 
 __all__ = [
@@ -47,8 +48,8 @@ class WrongDisk:
 def next_step(node: str) -> str:
     """What an operator does about it."""
     return (
-        f"nothing more is changed on it; stop {node}, empty its data directory (keep a copy if in "
-        f"doubt), start it again, and on another node: quorepo node replace {node}"
+        f"nothing more is changed on it; {emptying(node, is_damaged=True)}; start {node}; "
+        f"on another node: quorepo node replace {node}"
     )
 
 

@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError
 from quorepo.cluster.disk.boots import Boot, begin_boot
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
 __all__ = ["FORMAT_VERSION", "RESTORING", "NodeIdentity"]
@@ -58,7 +59,7 @@ class NodeIdentity:
         if (data_dir / RESTORING).exists():
             raise FatalError(
                 f"a restore into {data_dir} was begun and did not end; run the same quorepo "
-                "restore again, or empty the data directory",
+                f"restore again; or, to give it up, {emptying(is_damaged=True)}",
                 exit_code=FatalError.EXIT_CONFIG,
             )
         path = data_dir / "node.json"
@@ -82,7 +83,7 @@ class NodeIdentity:
         except (ValueError, KeyError, TypeError, DecodeError) as error:
             raise FatalError(
                 f"{path} is damaged ({error}); nothing was changed; restore the file from a "
-                "backup, or empty the data directory to rejoin the cluster as a new replica",
+                f"backup; or, to rejoin as a new replica, {emptying(is_damaged=True)}",
                 exit_code=FatalError.EXIT_CONFIG,
             ) from error
         if version > FORMAT_VERSION:
@@ -137,6 +138,6 @@ def _refuse_state_without_identity(data_dir: Path) -> None:
         if folder.is_dir() and any(folder.iterdir()):
             raise FatalError(
                 f"{folder} exists, but {data_dir}/node.json does not; nothing was changed; restore "
-                "node.json, or empty the data directory to rejoin as a new replica",
+                f"node.json; or, to rejoin as a new replica, {emptying(is_damaged=True)}",
                 exit_code=FatalError.EXIT_CONFIG,
             )

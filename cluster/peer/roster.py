@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.emptying import emptying
 
 __all__ = ["Roster", "node_of_replica"]
 
@@ -34,8 +35,8 @@ class Roster:
         if replica_id in _members(configurations) or replica_id not in _removed(configurations):
             return ""
         return (
-            f"replica {replica_id!r} was removed from this cluster and never comes back; empty its "
-            "data directory to bring the node back as a new replica"
+            f"replica {replica_id!r} was removed from this cluster and never comes back; to "
+            f"bring the node back as a new replica, {emptying('it')}"
         )
 
     def node_problem(self, node: str) -> str:

@@ -22,6 +22,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from quorepo.storage.disk.disk_space import make_room
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import NO_ROOM, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 
@@ -41,7 +42,7 @@ REPLACE_EDGES = ("before_write", "before_fsync", "before_rename", "before_dir_fs
 _LOCK_POLL_S = 0.05
 _CHECK = (
     "this node ends and is not restarted by itself; check the disk (dmesg, smartctl, df), start "
-    "the node again once it is sound, or let it rejoin with an empty data directory"
+    f"the node again once it is sound; or, to let it rejoin, {emptying(is_damaged=True)}"
 )
 _MAKE_ROOM = "this node starts again until there is room; free space or enlarge the disk"
 

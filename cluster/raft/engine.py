@@ -27,6 +27,7 @@ from quorepo.cluster.raft.interface import DiskSpace, GroupStart, PackGate, Raft
 from quorepo.cluster.raft.pin import Node as PysyncobjNode
 from quorepo.cluster.raft.pin import SyncObj, SyncObjConf, Transport
 from quorepo.cluster.raft.wire import Message
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
 __all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine", "Hooks", "Node"]
@@ -190,8 +191,8 @@ class Engine(SyncObj):  # type: ignore[misc]
         if applied_index > self.log.last_index:
             raise FatalError(
                 f"group {self.group}: the state holds entry {applied_index}, but the journal ends "
-                f"at {self.log.last_index}; the journal lost what it had synced: give this node an "
-                "empty disk and let it rejoin",
+                f"at {self.log.last_index}; the journal lost what it had synced: "
+                f"{emptying(is_damaged=True)}, and let it rejoin",
                 exit_code=FatalError.EXIT_IO_ERROR,
             )
         self._SyncObj__raftLog = self.log

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from quorepo.cluster.raft.journal import Journal, LogEntry
 from quorepo.cluster.raft.votes import VoteFile
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
 __all__ = ["FOUNDING_ENTRY", "GroupLog"]
@@ -47,7 +48,7 @@ class GroupLog:
         raise FatalError(
             f"vote file {str(self._votes.path)!r} is {state}, and the log of group "
             f"{self._group} has entries of term {log_term}; without it this node could vote twice "
-            "in a term: move the data directory away, and let the node rejoin with an empty one",
+            f"in a term: {emptying(is_damaged=True)}, and let it rejoin",
             exit_code=FatalError.EXIT_IO_ERROR,
         )
 

@@ -16,6 +16,7 @@ from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.entries import decode_configuration, is_configuration
 from quorepo.cluster.raft.replication import Replication
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
 __all__ = ["Membership"]
@@ -57,8 +58,8 @@ class Membership:
         if engine.log.first_index > engine.applied_index + 1:
             raise FatalError(
                 f"group {engine.group}: the journal begins at entry {engine.log.first_index}, the "
-                f"state ends at {engine.applied_index}, and what lies between is lost; give this "
-                "node an empty disk and let it rejoin",
+                f"state ends at {engine.applied_index}, and what lies between is lost; "
+                f"{emptying(is_damaged=True)}, and let it rejoin",
                 exit_code=FatalError.EXIT_IO_ERROR,
             )
         index = max(engine.applied_index + 1, engine.log.first_index)

@@ -41,6 +41,7 @@ from quorepo.cluster.raft.segment import (
     segment_name,
     segment_number,
 )
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
 __all__ = [
@@ -94,8 +95,7 @@ def damaged(path: Path, offset: int, what: str) -> FatalError:
     return FatalError(
         f"journal segment {str(path)!r} is damaged at byte {offset}: {what}; entries that this "
         "node acknowledged may be lost, so it must not vote or answer with what is left: check the "
-        "disk, move the data directory away, and let the node rejoin with an empty one (the other "
-        "nodes have the data)",
+        f"disk; {emptying(is_damaged=True)}, and let it rejoin",
         exit_code=FatalError.EXIT_IO_ERROR,
     )
 

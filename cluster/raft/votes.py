@@ -20,6 +20,7 @@ from quorepo.cluster.raft.durable import (
     replace_durably,
     sync_directory,
 )
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
 __all__ = ["FORMAT_VERSION", "REPLACE", "VoteFile"]
@@ -101,8 +102,7 @@ class VoteFile:
     def _damaged(self, what: str) -> FatalError:
         return FatalError(
             f"vote file {str(self.path)!r} is damaged: {what}; without it this node could vote "
-            "twice in a term: check the disk, move the data directory away, and let the node "
-            "rejoin with an empty one",
+            f"twice in a term: check the disk; {emptying(is_damaged=True)}, and let it rejoin",
             exit_code=FatalError.EXIT_IO_ERROR,
         )
 

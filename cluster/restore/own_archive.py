@@ -13,6 +13,7 @@ from quorepo.cluster.archive.vault import Archive
 from quorepo.cluster.restore.restore_plan import CAUSE, Plan
 from quorepo.cluster.site.succession import supersede
 from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import Rejected
 
 __all__ = ["OwnArchive"]
@@ -73,7 +74,7 @@ class OwnArchive:
             rival = owner_of(own, number + 1) or ""
             raise Rejected(
                 f"cluster {rival} has begun timeline {number + 1} meanwhile",
-                next_step="go on with that cluster: empty this directory and add the node there",
+                next_step=f"go on with that cluster: {emptying()}, and add the node there",
             )
 
 

@@ -24,6 +24,7 @@ from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import fsync_dir, write_durably
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.failpoints import failpoint
 
@@ -79,8 +80,8 @@ class TargetDisk:
             except Unavailable as error:
                 raise Rejected(
                     f"a node or another restore runs on {self.data_dir}; nothing was changed",
-                    next_step="to restore everything: stop all nodes, move this data directory "
-                    "away, and run this again. To restore into the running cluster: add "
+                    next_step=f"to restore everything: {emptying()}, stop the other nodes, "
+                    "and run this again. To restore into the running cluster: add "
                     "--repository PATH or --below PATH",
                 ) from error
             yield
@@ -101,7 +102,7 @@ class TargetDisk:
         except (ValueError, TypeError) as error:
             raise Rejected(
                 f"{self.data_dir / name} is damaged ({error}); nothing was changed",
-                next_step="empty the data directory, and run this again",
+                next_step=f"{emptying(is_damaged=True)}, and run this again",
             ) from error
 
     def save(self, attempt: Attempt) -> None:
@@ -122,7 +123,7 @@ class TargetDisk:
         ):
             raise Rejected(
                 f"{self.data_dir} holds repositories or users; nothing was changed",
-                next_step="move it away or choose another node.data_dir, and run this again",
+                next_step=f"choose another node.data_dir, or {emptying()}; run this again",
             )
 
     def _journal_has_data(self, groups: tuple[int, ...]) -> bool:

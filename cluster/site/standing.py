@@ -11,10 +11,7 @@ from quorepo.storage.errors import FatalError
 
 __all__ = ["SUPERSEDED_STEP", "Standing", "superseded_text"]
 
-SUPERSEDED_STEP = (
-    "use the new cluster; clone what only this node has, then empty its data directory and add "
-    "it there with quorepo node add"
-)
+SUPERSEDED_STEP = "use the new cluster, and tell the operator: quorepo cluster health"
 _FILE = "standing.json"
 
 

@@ -14,6 +14,7 @@ from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnavailable, A
 from quorepo.cluster.archive.timelines import claim, read_timeline
 from quorepo.cluster.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import OutcomeUnknown
 from quorepo.storage.failpoints import failpoint
 
@@ -82,5 +83,5 @@ def _claim(archive: Archive, timeline: archive_pb2.Timeline) -> None:
             raise
         raise ArchiveUnusable(
             f"cluster {rival.cluster_id} has begun timeline {rival.number} first ({rival.cause})",
-            next_step="go on with that cluster: empty this data directory and add the node there",
+            next_step=f"go on with that cluster: {emptying()}, and add the node there",
         ) from error

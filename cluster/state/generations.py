@@ -24,6 +24,7 @@ from quorepo.cluster.state.database import (
     fatal_from_sqlite,
 )
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file, write_durably
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
@@ -59,7 +60,7 @@ def current_generation(layout: GroupLayout) -> int | None:
     if match is None:
         raise FatalError(
             f"{path} is damaged: {content[:80]!r}; this node's copy of the group can't be trusted:"
-            " restore its data directory, or empty it and let the node join again",
+            f" {emptying(is_damaged=True)}, and let it join again",
             exit_code=FatalError.EXIT_IO_ERROR,
         )
     return int(match.group(1))
@@ -76,7 +77,7 @@ def create_first(layout: GroupLayout, group: int) -> int:
     if found and not (found == [1] and _is_untouched(first, group)):
         raise FatalError(
             f"{layout.state_dir} has state files of generations {found} but no CURRENT:"
-            " restore CURRENT, or empty the data directory and let the node join again",
+            f" restore CURRENT; or {emptying(is_damaged=True)}, and let it join again",
             exit_code=FatalError.EXIT_IO_ERROR,
         )
     if not found:

@@ -148,7 +148,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the disk of {{ $labels.instance }} has not finished a write for {{ humanizeDuration $value }}: the node is no part of a majority"
-          action: "dmesg and iostat -x 1 on it; if the disk is broken: quorepo node replace"
+          action: "dmesg and iostat -x 1 on it; if the disk is broken: quorepo node export, then a new disk and quorepo node replace"
       - alert: QuorepoClockOff
         expr: max by (job) (quorepo_health_problems{kind="clock_off"}) > 0
         for: 5m
@@ -160,8 +160,8 @@ groups:
         expr: max by (job) (quorepo_health_problems{kind="superseded"}) > 0
         labels: {severity: critical}
         annotations:
-          summary: "nodes of {{ $labels.job }} take no writes: a promotion, recovery or restore has superseded their cluster"
-          action: "send clients to the new cluster; clone what only the old nodes have, then empty their data directories and run quorepo node add there"
+          summary: "nodes of {{ $labels.job }} take no writes: a take-over, recovery or restore has superseded their cluster"
+          action: "send clients to the new cluster; quorepo cluster health at each old node names the commands that save its repositories and add it there"
       - alert: QuorepoNoLease
         expr: max by (job) (quorepo_health_problems{kind="no_lease"}) > 0
         for: 1m
@@ -174,7 +174,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} is out of service: its disk is an old or a second copy, or lost what it had promised"
-          action: "quorepo status says which and what to do: empty the data directory, start it, and quorepo node replace it"
+          action: "quorepo status says which and what to do: stop it, run quorepo node export, then empty its data directory, start it, and quorepo node replace it"
       - alert: QuorepoWrongDiskRefused
         expr: increase(quorepo_wrong_disk_refusals_total[10m]) > 0
         labels: {severity: warning}
@@ -199,7 +199,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "a disk of {{ $labels.instance }} changed or lost stored packs; what could be healed was"
-          action: "look at the disk (smartctl, dmesg) and replace it: quorepo node replace"
+          action: "look at the disk (smartctl, dmesg) and replace it: quorepo node export, then a new disk and quorepo node replace"
       - alert: QuorepoSlowJournal
         expr: histogram_quantile(0.99, rate(quorepo_journal_fsync_seconds_bucket[5m])) > 0.25
         for: 10m

@@ -19,6 +19,7 @@ from quorepo.cluster.disk.wrong_disk import next_step, read_wrong_disk
 from quorepo.cluster.members.identity import FORMAT_VERSION
 from quorepo.rpc.doctor.findings import Finding, Machine
 from quorepo.rpc.node.fitness import file_system, unfitness
+from quorepo.storage.emptying import emptying
 
 __all__ = [
     "check_data_directory",
@@ -116,14 +117,14 @@ def _identity_problem(path: Path, name: str) -> Finding | None:
             2,
             "error",
             f"{path} holds {' and '.join(filled)}, but node.json is missing",
-            "restore node.json, or empty the directory to rejoin as a new replica",
+            f"restore node.json; or, to rejoin as a new replica, {emptying(is_damaged=True)}",
         )
     except (OSError, ValueError, KeyError, TypeError) as error:
         return Finding(
             2,
             "error",
             f"{path / 'node.json'} cannot be used: {error}",
-            "restore it from a backup, or empty the directory to rejoin as a new replica",
+            f"restore it; or, to rejoin as a new replica, {emptying(is_damaged=True)}",
         )
     if version > FORMAT_VERSION:
         return Finding(

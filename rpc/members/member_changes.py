@@ -44,6 +44,7 @@ from quorepo.rpc.members.membership_plan import (
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.record import current_change
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
+from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected, Unavailable
 from quorepo.v1 import cluster_pb2
 
@@ -415,13 +416,13 @@ def _newcomer_problems(
         yield f"{found.problem}; start it first: quorepo serve on that machine"
     elif found.replica_id in removed:
         yield (
-            f"replica {found.replica_id!r} was removed from this cluster for good; stop the node, "
-            "empty its data directory and start it again"
+            f"replica {found.replica_id!r} was removed from this cluster for good; "
+            f"{emptying(found.node)}, and start it again"
         )
     elif found.cluster_id and found.cluster_id != status.cluster_id:
         yield (
-            f"node {found.node!r} belongs to cluster {found.cluster_id}; stop it, empty its data "
-            "directory and start it again"
+            f"node {found.node!r} belongs to cluster {found.cluster_id}; "
+            f"{emptying(found.node)}, and start it again"
         )
 
 

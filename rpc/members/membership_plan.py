@@ -11,6 +11,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 
 from quorepo.internal.v1 import core_pb2
+from quorepo.storage.emptying import emptying
 from quorepo.v1 import cluster_pb2
 
 __all__ = ["MemberOf", "add_plan", "drain_plan", "forget_plan", "members_of", "promote_plan",
@@ -182,7 +183,7 @@ def replace_plan(
     if replica_id in old:
         plan.impossible.append(
             f"node {node!r} runs as replica {replica_id!r}, which is the member: there is nothing "
-            f"to replace; empty its data directory and start it, or: quorepo node remove {node}"
+            f"to replace; {emptying(node)}, and start it; or: quorepo node remove {node}"
         )
     for group in plan.groups:
         group.arithmetic += " until the new replica has caught up"

@@ -66,8 +66,8 @@ def unfitness(data_dir: Path) -> Iterator[Unfitness]:
             "or mix up what was acknowledged",
             "set node.data_dir (of a demo: --data-dir) to a folder on a disk of this machine"
             if is_new
-            else "move this node to a disk of its machine: empty it there, and it comes back by "
-            "itself or with `quorepo node replace`",
+            else "stop the node, copy its data directory to a disk of this machine, and set "
+            "node.data_dir to the copy",
             prevents=is_new,
         )
     elif kind in _IN_MEMORY:
