@@ -25,6 +25,7 @@ import aiohttp
 from pydantic import AfterValidator, BaseModel, StrictBool, ValidationError
 
 from quorepo.rpc.callbacks.records import Callback
+from quorepo.rpc.client_tls import client_context
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
 
@@ -103,7 +104,8 @@ class Sender:
             except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
                 why = _reason(error, callback, expected)
                 metrics.callbacks.labels(kind, "failed").inc()
-                log.warning("callback failed", extra=fields(path=path, kind=kind, why=why))
+                told = fields(path=path, kind=kind, why=why, cause=_cause(error))
+                log.warning("callback failed", extra=told)
                 raise CallbackFailed(
                     f"the callback of {path!r} failed: {why}",
                     next_step="try again, or tell an admin of that path",
@@ -164,9 +166,9 @@ class Sender:
             raise _Unusable("this node does not allow http:// (callbacks.allow_http)")
         if not is_plain and self._tls is None:
             try:
-                self._tls = ssl.create_default_context(cafile=self._config.ca_file)
-            except OSError:
-                raise _Unusable("this node cannot read callbacks.ca_file") from None
+                self._tls = client_context(ca_file=self._config.ca_file)
+            except OSError as error:
+                raise _Unusable("this node cannot read callbacks.ca_file") from error
         port = url.port or (80 if is_plain else 443)
         try:
             found = allowed_addresses(url.hostname or "", port, self._config.allow_private)
@@ -209,5 +211,13 @@ def _reason(error: Exception, callback: Callback, expected: type[Answer]) -> str
             return f"the field {where[0]!r} of its answer is missing or not allowed"
         return "its answer has an unknown field"
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
-        return "its certificate is not trusted (callbacks.ca_file)"
+        found = getattr(error.certificate_error, "verify_message", "")
+        return f"its certificate is not trusted (callbacks.ca_file): {found}"
+    if isinstance(error, aiohttp.ClientSSLError):
+        return "the TLS handshake with it failed"
     return "it cannot be reached" if isinstance(error, OSError) else "it sent no whole HTTP answer"
+
+
+def _cause(error: Exception) -> str:
+    """The words of the system or of OpenSSL, for the log. Other errors may quote the answer."""
+    return str(error.__cause__) if isinstance(error.__cause__, OSError) else ""

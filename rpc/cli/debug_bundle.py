@@ -28,6 +28,7 @@ from quorepo.rpc.access.loopback import is_loopback, stays_here
 from quorepo.rpc.access.tokens import TOKEN_PREFIX
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.shared_options import Settings, common_options, config_option
+from quorepo.rpc.client_tls import client_context
 
 __all__ = ["Scrubber", "debug_bundle"]
 
@@ -223,8 +224,7 @@ def _metrics(settings: Settings, url: str, *, same_machine: bool) -> str:
     request = urllib.request.Request(url)  # noqa: S310 - the scheme is looked at below
     context: ssl.SSLContext | None = None
     if parts.scheme == "https":
-        ca_pem = settings.ca_pem()
-        context = ssl.create_default_context(cadata=None if ca_pem is None else ca_pem.decode())
+        context = client_context(ca_pem=settings.ca_pem())
         request.add_header("Authorization", f"Bearer {settings.token()}")
     elif parts.scheme != "http" or not on_loopback:
         raise ValueError(f"{url} is not asked without TLS")

@@ -27,6 +27,7 @@ from quorepo.cluster.state.levels import told
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.access.loopback import stays_here
 from quorepo.rpc.access.tls import trusted_by
+from quorepo.rpc.client_tls import client_context
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.doctor.findings import Finding, Machine
 from quorepo.storage.disk.layout import GroupLayout
@@ -121,8 +122,9 @@ def _bind(host: str, port: int) -> None:
 def check_peers(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
     """Each one's peer port, with mutual TLS, from this machine."""
     tls = machine.config.cluster.tls
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # with the checks that a node makes
     try:
-        context = ssl.create_default_context(cafile=str(tls.ca_file))
+        context.load_verify_locations(tls.ca_file)
         context.load_cert_chain(tls.certificate_file, tls.key_file)
     except (OSError, ssl.SSLError) as error:
         yield Finding(11, "skipped", f"no usable certificate of this node ({error})", "see check 7")
@@ -327,7 +329,7 @@ def _skew_s(machine: Machine, url: str) -> float:
     if parts.scheme == "https":
         tls = machine.config.http.tls
         trusted = None if tls is None else trusted_by(tls, machine.config.cluster.tls)
-        context = ssl.create_default_context(cadata=None if trusted is None else trusted.decode())
+        context = client_context(ca_pem=trusted)
         connection = http.client.HTTPSConnection(
             host, port, timeout=machine.timeout_s, context=context
         )

@@ -17,6 +17,8 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.connectionpool import HTTPConnectionPool, HTTPSConnectionPool
 from urllib3.exceptions import HTTPError
 
+from quorepo.rpc.client_tls import client_context
+
 __all__ = ["AddressRefused", "allowed_addresses", "is_public", "pool_manager"]
 
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
@@ -106,7 +108,7 @@ def pool_manager(
         ),
         timeout=urllib3.Timeout(connect=idle_timeout_s, read=idle_timeout_s),
         cert_reqs="CERT_REQUIRED",
-        ca_certs=None if ca_file is None else str(ca_file),
+        ssl_context=client_context(ca_file=ca_file),
     )
 
     class Http(_CheckedHttp):

@@ -4,6 +4,7 @@ import gzip
 import random
 import socket
 import ssl
+import subprocess
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -286,6 +287,38 @@ def test_a_name_is_resolved_once_and_must_be_in_the_certificate(
             admin.callbacks.set(team, url, secret=SECRET, timeout_s=60)
             assert words in push("main", check=False).stderr
             assert resolved.count(name) == 1
+
+
+def test_a_plain_openssl_ca_is_trusted_also_with_the_defaults_of_python_3_13(
+    edge, admin, push, team, monkeypatch, tmp_path, caplog
+):
+    new = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
+    script = f"""
+        openssl req -x509 {new} -subj /CN=ca -keyout ca.key -out ca.pem
+        openssl req {new} -subj /CN=hook -keyout own.key -out own.csr
+        echo subjectAltName=IP:127.0.0.1 > names
+        openssl x509 -req -in own.csr -CA ca.pem -CAkey ca.key -extfile names -out own.pem
+    """
+    subprocess.run(["sh", "-ec", script], cwd=tmp_path, check=True, capture_output=True)
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    tls.load_cert_chain(tmp_path / "own.pem", tmp_path / "own.key")
+    default = ssl.create_default_context
+
+    def strict(**named):
+        context = default(**named)
+        context.verify_flags |= ssl.VERIFY_X509_STRICT
+        return context
+
+    monkeypatch.setattr(ssl, "create_default_context", strict)
+    with serving_hook(tls) as hook:
+        admin.callbacks.set(team, hook.url.replace("http", "https"), secret=SECRET, timeout_s=60)
+        monkeypatch.setattr(edge.callbacks, "_tls", None)
+        monkeypatch.setitem(edge.config.callbacks.__dict__, "ca_file", None)
+        assert "unable to get local issuer" in push("main", check=False).stderr
+        [failed] = [each for each in caplog.records if each.message == "callback failed"]
+        assert "CERTIFICATE_VERIFY_FAILED" in failed.fields["cause"]
+        edge.callbacks._tls, edge.config.callbacks.__dict__["ca_file"] = None, tmp_path / "ca.pem"
+        push("main")
 
 
 def test_a_callback_is_not_asked_about_a_head_that_a_rule_refuses(admin, team, app, hook, push):
