@@ -147,6 +147,7 @@ class RefRestores:
             verify=verify,
             timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
             answer=answer,
+            any_names=True,  # the repository had them
         )
         if result.answer == answer:
             return _response(view, result.revision, changes)

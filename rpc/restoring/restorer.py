@@ -19,6 +19,7 @@ from quorepo.rpc.restoring.object_push import ObjectPush
 from quorepo.rpc.restoring.present import in_batches, live_repository
 from quorepo.rpc.restoring.repository_plan import Plan, compare
 from quorepo.storage.errors import Rejected, Unavailable
+from quorepo.storage.git.refnames import check_new_name
 from quorepo.types import RefChange, RefUpdate, Revision
 
 __all__ = ["Restorer", "is_temporary"]
@@ -89,13 +90,15 @@ class Restorer:
         objects = fetch_objects(plan, folder, self.on_bytes)
         plan.live = plan.live or client.repositories.create(
             path,
-            default_branch=b"" if row.head_open else row.head,
+            # The API takes a name that `git branch` refuses only once the push has made the branch.
+            default_branch=b"" if row.head_open or check_new_name(row.head) else row.head,
             object_format=former.object_format.value,
         )
         left = plan.changes
         if plan.lacking:
             left = ObjectPush(client, plan, objects, folder).send(atomic=False)
         in_batches(lambda batch: self._set_refs(path, batch), left)
+        plan.live = client.repositories.get(path)  # an open HEAD has followed the branches
         self._set_head(plan)
         if not plan.has_settings:
             client.repositories.update(path, description=row.description, read_only=row.read_only)

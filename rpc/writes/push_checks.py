@@ -9,12 +9,13 @@ from __future__ import annotations
 import bisect
 import collections
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import takewhile
 
 from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.ref_table import RefMap
-from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.git.refnames import check_new_name, check_ref_name
 from quorepo.storage.limits import StorageLimits, exceeded_by_name
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -25,6 +26,7 @@ __all__ = [
     "Change",
     "conflict_reason",
     "early_refusals",
+    "require_usable_name",
     "stale_reason",
 ]
 
@@ -76,15 +78,28 @@ def early_refusals(
     return refused
 
 
-def stale_reason(expected: bytes | None, actual: bytes | None, object_format: ObjectFormat) -> str:
-    """A compare-and-swap missed; the zero id stands for "does not exist", as in git's protocol."""
-    zero = bytes(object_format.hash_bytes)
-    return f"stale info: expected {(expected or zero).hex()}, is {(actual or zero).hex()}"
+def stale_reason(change: Change, actual: bytes | None, object_format: ObjectFormat) -> str:
+    """A compare-and-swap missed; the zero id stands for "does not exist", as in git's protocol.
+
+    Tools such as Kargo retry a push only if the reason begins with these words of git.
+    """
+    expected, found = ((oid or object_format.zero).hex() for oid in (change.expected, actual))
+    return f"cannot lock ref '{_text(change.name)}': stale info: expected {expected}, is {found}"
 
 
 def conflict_reason(name: bytes, existing: bytes) -> str:
     """`a` against `a/b`, in the words of git's refs.c."""
     return f"'{_text(existing)}' exists; cannot create '{_text(name)}'"
+
+
+def require_usable_name(name: bytes, refs: Container[bytes] = ()) -> None:
+    """For the API. Raises InvalidArgument if git would make no such branch or tag, unless the
+    repository's `refs` have it already."""
+    if (problem := check_new_name(name)) is not None and name not in refs:
+        raise InvalidArgument(
+            f"ref {_text(name[:200])!r}: {problem}; nothing was changed",
+            next_step="use another name",
+        )
 
 
 def _name_reason(
@@ -102,7 +117,7 @@ def _stale(change: Change, refs: Mapping[bytes, bytes], object_format: ObjectFor
     actual = refs.get(change.name)
     if change.any_old or change.expected == actual:
         return None
-    return stale_reason(change.expected, actual, object_format)
+    return stale_reason(change, actual, object_format)
 
 
 def _add_conflicts(

@@ -169,6 +169,7 @@ class PushParts:
                     series=series,
                     push_options=self._push_options,
                     answer=answer,
+                    any_names=True,
                 )
             except Exception as error:
                 if isinstance(error, OutcomeUnknown) or not isinstance(error, QuorepoError):

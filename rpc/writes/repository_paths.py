@@ -15,6 +15,7 @@ from quorepo.rpc.reads.reads import (
 )
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.origin import Origin
+from quorepo.rpc.writes.push_checks import require_usable_name
 from quorepo.rpc.writes.reservations import Reservation, Reservations
 from quorepo.storage.errors import (
     AppliedBefore,
@@ -66,6 +67,7 @@ class Repositories:
         path = normalize_path(path)
         if default_branch:
             _check_default_branch(default_branch)
+            require_usable_name(default_branch)
 
         def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
             command = origin.step(f"create {attempt}").command()

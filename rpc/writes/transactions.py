@@ -29,6 +29,7 @@ from quorepo.rpc.writes.push_checks import (
     ATOMIC_FAILURE,
     Change,
     conflict_reason,
+    require_usable_name,
     stale_reason,
 )
 from quorepo.rpc.writes.ref_parts import Room
@@ -167,6 +168,7 @@ class Transactions:
         answer: bytes = b"",
         must_create: bool = False,
         head: bytes = b"",
+        any_names: bool = False,
     ) -> log_pb2.TransactionResult:
         """Proposes one transaction; all attempts at one verification carry one request id.
 
@@ -178,11 +180,13 @@ class Transactions:
             answer: comes back with the first result, also to a repeated request.
             must_create: the repository must come into being here, with HEAD at the branch `head`
                 (empty: HEAD follows the branches).
+            any_names: new refs may have names that `git branch` refuses, as in git's pushes.
 
         Returns:
             Apply's verdict on every change, in their order.
 
         Raises:
+            InvalidArgument: `git branch` or `git tag` refuses the name of a new ref.
             LimitExceeded: too many changes for one log entry, for any caller.
             NotFound: the repository was deleted in between.
             AlreadyExists: `must_create`, and another request has made it.
@@ -190,9 +194,10 @@ class Transactions:
             OutcomeUnknown: it may be applied, now or later.
         """
         self._room.check_count(len(changes), "ref changes in one transaction")
-        record = current_change()
-        if record is not None and not record.knows_refs:
+        if (record := current_change()) is not None and not record.knows_refs:
             record.asked(changes)
+        if not any_names:
+            _check_names(changes, verified.target.view)
         place = None if series is None else series.place
         begun = series.place.repository_id if series is not None and series.is_begun else ""
         final_path = "" if series is None else series.final_path
@@ -285,7 +290,7 @@ def refusal_reasons(
 def refusal_reason(change: Change, ref: log_pb2.RefResult, object_format: ObjectFormat) -> str:
     """Why apply refused one change."""
     if ref.status == log_pb2.REF_STATUS_STALE:
-        return stale_reason(change.expected, ref.actual_old_oid or None, object_format)
+        return stale_reason(change, ref.actual_old_oid or None, object_format)
     if ref.status == log_pb2.REF_STATUS_NAME_CONFLICT:
         return conflict_reason(change.name, ref.conflicting_name)
     if ref.status == log_pb2.REF_STATUS_INVALID_NAME:
@@ -295,6 +300,12 @@ def refusal_reason(change: Change, ref: log_pb2.RefResult, object_format: Object
     if ref.status == log_pb2.REF_STATUS_REFUSED:
         return ref.refusal or REFUSED_BEFORE
     return f"refused ({log_pb2.RefStatus.Name(ref.status)})"
+
+
+def _check_names(changes: Sequence[Change], view: RepositoryView | None) -> None:
+    for change in changes:
+        if change.new is not None:
+            require_usable_name(change.name, () if view is None else view.refs)
 
 
 def _sets_a_ref(changes: Sequence[Change], result: log_pb2.TransactionResult) -> bool:

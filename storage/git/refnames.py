@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-__all__ = ["check_ref_name"]
+__all__ = ["check_new_name", "check_ref_name"]
 
 # Control characters, DEL and the characters with a meaning in revisions, refspecs and patterns.
 _FORBIDDEN = re.compile(rb"[\x00-\x20\x7f~^:?*\[\\]")
@@ -39,4 +39,17 @@ def check_ref_name(name: bytes) -> str | None:
             return "ref name has a component that starts with '.'"
         if component.endswith(b".lock"):
             return "ref name has a component that ends with '.lock'"
+    return None
+
+
+def check_new_name(name: bytes) -> str | None:
+    """Why `git branch` or `git tag` refuses a full name that a push may still bring; else None.
+
+    Source: git's refs.c, check_branch_ref() and check_tag_ref().
+    """
+    for kind, prefix in (("branch", b"refs/heads/"), ("tag", b"refs/tags/")):
+        if name == prefix + b"HEAD":
+            return f"git allows no {kind} named 'HEAD', which stands for the default branch"
+        if name.startswith(prefix + b"-"):
+            return f"git allows no {kind} name that starts with '-'"
     return None

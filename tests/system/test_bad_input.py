@@ -161,7 +161,8 @@ def test_wrong_old_value_is_refused_with_both_values(
     work.git("push", "--quiet", cluster.url("n2", path), "main")
     second = work.commit("second")
     answer = post_push(cluster, path, [f"{'12' * 20} {second} refs/heads/main"], whole_pack(work))
-    assert f"ng refs/heads/main stale info: expected {'12' * 20}, is {first}" in answer
+    lost = f"cannot lock ref 'refs/heads/main': stale info: expected {'12' * 20}, is {first}"
+    assert f"ng refs/heads/main {lost}" in answer
     assert refs_of(cluster.url("n3", path))["refs/heads/main"] == first
 
 

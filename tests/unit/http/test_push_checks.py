@@ -34,10 +34,11 @@ def test_a_fine_change_is_not_refused() -> None:
 
 
 def test_a_stale_old_value_is_told_with_both_values() -> None:
+    lost = "cannot lock ref 'refs/heads/main': stale info"
     reasons = refused([Change(b"refs/heads/main", B, A)], {b"refs/heads/main": B})
-    assert reasons == {0: f"stale info: expected {A.hex()}, is {B.hex()}"}
+    assert reasons == {0: f"{lost}: expected {A.hex()}, is {B.hex()}"}
     reasons = refused([create("refs/heads/main")], {b"refs/heads/main": B})
-    assert reasons == {0: f"stale info: expected {'0' * 40}, is {B.hex()}"}
+    assert reasons == {0: f"{lost}: expected {'0' * 40}, is {B.hex()}"}
 
 
 def test_deleting_the_current_branch_is_refused_as_git_does() -> None:

@@ -32,6 +32,7 @@ from quorepo.storage.workers.jobs import Job
 
 BLOB = b"content\n"
 TAG_REF = "refs/tags/blob"
+LOST = f"cannot lock ref '{TAG_REF}': stale info"
 CREATE = f"{ZERO} {blob_id(BLOB)} {TAG_REF}"
 GOOD = commands(CREATE) + pack(blob_entry(BLOB))
 
@@ -159,7 +160,7 @@ def test_a_stale_old_value_is_refused_before_the_pack_is_looked_at(
     answer = push(server, path, commands(CREATE) + b"not a pack")
     assert answer.report() == [
         "unpack ok",
-        f"ng {TAG_REF} stale info: expected {ZERO}, is {blob_id(BLOB)}",
+        f"ng {TAG_REF} {LOST}: expected {ZERO}, is {blob_id(BLOB)}",
     ]
 
 
@@ -381,7 +382,7 @@ def test_the_answer_of_a_lost_race_names_the_winner(server: EdgeUnderTest, path:
     assert verdicts.count(f"ok {TAG_REF}") == 1
     winner = refs_of(server.url(path))[TAG_REF]
     assert blob_id(contents[verdicts.index(f"ok {TAG_REF}")]) == winner
-    stale = f"ng {TAG_REF} stale info: expected {ZERO}, is {winner}"
+    stale = f"ng {TAG_REF} {LOST}: expected {ZERO}, is {winner}"
     assert verdicts.count(stale) == len(contents) - 1
 
 

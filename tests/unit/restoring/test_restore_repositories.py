@@ -102,6 +102,13 @@ def test_an_empty_repository_keeps_its_kind_of_head(site, work, app, branch, hea
     assert site.client.repositories.get(app).head == b"refs/heads/" + head
 
 
+def test_names_that_the_api_would_not_make_come_back(site, work, app, oids):
+    site.push(work, app, "main:refs/heads/-x", "main:refs/tags/HEAD")
+    site.client.refs.set_default_branch(app, "-x")
+    site.restore(app, site.moment(), "--as", f"{app}2")
+    assert site.picture(f"{app}2") == site.picture(app)
+
+
 def test_only_hidden_refs_come_back_without_being_shown(site, app, oids):
     site.set(app, HIDDEN, oids[1])
     site.set(app, MAIN, "")

@@ -264,7 +264,8 @@ def test_the_pack_comes_with_the_first_part_that_sets_a_ref(
     push(api, path, theirs)
     before(1, take_names)
     told = push(api, path, commands(*CREATE_ALL) + PACK)
-    assert [told[name].partition(":")[0] for name in TAGS] == ["stale info"] * 3 + ["ok"] * 5
+    lost = [f"cannot lock ref '{name}'" for name in TAGS[:3]]
+    assert [told[name].partition(": stale info")[0] for name in TAGS] == lost + ["ok"] * 5
     git("ls-remote", api.under_test.url(path))
     fetched = git("-c", "init.defaultBranch=x", "ls-remote", api.under_test.url(path), TAGS[5])
     assert fetched.stdout.startswith(OID)
