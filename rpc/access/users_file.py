@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 from quorepo.cluster.peer.certificates import read_private
 from quorepo.rpc.access.rights import NAME, Identity, Proof, Role
 from quorepo.rpc.access.tokens import token_digest
+from quorepo.rpc.public_keys import openssh_line
 from quorepo.storage.errors import ConfigError
 
 __all__ = ["FileUsers", "TokenDigest", "load_ssh_keys", "load_tokens", "load_users", "ssh_key"]
@@ -163,16 +164,20 @@ def _check(user: str, value: object) -> list[bytes]:
     return []
 
 
-def ssh_key(line: object, what: str) -> bytes:
-    """A line of `~/.ssh/*.pub`, in the bytes that SSH sends. Raises ValueError about `what`."""
-    if str(line).startswith("ssh-dss"):
+def ssh_key(content: object, what: str) -> bytes:
+    """The key of a `.pub` file, in the bytes that SSH sends. Raises ValueError about `what`."""
+    try:
+        line = openssh_line(str(content))
+    except ValueError as error:
+        raise ValueError(f"{what} {error}") from None
+    if line.startswith("ssh-dss"):
         raise ValueError(f"{what} is a DSA key, which nobody takes any more")
     try:
-        key = load_ssh_public_key(str(line).encode())
+        key = load_ssh_public_key(line.encode())
     except (ValueError, UnsupportedAlgorithm):
         raise ValueError(
             f"{what} is no public key; it must be a line as in ~/.ssh/id_ed25519.pub"
         ) from None
     if isinstance(key, rsa.RSAPublicKey) and key.key_size < _RSA_BITS_MIN:
         raise ValueError(f"{what} has {key.key_size} bits; RSA needs {_RSA_BITS_MIN} at least")
-    return binascii.a2b_base64(str(line).split()[1])
+    return binascii.a2b_base64(line.split()[1])

@@ -120,7 +120,7 @@ def command(
             ephemeral=ephemeral,
             create_on_push=create_on_push,
             overrides=overrides,
-            ssh_key=ssh_key.read_text(errors="replace") if ssh_key else "",
+            ssh_key=ssh_key.read_bytes() if ssh_key else None,
         )
         restore = None
         if restore_from is not None:

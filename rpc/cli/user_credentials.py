@@ -151,7 +151,8 @@ def key() -> None:
     """
 
 
-@key.command("add")
+# A pasted key may begin with dashes, and click would print it as an unknown option.
+@key.command("add", context_settings={"ignore_unknown_options": True})
 @click.argument("name")
 @click.argument("file", type=click.Path(allow_dash=True))
 @click.option("--label", default="", help="What the key is for.  [default: its comment]")
@@ -160,8 +161,8 @@ def key() -> None:
 def add_key(name: str, file: str, label: str, request_id: str | None, settings: Settings) -> None:
     """Gives a user an SSH key.
 
-    FILE is the public key's file, - for standard input, or the key's line in quotes. Unless you are
-    an admin of /, the key expires with the token that you call with.
+    FILE is the public key's file as OpenSSH or PuTTYgen saves it, - for standard input, or the key
+    in quotes. Unless you are an admin of /, the key expires with the token that you call with.
 
     \b
     Example:

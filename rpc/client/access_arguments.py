@@ -6,20 +6,18 @@ machine. Errors never repeat the text.
 
 from __future__ import annotations
 
-import codecs
 import re
 from typing import get_args
 
 from quorepo.rpc.client.choices import choice
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Role
+from quorepo.rpc.public_keys import openssh_line, public_lines
 from quorepo.v1 import access_pb2
 
 __all__ = ["lifetime_s", "mint_options", "pem_public_keys", "role_value", "ssh_public_key"]
 
 _ROLES = {role: access_pb2.Role.Value(f"ROLE_{role.upper()}") for role in get_args(Role)}
-_PRIVATE = re.compile(r"PRIVATE KEY ?--|PuTTY-User-Key-File")
-_SSH_KEY = re.compile(r"(ssh|ecdsa|sk)-\S+\s+AAAA[A-Za-z0-9+/]+=*(\s.*)?")
 _PEM_KEY = re.compile(r"-----BEGIN ((?:RSA )?PUBLIC KEY)-----[A-Za-z0-9+/=\s]+-----END \1-----")
 
 
@@ -42,29 +40,20 @@ def mint_options(write: bool, as_name: str, ttl_s: float | None) -> access_pb2.M
 
 def ssh_public_key(content: str | bytes) -> str:
     """The line of a `.pub` file. Raises InvalidArgument."""
-    wanted = "give one line as in ~/.ssh/id_ed25519.pub"
-    lines = [line for line in _public_lines(content, wanted) if not line.startswith("#")]
-    if not lines or not all(map(_SSH_KEY.fullmatch, lines)):
-        raise InvalidArgument.unsent(f"this is no public key in OpenSSH's format: {wanted}")
-    if len(lines) > 1:
-        raise InvalidArgument.unsent(f"these are {len(lines)} keys: {wanted}")
-    return lines[0]
+    try:
+        return openssh_line(content)
+    except ValueError as error:
+        raise InvalidArgument.unsent(f"this {error}") from None
 
 
 def pem_public_keys(content: str | bytes) -> list[str]:
     """The keys of a PEM file, without the text around them. Raises InvalidArgument."""
     wanted = "give the output of `openssl pkey -in KEY -pubout`"
-    text = "\n".join(_public_lines(content, wanted))
+    try:
+        text = "\n".join(public_lines(content, wanted))
+    except ValueError as error:
+        raise InvalidArgument.unsent(f"this {error}") from None
     keys = [f"{found[0]}\n" for found in _PEM_KEY.finditer(text)]
     if not keys:
         raise InvalidArgument.unsent(f"this is no public key in PEM format: {wanted}")
     return keys
-
-
-def _public_lines(content: str | bytes, wanted: str) -> list[str]:
-    if isinstance(content, bytes):
-        is_wide = content.startswith(codecs.BOM_UTF16_LE)  # PowerShell's `>` writes that
-        content = content.decode("utf-16" if is_wide else "utf-8", "replace")
-    if _PRIVATE.search(content):
-        raise InvalidArgument.unsent(f"this is a private key, and it was not sent: {wanted}")
-    return [line.strip() for line in content.lstrip("\ufeff").splitlines() if line.strip()]

@@ -24,6 +24,7 @@ from pathlib import Path
 
 from quorepo.rpc.access.users_file import load_ssh_keys
 from quorepo.rpc.demo.demo_certificates import provide_certificates
+from quorepo.rpc.public_keys import openssh_line
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
 
@@ -151,7 +152,7 @@ def prepare(
     ephemeral: bool = False,
     create_on_push: bool = True,
     overrides: Sequence[str] = (),
-    ssh_key: str = "",
+    ssh_key: str | bytes | None = None,
 ) -> DemoLayout:
     """Makes a demo folder ready to start from, or finds the one that is there.
 
@@ -162,7 +163,7 @@ def prepare(
         ephemeral: The folder is going to be removed at the end.
         create_on_push: Does a push to an unknown path create the repository?
         overrides: `section.key=value` for the nodes' configuration files, values as in TOML.
-        ssh_key: A public key that may do everything over SSH; empty: nothing is served there.
+        ssh_key: A `.pub` file's key, which may do everything over SSH; None: SSH is not served.
 
     Raises:
         ConfigError: an override cannot be, the folder belongs to a demo of another shape, or holds
@@ -178,14 +179,14 @@ def prepare(
     tokens = root / "secrets" / "tokens"
     _secret(tokens, f'admin = "{token}"')
     made = [
-        DemoNode(f"n{number + 1}", root, base_port + number * _PORTS_PER_NODE, bool(ssh_key))
+        DemoNode(f"n{number + 1}", root, base_port + number * _PORTS_PER_NODE, ssh_key is not None)
         for number in range(min(nodes + _SPARES, NODES_MAX))
     ]
     members = tuple(made[:nodes])
     spares = tuple(node for node in made[nodes:] if node.first_port + _LAST_PORT <= _PORT_MAX)
     now = datetime.datetime.now(datetime.UTC)
     provide_certificates(root / "secrets", [node.name for node in (*members, *spares)], now)
-    if ssh_key:
+    if ssh_key is not None:
         _let_in(ssh_key, tokens)
     for node in (*members, *spares):
         known = members if node in members else (*members, node)
@@ -194,7 +195,7 @@ def prepare(
     return DemoLayout(root, members, token, ephemeral, spares)
 
 
-def _let_in(ssh_key: str, tokens: Path) -> None:
+def _let_in(ssh_key: str | bytes, tokens: Path) -> None:
     """Makes the owner of a key the user `ssh`, and a host key."""
     from quorepo.rpc.ssh.credentials import host_key
 
@@ -203,7 +204,10 @@ def _let_in(ssh_key: str, tokens: Path) -> None:
         for line in tokens.read_text(encoding="utf-8").splitlines()
         if not line.startswith("ssh = ")
     ]
-    keys = json.dumps([ssh_key.strip()], ensure_ascii=False)
+    try:
+        keys = json.dumps([openssh_line(ssh_key)], ensure_ascii=False)
+    except ValueError as error:
+        raise ConfigError(f"the file of --ssh-key {error}; nothing was started") from None
     users = "\n".join([*others, f'ssh = {{ role = "admin", ssh_keys = {keys} }}\n'])
     fresh = tokens.with_name("tokens.new")
     write_durably(fresh, users.encode(), 0o600)

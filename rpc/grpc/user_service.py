@@ -21,6 +21,7 @@ from quorepo.rpc.grpc.access_service import commit, role_message, role_of
 from quorepo.rpc.grpc.conversions import PageKey, page_size, request_uuid, timestamp
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
+from quorepo.rpc.public_keys import openssh_line
 from quorepo.storage.errors import AppliedBefore, InvalidArgument, LimitExceeded, NotFound, Rejected
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 
@@ -118,14 +119,12 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     ) -> user_pb2.NewCredential:
         """A key belongs to one user, because it alone says who logs in."""
         await self._authorize_for(request.user)
-        line = request.public_key.lstrip("\ufeff").strip()
-        if "\n" in line:
-            raise InvalidArgument("give one public key, a line as in ~/.ssh/id_ed25519.pub")
         try:
-            digest = hashlib.sha256(ssh_key(line, "this key")).digest()
+            digest = hashlib.sha256(ssh_key(request.public_key, "this key")).digest()
         except ValueError as error:
             raise InvalidArgument(str(error)) from None
-        label = _label(request.label or " ".join(line.split()[2:])[:_LABEL_CHARACTERS_MAX])
+        comment = " ".join(openssh_line(request.public_key).split()[2:])
+        label = _label(request.label or comment[:_LABEL_CHARACTERS_MAX])
         key = entries.AddCredential(user=request.user, kind="key", digest=digest, label=label)
         return await self._add_another(request, context, key, "")
 

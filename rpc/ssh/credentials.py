@@ -64,6 +64,11 @@ def _given(path: Path) -> bytes:
             return content
         except (ValueError, TypeError, UnsupportedAlgorithm):  # another format, or encrypted
             continue
+    if content.startswith(b"PuTTY-User-Key-File"):
+        raise ConfigError(
+            f"ssh.host_key_file {str(path)!r} is in PuTTY's format (.ppk)",
+            next_step="convert it: puttygen FILE -O private-openssh -o NEW_FILE",
+        )
     raise ConfigError(
         f"ssh.host_key_file {str(path)!r} holds no private key that is not encrypted",
         next_step="make one: ssh-keygen -t ed25519 -N '' -f FILE",

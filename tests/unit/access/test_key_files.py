@@ -1,0 +1,104 @@
+"""SSH keys as people's tools save them, wherever a key is taken."""
+
+import base64
+import json
+import subprocess
+
+import pytest
+from support.access import add_user
+from support.cli import runner
+from support.ssh import make_key, needs_openssh
+
+from quorepo.rpc.access.users_file import load_ssh_keys
+from quorepo.rpc.demo.demo_folder import prepare
+from quorepo.rpc.public_keys import openssh_line
+from quorepo.storage.errors import ConfigError
+from quorepo.v1 import user_pb2
+
+pytestmark = needs_openssh
+
+
+@pytest.fixture(scope="module")
+def files(tmp_path_factory):
+    """The texts of one key."""
+    key = tmp_path_factory.mktemp("keys") / "key"
+    line = make_key(key)
+
+    def keygen(*arguments):
+        return subprocess.check_output(["ssh-keygen", "-q", *arguments], text=True)
+
+    begin, _comment, *rest = keygen("-e", "-f", f"{key}.pub").splitlines()
+    headers = ["Subject: zoe", "Comment: \"Zoë's \\", 'laptop: 2030"']
+    keygen("-s", key, "-I", "zoe", f"{key}.pub")
+    return {
+        "line": " ".join(line.split()[:2]),
+        "putty": "\r\n".join([begin, *headers, *rest, ""]),
+        "certificate": key.with_name("key-cert.pub").read_text(),
+        "private": key.read_text(),
+        "ppk": "PuTTY-User-Key-File-3: ssh-ed25519\r\nPrivate-Lines: 1\r\nAAAAsecret\r\n",
+    }
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be"])
+def test_a_key_of_putty_is_the_same_key(files, encoding):
+    assert openssh_line(files["putty"].encode(encoding)) == f"{files['line']} Zoë's laptop: 2030"
+
+
+def test_a_damaged_or_doubled_key_is_refused(files):
+    putty = files["putty"]
+    for text in (putty[:-20], putty.replace("AAAA", "AA*A"), f"from=x {files['line']}"):
+        with pytest.raises(ValueError, match="is no public key"):
+            openssh_line(text)
+    with pytest.raises(ValueError, match="holds 2 keys"):
+        openssh_line(putty * 2)
+
+
+@pytest.fixture(params=["command", "argument", "api", "users file", "demo"])
+def offer(request, api, tmp_path):
+    """Gives a text to one of the places that take a key: its refusal, or None if it has the key."""
+
+    def to_the_node(text):
+        user = add_user(api).user
+        if request.param == "api":
+            asked = user_pb2.AddKeyRequest(user=user, public_key=text)
+            if "BEGIN SSH2" not in text:
+                return api.refused(api.users.AddKey, asked).text
+            api.call(api.users.AddKey, asked)
+        else:
+            (file := tmp_path / "key").write_text(text, encoding="utf-16")
+            run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+            done = run(
+                "user", "key", "add", user, text if request.param == "argument" else str(file)
+            )
+            if done.exit_code:
+                return done.output
+        [key] = api.call(api.users.GetUser, user_pb2.GetUserRequest(user=user)).keys
+        assert key.label == "Zoë's laptop: 2030"
+        api.call(api.users.RemoveKey, user_pb2.RemoveKeyRequest(user=user, id=key.id))
+        return None
+
+    def to_a_file(text):
+        tokens = tmp_path / "tokens"
+        try:
+            if request.param == "demo":
+                prepare(tmp_path, 1, ssh_key=text.encode("utf-16"))
+                tokens = tmp_path / "secrets" / "tokens"
+            else:
+                tokens.write_text(f'zoe = {{ role = "read", ssh_keys = [{json.dumps(text)}] }}')
+                tokens.chmod(0o600)
+            [key] = load_ssh_keys(tokens)
+        except ConfigError as error:
+            return str(error)
+        assert base64.b64encode(key).decode() == request.getfixturevalue("files")["line"].split()[1]
+        return None
+
+    return to_a_file if request.param in ("users file", "demo") else to_the_node
+
+
+def test_every_place_takes_a_key_of_putty_and_names_what_is_no_key(offer, files):
+    assert offer(files["putty"]) is None
+    assert "is a certificate" in offer(files["certificate"])
+    for kind, name in (("private", "is a private key"), ("ppk", ".ppk")):
+        refusal = offer(files[kind])
+        assert name in refusal
+        assert not any(line in refusal for line in files[kind].splitlines())
