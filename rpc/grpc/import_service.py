@@ -41,6 +41,7 @@ __all__ = ["ImportService"]
 PB = import_pb2
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 _WAIT_S_MAX = 600.0
+_PACK_HEADER_BYTES = 12
 _MESSAGE_CHARACTERS_MAX = 1000
 _ASK_S = 5.0  # for another node to say what it knows
 _OfOperation = PB.GetOperationRequest | PB.WaitOperationRequest | PB.CancelOperationRequest
@@ -105,9 +106,16 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
             incoming.push_back(parser.feed(piece))
         refs = self._new.visible(parser.refs)
         content = Content.with_head_id(parser.object_format, refs, parser.head_id)
-        await self._new.check_refs(content)
+        is_empty = not parser.refs and parser.head_id is None
+        if not is_empty:
+            await self._new.check_refs(content)
         async with Upload(self._edge.reads.layout(GROUP_STORAGE), self._edge.disk) as upload:
             await upload.receive(incoming, limits.push_bytes_max)
+            if (
+                is_empty
+                and upload.size_bytes == _PACK_HEADER_BYTES + content.object_format.hash_bytes
+            ):
+                return await self._new.make_empty(path, content, origin)
             return await self._new.make(path, content, upload.path, origin, _nobody_listens)
 
     async def ImportRepository(

@@ -242,6 +242,10 @@ class Imports:
             refs_max = self._edge.config.limits.refs_per_push_max
             fetched = await fetch(source, upload.path, self._config, refs_max, on_progress)
             on_progress(fetched.received, fetched.objects)
+            if not fetched.refs:
+                self._tell(operation)(NewRepositories.COMMITTING)
+                empty = Content(fetched.object_format, [], fetched.head)
+                return await self._new.make_empty(operation.path, empty, origin)
             refs = self._new.visible(fetched.refs)
             content = Content.with_head_id(fetched.object_format, refs, fetched.head_id)
             if any(name == fetched.head for name, _oid in refs):

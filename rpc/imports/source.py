@@ -216,7 +216,7 @@ def _client(request: dict[str, Any], tally: _Tally) -> Any:
 
 
 def _choose(refs: Mapping[Any, Any], refs_max: int) -> dict[Any, Any]:
-    """Branches and tags. Raises _Failed: none, or too many."""
+    """Branches and tags. Raises _Failed: too many, or none of a source that is not empty."""
     chosen = {n: o for n, o in refs.items() if o is not None and n.startswith(_PREFIXES[1:])}
     if len(chosen) > refs_max:
         raise _Failed(
@@ -225,8 +225,8 @@ def _choose(refs: Mapping[Any, Any], refs_max: int) -> dict[Any, Any]:
             f"{refs_max}",
             "limits.refs_per_push_max",
         )
-    if not chosen:
-        raise _Failed("SourceFailed", "the source has no branch and no tag")
+    if not chosen and refs.get(b"HEAD"):
+        raise _Failed("SourceFailed", "the source has a commit at HEAD, but no branch and no tag")
     return chosen
 
 

@@ -13,6 +13,7 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
+from quorepo.cluster.state.machine_repositories import head_problem
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.access_changes import make_creator_admin
@@ -27,11 +28,13 @@ from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import Change as RefChange
 from quorepo.rpc.writes.push_checks import early_refusals
 from quorepo.rpc.writes.ref_parts import Room, default_branch
+from quorepo.rpc.writes.repository_paths import object_format_message
 from quorepo.rpc.writes.transactions import Series, Target, Transactions, Verified, refusal_reasons
 from quorepo.rpc.writes.unfinished import Unfinished
 from quorepo.rpc.writes.verification import Verifier
 from quorepo.storage.errors import (
     AlreadyExists,
+    CorruptPack,
     InvalidArgument,
     LimitExceeded,
     NotFound,
@@ -47,6 +50,7 @@ _BRANCHES = b"refs/heads/"
 # How long a majority may need to take a pack; the same as for a push.
 _REPLICATE_TIMEOUT_S = 10.0
 _REPLICATE_BYTES_PER_S = 1024 * 1024
+_EMPTY_ATTEMPTS = 4  # that a repeat finds; each further one needs another deletion at the path
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -139,7 +143,10 @@ class NewRepositories:
         """
         limits = self._edge.config.limits
         if not content.refs:
-            raise InvalidArgument("there is no branch or tag to make a repository of")
+            raise InvalidArgument(
+                "there is no branch or tag to make a repository of",
+                next_step="make a branch in the source, and bundle with --all",
+            )
         if len(content.refs) > limits.refs_per_push_max:
             raise LimitExceeded(
                 f"{len(content.refs)} refs, limits.refs_per_push_max is {limits.refs_per_push_max}",
@@ -175,7 +182,7 @@ class NewRepositories:
         target = Target(path, None, content.object_format)
         changes = _changes(content)
         verifier = Verifier(self._edge, changes, tell)
-        with self._edge.push_slots.take():
+        with self._edge.push_slots.take(), _naming_shallow_sources():
             verified = await verifier.verify_upload(target, pack)
         parts = list(self._room.parts(changes))
         if len(parts) == 1:
@@ -198,6 +205,27 @@ class NewRepositories:
         series = Series(place, final_path=path)
         work = self._commit(path, series, verified, parts, content, origin, verifier)
         return await self._edge.finish(work, f"new repository {path}")
+
+    async def make_empty(self, path: str, content: Content, origin: Origin) -> Made:
+        """Makes the repository of a source that has no ref, with the source's HEAD if that can be a
+        branch here. Raises as `make`."""
+        head, hidden = content.head, self._edge.config.git.hidden_prefixes
+        if head_problem(head) or is_hidden(head, hidden):
+            head = b""
+
+        def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
+            command = _empty_step(origin, attempt).command()
+            command.create_repository.repository_id = repository_id
+            command.create_repository.object_format = object_format_message(content.object_format)
+            command.create_repository.default_branch = head
+            return command
+
+        async def create() -> Made:
+            result = await self._edge.repositories.reservations.make(path, origin, command_for)
+            made = Made(path, result.repository.revision, result.repository.repository_id)
+            return await self._repeated(made, origin)
+
+        return await self._edge.finish(create(), f"new repository {path}")
 
     async def _commit(
         self,
@@ -266,6 +294,13 @@ class NewRepositories:
                     told = json.loads(kept.transaction.answer)
                     if "filled" not in told:
                         return Made(told["path"], kept.transaction.revision, repository_id)
+        for attempt in range(_EMPTY_ATTEMPTS):
+            step = _empty_step(origin, attempt)
+            for repository_id, kept in self._storage.results_of(step.request_id):
+                if kept.HasField("repository") and (
+                    path := self._unfinished.path_of(repository_id)
+                ):
+                    return Made(path, kept.repository.revision, repository_id)
         finished = self._unfinished.finished(origin.request_id)
         return None if finished is None else Made(*finished)
 
@@ -295,6 +330,26 @@ def telling_the_end(edge: EdgeContext, source: str, path: str) -> Iterator[dict[
     finally:
         edge.metrics.imports.labels(source, result).inc()
         record.details.update(also)
+
+
+@contextlib.contextmanager
+def _naming_shallow_sources() -> Iterator[None]:
+    """Only a missing commit shows it: a bundle has no mark, and a shallow clone may be complete."""
+    try:
+        yield
+    except CorruptPack as error:
+        if error.metadata.get("missing_type") != "commit":
+            raise
+        raise CorruptPack(
+            f"the source is shallow: its history lacks commit {error.metadata['missing']}; "
+            "nothing was made",
+            next_step="run `git fetch --unshallow` in the source, or take a complete clone",
+            **error.metadata,
+        ) from error
+
+
+def _empty_step(origin: Origin, attempt: int) -> Origin:
+    return origin.step(f"create empty {attempt}")
 
 
 def _changes(content: Content) -> list[RefChange]:

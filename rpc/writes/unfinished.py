@@ -152,17 +152,18 @@ class Unfinished:
         which all was there, and its id."""
         for repository_id, kept in self._storage.results_of(request_id):
             told = json.loads(kept.transaction.answer or b"{}")
-            if told.get("filled") and self._has_its_path(repository_id):
+            if told.get("filled") and self.path_of(repository_id):
                 return told["path"], kept.transaction.revision, repository_id
         return None
 
-    def _has_its_path(self, repository_id: str) -> bool:
+    def path_of(self, repository_id: str) -> str:
+        """The path of a repository, or its last one; empty while it is being filled."""
         row = self._storage.repository(repository_id)
         if row is not None and row.deleted:
             paths = [row.deleted_path or UNFINISHED]
         else:
             paths = [named.path for named in self._directory.paths_of(repository_id)]
-        return any(not path.startswith(UNFINISHED) for path in paths)
+        return next((path for path in paths if not path.startswith(UNFINISHED)), "")
 
     def _living(self, start: str) -> list[tuple[Reservation, int]]:
         """The repositories whose paths have this prefix, each with its revision."""

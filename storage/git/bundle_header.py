@@ -60,7 +60,11 @@ class BundleHeaderParser:
     def close(self) -> None:
         """Raises InvalidArgument when the bytes ended before the header did."""
         if not self.finished:
-            raise InvalidArgument("the bundle ends inside its header")
+            raise InvalidArgument(
+                "the bundle ends inside its header",
+                next_step="make it again; git makes no bundle of an empty repository, for which "
+                "`quorepo repo create` is enough",
+            )
 
     def _take(self, line: bytes) -> None:
         if not self._version:

@@ -62,7 +62,7 @@ class Connectivity:
 
     def settle(self) -> None:
         """All objects arrived: what is still open must exist. Raises CorruptPack; its metadata
-        `missing` names an object that is nowhere.
+        `missing` names an object that is nowhere, and `missing_type` its type.
         """
         for oid, type_num in self._open.items():
             located = self._existing.locate(oid)
@@ -72,6 +72,7 @@ class Connectivity:
                     f"did not receive expected object {oid.hex()}, a {name}",
                     object=oid.hex(),
                     missing=oid.hex(),
+                    missing_type=name,
                 )
             actual = self._existing.type_at(*located)
             if actual != type_num:

@@ -54,14 +54,6 @@ def test_sha256_is_imported_too(api: Api, path: str, tmp_path: Path) -> None:
         assert refs_of(api.under_test.url(path)) == refs_of(source.url("long.git"))
 
 
-def test_an_empty_source_makes_nothing(api: Api, path: str, tmp_path: Path) -> None:
-    git("init", "--quiet", "--bare", str(tmp_path / "served" / "empty.git"))
-    with backend(tmp_path / "served") as source:
-        operation = failed(api, path, source.url("empty.git"))
-    assert operation.error_reason == "SOURCE_FAILED"
-    assert "no branch and no tag" in operation.error_message
-
-
 def test_a_damaged_source_makes_nothing(api: Api, path: str, source: Backend) -> None:
     """The pack is checked as that of a push: here one byte of it was changed on its way."""
     pack = bytearray()
