@@ -81,12 +81,10 @@ def _document(commit: Any) -> dict[str, Any]:
 
 
 def _person(signature: Any) -> dict[str, str]:
-    from datetime import UTC
-
-    from quorepo.rpc.cli.api import text
+    from quorepo.rpc.cli.api import moment, text
 
     return {
         "name": text(signature.name),
         "email": text(signature.email),
-        "time": signature.time.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ"),
+        "time": moment(signature.time),
     }

@@ -175,8 +175,7 @@ def signature_message(signature: types.Signature | None) -> commit_pb2.Signature
         return None
     message = commit_pb2.Signature(name=to_bytes(signature.name), email=to_bytes(signature.email))
     if signature.time is not None:
-        message.time.FromDatetime(signature.time)
-        message.time.nanos = 0
+        message.time.seconds = _since_1970(signature.time) // timedelta(seconds=1)
         offset = signature.time.utcoffset() or timedelta()
         message.utc_offset_minutes = int(offset.total_seconds() // 60)
     return message
@@ -410,9 +409,14 @@ def timestamp(value: datetime | None) -> Timestamp | None:
     """A time as a field of a message; a time without a zone is in UTC."""
     if value is None:
         return None
-    message = Timestamp()
-    message.FromDatetime(value)
-    return message
+    # A zone can carry datetime.min and datetime.max beyond the years 1 to 9999.
+    first, last = datetime.min.replace(tzinfo=UTC), datetime.max.replace(tzinfo=UTC)
+    since = min(max(_since_1970(value), _since_1970(first)), _since_1970(last))
+    return Timestamp(seconds=since // timedelta(seconds=1), nanos=since.microseconds * 1000)
+
+
+def _since_1970(value: datetime) -> timedelta:
+    return value - datetime(1970, 1, 1, tzinfo=None if value.utcoffset() is None else UTC)
 
 
 def _word(enum: Any, number: int, prefix: str) -> Any:

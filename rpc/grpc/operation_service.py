@@ -51,6 +51,7 @@ __all__ = ["OperationService"]
 
 PB = operation_pb2
 _OFFSET_MINUTES_MAX = 14 * 60
+_YEAR_10000_S = 253_402_300_800
 _MESSAGE_BYTES_MAX = 1024 * 1024
 _HELD_BYTES_MAX = 64 * 1024  # content that goes to the worker with its job, without a file
 _TAGS = b"refs/tags/"
@@ -412,8 +413,11 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             raise InvalidArgument(f"{what}: utc_offset_minutes is {offset}")
         has_time = person.HasField("time")
         seconds = person.time.seconds if has_time else self._edge.clock_ms() // 1000
-        if not 0 <= seconds < 1 << 40:
-            raise InvalidArgument(f"{what}: time {seconds} s is out of range")
+        # `git log` dies of a time that is before 1970 in its own zone.
+        if min(seconds, seconds + offset * 60) < 0 or seconds >= _YEAR_10000_S:
+            raise InvalidArgument(
+                f"{what}: time {seconds} s is out of range: it must be in the years 1970 to 9999"
+            )
         zone = b"%b%02d%02d" % (b"-" if offset < 0 else b"+", *divmod(abs(offset), 60))
         return b"%b <%b> %d %b" % (person.name.strip(), person.email.strip(), seconds, zone)
 

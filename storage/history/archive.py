@@ -23,7 +23,7 @@ __all__ = ["FORMATS", "write_archive"]
 FORMATS = ("tar", "tar.gz", "zip")
 _LIMIT = "api.archive_bytes_max"
 _UTF8_NAME = 0x800  # the flag of the ZIP format for a name in UTF-8
-_DOS_EPOCH = 315_532_800  # zip knows no time before 1980
+_DOS_FIRST_S, _DOS_LAST_S = 315_532_800, 4_354_819_199  # zip knows the years 1980 to 2107
 
 
 def write_archive(
@@ -133,7 +133,7 @@ def _write_zip(
     moment: int,
     comment: str,
 ) -> None:
-    stamp = time.gmtime(max(moment, _DOS_EPOCH))[:6]
+    stamp = time.gmtime(min(max(moment, _DOS_FIRST_S), _DOS_LAST_S))[:6]
     with zipfile.ZipFile(_Unseekable(out.write), "w", zipfile.ZIP_DEFLATED) as archive:
         archive.comment = comment.encode("ascii")
         for path, mode in _folders_of(prefix):
