@@ -26,6 +26,7 @@ import click
 
 from quorepo.rpc.access.loopback import is_loopback, stays_here
 from quorepo.rpc.access.tokens import TOKEN_PREFIX
+from quorepo.rpc.cli.archive_kinds import kind_of
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.shared_options import Settings, common_options, config_option
 from quorepo.rpc.client_tls import client_context
@@ -103,6 +104,7 @@ def debug_bundle(
 
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     path = path or Path(f"quorepo-debug-{stamp}.tar.gz")
+    is_packed = kind_of(path.name, ("tar", "tar.gz")) == "tar.gz"
     if path.exists():
         raise Failure(
             f"{str(path)!r} exists; nothing was written",
@@ -117,7 +119,7 @@ def debug_bundle(
     for number, log in enumerate(logs, start=1):
         bundle.ask(f"logs/{number}-{log.name}", lambda log=log: _end_of(log))  # type: ignore[misc]
     bundle.ask("versions.json", _versions)
-    bundle.write(path)
+    bundle.write(path, is_packed=is_packed)
     document = {"file": str(path), "contents": sorted(bundle.files), "problems": bundle.problems}
     for name, problem in bundle.problems.items():
         note(f"without {name}: {problem}")
@@ -146,7 +148,7 @@ class _Bundle:
         self.files[name] = self._scrubber.clean(text)
         return answer
 
-    def write(self, path: Path) -> None:
+    def write(self, path: Path, *, is_packed: bool) -> None:
         """Raises Failure when it can't be written."""
         manifest = {"written": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
                     "contents": sorted(self.files), "missing": self.problems}  # fmt: skip
@@ -155,7 +157,7 @@ class _Bundle:
             descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
             with (
                 open(descriptor, "wb") as file,
-                tarfile.open(fileobj=file, mode="w:gz") as archive,
+                tarfile.open(fileobj=file, mode="w:gz" if is_packed else "w") as archive,
             ):
                 for name, text in sorted(self.files.items()):
                     data = text.encode()

@@ -9,12 +9,14 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from quorepo.rpc.cli.api import parse_person
+from quorepo.rpc.cli.api import parse_person, text
 from quorepo.rpc.cli.completers import complete_repository
+from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.groups import CommandGroup
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
+    from quorepo import Client
     from quorepo.types import Signature
 
 __all__ = ["command"]
@@ -62,7 +64,7 @@ def get(repository: str, path: str, revision: str, settings: Settings) -> None:
 @click.argument("path")
 @click.argument("source", type=click.File("rb"))
 @click.option(
-    "--branch", default="main", show_default=True, help="The branch; created if it does not exist."
+    "--branch", help="The branch; created if it does not exist.  [default: the default branch]"
 )
 @click.option("--message", help="Commit message.  [default: Write PATH]")
 @click.option(
@@ -85,7 +87,7 @@ def put(
     repository: str,
     path: str,
     source: BinaryIO,
-    branch: str,
+    branch: str | None,
     message: str | None,
     author: Signature,
     executable: bool,
@@ -105,15 +107,17 @@ def put(
 
     mode = 0o100755 if executable else 0
     with api_client(settings) as client:
+        name = _default_branch(client, repository) if branch is None else branch
         result = client.operations.commit_files(
             repository,
-            branch,
+            name,
             [FileAction("write", path, source.read(), mode=mode)],
             message=message or f"Write {path}\n",
             author=author,
             expected_oid=expect,
             request_id=str(request_id) if request_id else None,
         )
+    branch = text(name).removeprefix("refs/heads/") if branch is None else branch
     emit_done(
         {
             "commit_oid": result.commit_oid,
@@ -124,6 +128,17 @@ def put(
         settings.output,
         f"{branch} is {result.commit_oid}",
     )
+
+
+def _default_branch(client: Client, repository: str) -> bytes:
+    name = client.refs.default_branch(repository).name
+    if not name:
+        raise Failure(
+            f"HEAD of {repository!r} points to no branch; nothing was changed",
+            next_step="name the branch with --branch",
+            exit_code=EXIT_USAGE,
+        )
+    return name
 
 
 def _write(data: bytes) -> None:

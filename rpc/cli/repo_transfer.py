@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorepo.rpc.cli.archive_kinds import kind_of
 from quorepo.rpc.cli.completers import complete_repository
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNKNOWN, EXIT_USAGE, Failure
 from quorepo.rpc.cli.shared_options import Settings, common_options
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 __all__ = ["archive", "bundle", "cancel_import", "import_", "imports", "unbundle"]
 
 _POLL_INTERVAL_S = 0.5
+_KINDS: tuple[ArchiveKind, ...] = ("tar", "tar.gz", "zip")
 _REQUEST_ID = click.option(
     "--request-id",
     type=click.UUID,
@@ -174,7 +176,7 @@ def unbundle(path: str, file: str, request_id: uuid.UUID | None, settings: Setti
 @click.argument("file", type=click.Path(dir_okay=False))
 @click.option("--revision", default="HEAD", show_default=True, help="A branch, tag or commit.")
 @click.option(
-    "--kind", type=click.Choice(["tar", "tar.gz", "zip"]), default="tar.gz", show_default=True
+    "--kind", type=click.Choice(_KINDS), help="[default: as the name of FILE ends, else tar.gz]"
 )
 @click.option("--folder", default="", help="Only files below this folder.")
 @click.option("--prefix", default="", help="Prefix for every path, such as project-1.0/.")
@@ -183,7 +185,7 @@ def archive(
     path: str,
     file: str,
     revision: str,
-    kind: ArchiveKind,
+    kind: ArchiveKind | None,
     folder: str,
     prefix: str,
     settings: Settings,
@@ -196,6 +198,7 @@ def archive(
     """
     from quorepo.rpc.cli.api import api_client
 
+    kind = kind or kind_of(file, _KINDS)
     with api_client(settings) as client:
         chunks = client.repositories.archive(
             path, revision, kind=kind, folder=folder, prefix=prefix
