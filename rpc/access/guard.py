@@ -16,6 +16,7 @@ from quorepo.rpc.access.directory import Directory
 from quorepo.rpc.access.logins import Logins, no_credential
 from quorepo.rpc.access.rights import (
     ALLOWED,
+    ANONYMOUS,
     ANYONE,
     EVERYTHING,
     ROLES,
@@ -81,7 +82,8 @@ class Guard:
             await directory.confirm()
         place = directory.place(path)
         # A grant can hide one repository in a readable folder. An absent one must fail as early.
-        must_exist = action == "read" and identity.role == "none" and path != "/"
+        by_grants = identity.role == "none" or not identity.is_within_limits(action, place)
+        must_exist = action == "read" and by_grants and path != "/"
         is_allowed = self.may(identity, action, place)
         if not is_allowed or (must_exist and not place.repository_id):
             if identity.user or is_allowed:  # another node may have made it a moment ago
@@ -109,10 +111,28 @@ class Guard:
         """The same as a question, to filter what a caller is shown."""
         if action == "create":  # a grant on a former repository at this path does not count
             place = Place(place.path)
-        for limit in identity.limits:
-            if not limit.allows(action, place):
-                return False
+        if not identity.is_within_limits(action, place):
+            # A preview's token must never open a real repository.
+            is_preview = isinstance(identity.voucher, PreviewReader)
+            return action == "read" and not is_preview and self.is_public(place)
         return action in ALLOWED[identity.role] or action in ALLOWED[self._granted(identity, place)]
+
+    def is_public(self, place: Place) -> bool:
+        """Whether the place is a repository that `@anyone` may read, and so every caller."""
+        return not place.path.endswith("/") and self._granted(ANONYMOUS, place) != "none"
+
+    def require_no_more_public(self, identity: Identity, old: str, new: str, what: str) -> None:
+        """Checks a change that takes the role of `@anyone` on something from `old` to `new`.
+
+        Raises: PermissionDenied if that raises the role, and the caller is no admin of `/`.
+        """
+        if highest((old, new)) != old and not self.may(identity, "admin"):
+            self._edge.metrics.access_refusals.labels("admin").inc()
+            raise PermissionDenied(
+                f"only an admin of '/' may {what}, because it gives {ANYONE} the role {new!r}; "
+                "nothing was changed",
+                next_step="ask an admin of '/'",
+            )
 
     def as_seen(self, identity: Identity, place: Place) -> Place:
         """The place without its repository, if the caller may not read that."""
@@ -220,7 +240,7 @@ class Guard:
             if self.may(identity, action, place) or not self.may(identity, "read", place):
                 return self._absent(place.path)
         what = f"do this ({action})" if place == EVERYTHING else f"{action} {place.path!r}"
-        if not all(limit.allows(action, place) for limit in identity.limits):
+        if not identity.is_within_limits(action, place):
             return PermissionDenied(
                 f"this token of {identity.user!r} may not {what}",
                 next_step="use a token that was made for it",

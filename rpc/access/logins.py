@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.access.directory import Directory
-from quorepo.rpc.access.rights import Identity, Proof, Voucher
+from quorepo.rpc.access.rights import ANONYMOUS, Identity, Proof, Voucher
 from quorepo.rpc.access.signed_tokens import (
     OWN_ISSUER,
     Issued,
@@ -29,7 +29,7 @@ from quorepo.rpc.access.signed_tokens import (
 )
 from quorepo.rpc.access.tokens import TOKEN_PREFIX, token_digest
 from quorepo.rpc.access.users_file import FileUsers
-from quorepo.rpc.callbacks.guests import Credential, Guests
+from quorepo.rpc.callbacks.guests import Credential, Guests, NobodyToAsk
 from quorepo.rpc.callbacks.records import authenticating
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
 from quorepo.storage.names import normalize_path
@@ -92,10 +92,21 @@ class Logins:
                 raise
             path = repository if isinstance(repository, str) else await repository()
             token, *login = _tokens(authorization)
-            if not path.strip("/") or not (token or any(login)):
+            if not path.strip("/"):
                 raise
         credential = Credential(token, *login) if token else Credential(*login)
         return await self.guests.identify(credential, normalize_path(path))
+
+    async def for_fetch(self, authorization: str | None, repository: str) -> Identity:
+        """`by_header` for a fetch over HTTP, which needs no credential for what is public."""
+        if not authorization and self._directory.is_in_use:
+            return ANONYMOUS
+        try:
+            return await self.by_header(authorization, repository)
+        except NobodyToAsk:  # a guest must not be worse off for showing its token
+            if not self._edge.guard.is_public(self._directory.place(normalize_path(repository))):
+                raise
+            return ANONYMOUS
 
     async def by_key(self, key: bytes) -> Identity:
         """The owner of a public key, in the bytes that SSH sends."""
@@ -268,14 +279,17 @@ def _unknown(kind: str) -> Unauthenticated:
 @functools.lru_cache(maxsize=4096)
 def _presented(authorization: str) -> tuple[tuple[Proof, ...], bool]:
     """What a header may prove, the likeliest proof last, and whether that looks like ours."""
-    tokens = _tokens(authorization)
+    # A file of users holds the digest of the empty token if a script hashed an unset variable.
+    tokens = [token for token in _tokens(authorization) if token]
+    if not tokens:
+        raise Unauthenticated("the token is empty", next_step=_NEXT_STEP)
     proofs = [Proof("token", token_digest(token)) for token in tokens]  # for the file
     for token, proof in zip(tokens, proofs, strict=True):
         if token.startswith(TOKEN_PREFIX):
             return (*proofs, proof), True
         if token.startswith("ey") and token.count(".") == 2 and token.isascii():
             return (*proofs, Proof("signed", token.encode())), True
-    return (*proofs, proofs[0 if tokens[0] else -1]), False
+    return (*proofs, proofs[0]), False
 
 
 def _tokens(authorization: str) -> list[str]:

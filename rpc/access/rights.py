@@ -128,6 +128,10 @@ class Identity:
         """Whether no grant can hide a repository from the caller: a user of the file."""
         return not self.limits and self.role != "none"
 
+    def is_within_limits(self, action: Action, place: Place) -> bool:
+        """Whether the caller's token leaves room for the action."""
+        return all(limit.allows(action, place) for limit in self.limits)
+
 
 ANONYMOUS = Identity("", "none", limits=(Limit(frozenset({"read"}), frozenset({"/"})),))
 

@@ -14,7 +14,8 @@ import jwt
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
-from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError
+from jwt.algorithms import OKPAlgorithm
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.access.rights import Action, Limit, RefLimit, normalize_scope
@@ -39,6 +40,11 @@ Operation = Literal["read", "write", "create", "delete"]
 OPERATIONS: tuple[Operation, ...] = get_args(Operation)
 
 _OWN_ALGORITHM = "HS256"
+# RFC 9864 gives EdDSA on this curve the name Ed25519, which PyJWT does not know.
+_FOR_ED25519, _FOR_P256, _FOR_RSA = ("EdDSA", "Ed25519"), ("ES256",), ("RS256",)
+_ISSUED_ALGORITHMS = (*_FOR_ED25519, *_FOR_P256, *_FOR_RSA)
+_JWS = jwt.PyJWS(["EdDSA", *_FOR_P256, *_FOR_RSA, _OWN_ALGORITHM])
+_JWS.register_algorithm("Ed25519", OKPAlgorithm())
 _RSA_BITS_MIN = 2048
 _VERIFIED_MAX = 10_000  # tokens whose signature need not be checked again
 _YEAR_9999_S = 253_370_764_800
@@ -75,7 +81,14 @@ class Reach(BaseModel):
     repositories: tuple[Annotated[str, AfterValidator(_scope)], ...] = ()
     repository_ids: tuple[_Text, ...] = ()
     operations: tuple[Operation, ...] = ("read",)
-    refs: tuple[_Refs, ...] | None = None
+    refs: tuple[_Refs, ...] | None = None  # absent: all refs
+
+    @field_validator("refs")
+    @classmethod
+    def _not_null(cls, refs: tuple[_Refs, ...] | None) -> tuple[_Refs, ...]:
+        if refs is None:  # Go writes an empty list as null
+            raise ValueError("null is ambiguous: write [] for no ref, or leave it out for all refs")
+        return refs
 
     def limit(self) -> Limit:
         """Writing includes reading, because a push begins with a list of the refs."""
@@ -121,8 +134,10 @@ def issuer_of(token: bytes) -> str:
     """The claim `iss`, not yet verified. Raises Unauthenticated."""
     try:
         name = jwt.decode(token, options={"verify_signature": False}).get("iss")
-    except (jwt.PyJWTError, RecursionError):
+    except (jwt.DecodeError, RecursionError):
         raise Unauthenticated("the signed token is not decodable") from None
+    except jwt.PyJWTError as error:  # such as an unknown extension in `crit`
+        raise Unauthenticated(f"the signed token's header: {str(error)[:100]!a}") from None
     if not isinstance(name, str) or not name.isascii():
         raise Unauthenticated("the signed token does not name its issuer in the claim 'iss'")
     return name
@@ -132,13 +147,18 @@ def issuer_of(token: bytes) -> str:
 def check_issued(token: bytes, record: bytes) -> tuple[Issued, str]:
     """The claims of a token that the issuer of this record signed, and the key that verified it.
 
-    Raises Unauthenticated.
+    The token has passed `issuer_of`. Raises Unauthenticated.
     """
+    named = _JWS.get_unverified_header(token).get("alg")
+    if named not in _ISSUED_ALGORITHMS:
+        raise Unauthenticated(
+            f"the token's algorithm {str(named)[:32]!a} is none of {', '.join(_ISSUED_ALGORITHMS)}"
+        )
     issuer = access_pb2.Issuer.FromString(record)
     for pem in issuer.public_keys:
         # The key decides the algorithm, never the token.
-        key, algorithm = public_key(pem)
-        if (claims := _verified(token, key, algorithm, Issued)) is not None:
+        key, algorithms = public_key(pem)
+        if (claims := _verified(token, key, algorithms, Issued)) is not None:
             return claims, pem
     raise Unauthenticated("no registered key has signed this token")
 
@@ -147,7 +167,7 @@ def check_issued(token: bytes, record: bytes) -> tuple[Issued, str]:
 def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
     """The claims of a token that this cluster signed. Raises Unauthenticated."""
     for key in keys:
-        if (claims := _verified(token, key, _OWN_ALGORITHM, Minted)) is not None:
+        if (claims := _verified(token, key, (_OWN_ALGORITHM,), Minted)) is not None:
             # A stolen key must not make an admin's token, or match a maker by an empty id.
             if not claims.reach or len(claims.maker_id) != 2 * ID_BYTES:
                 break
@@ -161,8 +181,8 @@ def sign(claims: Minted, key: bytes) -> str:
 
 
 @functools.lru_cache(maxsize=1000)
-def public_key(pem: str) -> tuple[_PublicKey, str]:
-    """An issuer's key and the algorithm that goes with it. Raises InvalidArgument."""
+def public_key(pem: str) -> tuple[_PublicKey, Sequence[str]]:
+    """An issuer's key and the names of its algorithm. Raises InvalidArgument."""
     next_step = "give the output of: openssl pkey -in PRIVATE_KEY -pubout"
     if "PRIVATE KEY" in pem:
         raise InvalidArgument("this is a private key", next_step=next_step)
@@ -171,18 +191,20 @@ def public_key(pem: str) -> tuple[_PublicKey, str]:
     except (ValueError, UnsupportedAlgorithm):
         raise InvalidArgument("this is no public key in PEM format", next_step=next_step) from None
     if isinstance(key, ed25519.Ed25519PublicKey):
-        return key, "EdDSA"
+        return key, _FOR_ED25519
     if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):
-        return key, "ES256"
+        return key, _FOR_P256
     if isinstance(key, rsa.RSAPublicKey) and key.key_size >= _RSA_BITS_MIN:
-        return key, "RS256"
+        return key, _FOR_RSA
     raise InvalidArgument(f"the key must be Ed25519, P-256, or RSA of {_RSA_BITS_MIN} bits or more")
 
 
-def _verified(token: bytes, key: Any, algorithm: str, kind: type[_Claims]) -> _Claims | None:
+def _verified(
+    token: bytes, key: Any, algorithms: Sequence[str], kind: type[_Claims]
+) -> _Claims | None:
     """None: this key has not signed the token."""
     try:
-        return kind.model_validate_json(jwt.api_jws.decode(token, key, [algorithm]))
+        return kind.model_validate_json(_JWS.decode(token, key, algorithms))
     except jwt.PyJWTError:
         return None
     except ValidationError as error:

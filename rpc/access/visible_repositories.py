@@ -10,11 +10,20 @@ from collections.abc import Iterable
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.caller_lookups import Selection
 from quorepo.cluster.state.rows import RepositoryRow
-from quorepo.rpc.access.rights import ALLOWED, Identity, Place, deciding_grants
+from quorepo.rpc.access.rights import (
+    ALLOWED,
+    ANONYMOUS,
+    ANYONE,
+    Identity,
+    Place,
+    Role,
+    deciding_grants,
+    highest,
+)
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
 
-__all__ = ["could_read", "deleted_at", "may_read", "may_undelete", "readable_views"]
+__all__ = ["could_read", "deleted_at", "former_role", "may_read", "may_undelete", "readable_views"]
 
 _JUDGED_AT_ONCE = 200  # paths: a few milliseconds of the event loop
 
@@ -34,18 +43,24 @@ def deleted_at(row: RepositoryRow) -> Place:
 
 def may_undelete(edge: EdgeContext, identity: Identity, row: RepositoryRow) -> bool:
     """Whether the caller has the rights for that where the repository was deleted."""
-    guard, place = edge.guard, deleted_at(row)
-    return guard.may(identity, "delete", place) and guard.may(identity, "read", place)
+    place = deleted_at(row)
+    return edge.guard.may(identity, "delete", place) and identity.is_within_limits("read", place)
 
 
 def could_read(edge: EdgeContext, identity: Identity, row: RepositoryRow) -> bool:
     """Whether the caller could read a deleted repository, had its grants not ended with it."""
+    if not identity.is_within_limits("read", deleted_at(row)):
+        identity = ANONYMOUS
+    return identity.role != "none" or former_role(edge, identity.account, row) != "none"
+
+
+def former_role(edge: EdgeContext, account: str, row: RepositoryRow) -> Role:
+    """`Guard.role` on a deleted repository, with the grants that ended with it."""
     guard, place = edge.guard, deleted_at(row)
-    subjects = guard.subjects(identity.account)
+    subjects = guard.subjects(account)
     ended = guard.directory.rows(caller_lookups.ended_grants, subjects, row.repository_id)
-    grants = deciding_grants([*ended, *guard.grants(identity.account, place)], place)
-    has_role = identity.role != "none" or any(grant.role != "none" for grant in grants)
-    return has_role and all(limit.allows("read", place) for limit in identity.limits)
+    grants = deciding_grants([*ended, *guard.grants(account, place)], place)
+    return highest(grant.role for grant in grants)
 
 
 async def readable_views(
@@ -71,13 +86,17 @@ async def readable_views(
 
 async def _within_reach(edge: EdgeContext, identity: Identity, prefix: str) -> Selection:
     """Contains all that the caller may read, and little else."""
-    starts, subjects = [prefix], tuple[str, ...]()
+    directory, starts = edge.guard.directory, [prefix]
+    subjects: tuple[str, ...] = (ANYONE,)
     for limit in identity.limits:
         starts = _narrowed(starts, (path for path in limit.paths if path.endswith("/")))
     if starts and "read" not in ALLOWED[identity.role]:
         subjects = edge.guard.subjects(identity.account)
-        folders = await edge.guard.directory.many_rows(caller_lookups.granted_folders, subjects)
+        folders = await directory.many_rows(caller_lookups.granted_folders, subjects)
         starts = _narrowed(starts, folders)
+    if identity.limits:
+        public = await directory.many_rows(caller_lookups.granted_folders, (ANYONE,))
+        starts += _narrowed([prefix], public)
     paths = [path for limit in identity.limits for path in limit.paths]
     ids = [each for limit in identity.limits for each in limit.repository_ids]
     return Selection(starts, paths, ids, subjects)

@@ -14,9 +14,9 @@ import copy
 import dataclasses
 from collections import OrderedDict
 from time import monotonic
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
-from pydantic import ConfigDict, Field, ValidationInfo, field_validator
+from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
 from quorepo.rpc.access.rights import ALLOWED, Identity, Limit, Place
 from quorepo.rpc.access.signed_tokens import Reach
@@ -27,7 +27,7 @@ from quorepo.storage.errors import QuorepoError, Unauthenticated, Unavailable
 if TYPE_CHECKING:
     from quorepo.rpc.edge_context import EdgeContext
 
-__all__ = ["Credential", "Guests"]
+__all__ = ["Credential", "Guests", "NobodyToAsk"]
 
 _REMEMBERED_MAX = 10_000
 _FAILURE_REMEMBERED_S = 1.0
@@ -49,12 +49,24 @@ class Credential:
         return cls(key=f"{kind} {base64.b64encode(key).decode()}")
 
 
+class NobodyToAsk(Unauthenticated):
+    """The credential may be a guest's, but no callback may see it for this path."""
+
+
 class _Login(Answer, Reach):
     # A misspelt restriction must not open more.
     model_config = ConfigDict(frozen=True, extra="forbid")
 
     user: str | None = Field(None, max_length=255, validate_default=True)
     repository_ids: tuple[()] = ()  # an id does not show whether it lies below the path
+
+    @model_validator(mode="before")
+    @classmethod
+    def _plain_no(cls, answer: Any) -> Any:
+        """Go fills the other fields of a no with null, and the no must not become a failure."""
+        if isinstance(answer, dict) and answer.get("allow") is False:
+            return {name: value for name, value in answer.items() if value is not None}
+        return answer
 
     @field_validator("user")
     @classmethod
@@ -98,7 +110,7 @@ class Guests:
                     errors.append(error)
                 except Unavailable as error:
                     errors.insert(0, error)
-        raise errors[0] if errors else _unknown(credential)
+        raise errors[0] if errors else NobodyToAsk(_unknown(credential).message)
 
     def _guest(self, callback: Callback, credential: Credential, path: str) -> _Guest:
         known, key = self._known, (callback, credential, path)
@@ -139,7 +151,12 @@ class _Guest:
 
     async def renewed(self, path: str = "") -> Identity:
         if path and path != self._path:
-            return await self._edge.guard.logins.guests.identify(self._credential, path)
+            guard = self._edge.guard
+            try:
+                return await guard.logins.guests.identify(self._credential, path)
+            except Unauthenticated:  # the yes to an SSH login still opens what is public
+                if not guard.is_public(guard.directory.place(path)):
+                    raise
         self._ask_if_due()
         if self._asking is not None:
             await asyncio.shield(self._asking)

@@ -85,10 +85,11 @@ def set_(
       quorepo access rule set team/ 'refs/tags/*' --no-force
       quorepo access rule set / '*' --max-file-bytes 10000000
     """
-    given |= {key: given[key] or 0 for key in _SIZES} | {"pushers": list(given["pushers"])}
+    given |= {key: given[key] or 0 for key in _SIZES}
     with api_client(settings) as client:
         change = client.rules.set(path, ref_pattern, request_id=request_id, **given)
     document = {"path": path, "ref_pattern": ref_pattern, **given}
+    document["pushers"] = list(given["pushers"])
     sentence = f"set the rule {ref_pattern} on {path}: {_as_options(given)}"
     emit_change(change, document, settings.output, sentence)
 

@@ -11,7 +11,7 @@ from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Consistency, FileActionKind
 from quorepo.rpc.client.types import FileAction
 
-__all__ = ["check_action", "check_consistency", "choice"]
+__all__ = ["check_action", "check_consistency", "check_not_emptied", "check_pushers", "choice"]
 
 _Value = TypeVar("_Value")
 
@@ -29,6 +29,19 @@ def choice(what: str, values: Mapping[str, _Value], asked: str) -> _Value:
     if asked not in values:
         raise InvalidArgument.unsent(_none_of(what, asked, values))
     return values[asked]
+
+
+def check_not_emptied(what: str, values: object, default: str) -> None:
+    """Raises InvalidArgument for an empty list, which a node would take for `default`: a filter
+    that found nothing must not mean everything. `()` is the argument's default, and passes."""
+    if values is not None and not values and values != ():
+        raise InvalidArgument.unsent(f"{what} is empty: leave it out for {default}")
+
+
+def check_pushers(pushers: object) -> None:
+    """An empty list only warns, because a listing in JSON writes "all writers" that way."""
+    if pushers == []:
+        _warn("pushers is empty, so all writers may push: leave it out if you mean that")
 
 
 def check_consistency(asked: str | None) -> None:

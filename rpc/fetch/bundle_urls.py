@@ -20,6 +20,7 @@ from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.levels import SINCE
 from quorepo.rpc.access.access_changes import signing_key
 from quorepo.rpc.access.rights import ANONYMOUS, Identity, Proof
+from quorepo.rpc.access.visible_repositories import may_read
 from quorepo.rpc.access.visits import current_visit
 from quorepo.rpc.core.rejections import MembersTooOld
 from quorepo.rpc.edge_context import EdgeContext
@@ -37,11 +38,11 @@ _NEW_KEY_S = 3.0  # how long a clone waits for the cluster's first key
 
 async def signed_query(edge: EdgeContext, repository_id: str, digest: str) -> dict[str, str] | None:
     """The query for the current caller; None if the cluster has no key and cannot make one now, or
-    if another node could not judge the caller again, as with a user that a callback let in."""
+    if another node could not judge the caller again, as with a guest of a private repository."""
     visit = current_visit()
     assert visit is not None, "every protocol serves its requests inside a visit"
     proof = visit.identity.proof
-    if visit.identity.user and proof is None:
+    if proof is None and not may_read(edge, ANONYMOUS, repository_id):
         return None
     query = {"expires": str(edge.clock_ms() // 1000 + int(edge.config.limits.bundle_url_s))}
     try:

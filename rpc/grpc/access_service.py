@@ -9,7 +9,15 @@ from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
 from quorepo.rpc.access.access_changes import new_key, nodes_behind, propose
 from quorepo.rpc.access.minting import Minting, checked_ttl_s
-from quorepo.rpc.access.rights import ANYONE, ROLES, Role, checked_name, highest, normalize_scope
+from quorepo.rpc.access.rights import (
+    ANYONE,
+    ROLES,
+    Place,
+    Role,
+    checked_name,
+    highest,
+    normalize_scope,
+)
 from quorepo.rpc.access.signed_tokens import OPERATIONS, OWN_ISSUER, public_key
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge_context import EdgeContext
@@ -59,22 +67,32 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         self, request: access_pb2.SetGrantRequest, context: Context
     ) -> access_pb2.AccessChange:
         """Replaces the subject's grant on the same path."""
-        grant = await self._grant(request.subject, request.path)
-        grant.role = role_of(request.role)
+        place = await self._guard.administered(caller(), request.path)
+        grant = self._grant(request.subject, place, role_of(request.role))
         return await self._commit(request, context, ChangeAccess(set_grant=grant))
 
     async def RevokeGrant(
         self, request: access_pb2.RevokeGrantRequest, context: Context
     ) -> access_pb2.AccessChange:
         """Fails if there is no such grant, so that a mistyped path is noticed."""
-        grant = await self._grant(request.subject, request.path)
+        place = await self._guard.administered(caller(), request.path)
+        grant = self._grant(request.subject, place, "")
         return await self._commit(request, context, ChangeAccess(set_grant=grant))
 
-    async def _grant(self, subject: str, path: str) -> entries.SetGrant:
-        place = await self._guard.administered(caller(), path)
+    def _grant(self, subject: str, place: Place, role: str) -> entries.SetGrant:
+        """An empty role removes the grant."""
         if checked_subject(subject) == ANYONE:
-            await self._guard.authorize("admin")
-        return entries.SetGrant(subject=subject, scope=place.scopes[0])
+            self._check_public(place, role)
+        return entries.SetGrant(subject=subject, scope=place.scopes[0], role=role)
+
+    def _check_public(self, place: Place, role: str) -> None:
+        guard, (scope, *above) = self._guard, place.scopes
+        old = guard.role("", place)
+        new = role or (guard.role("", Place(above[0])) if above else "none")
+        if role == old and all(grant.scope != scope for grant in guard.grants("", place)):
+            old = "none"  # a copy of the grant above would outlast that grant
+        what = f"{'set' if role else 'revoke'} this grant on {place.path!r}"
+        guard.require_no_more_public(caller(), old, new, what)
 
     async def ListGrants(
         self, request: access_pb2.ListGrantsRequest, context: Context

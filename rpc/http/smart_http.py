@@ -18,7 +18,7 @@ from typing import Any
 
 from aiohttp import HttpVersion11, StreamReader, web
 
-from quorepo.rpc.access.rights import ANONYMOUS, Action, Identity
+from quorepo.rpc.access.rights import Action, Identity
 from quorepo.rpc.audit.witness import AuditedVisit
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.fetch.advertisement import (
@@ -253,9 +253,8 @@ class SmartHttp:
         guard, asked = self._edge.guard, request.match_info["path"]
         header, change = request.headers.get("Authorization"), current_change()
         try:
-            # Without a credential git may fetch what is public.
-            is_anonymous = not header and service == UPLOAD_PACK and guard.directory.is_in_use
-            identity = ANONYMOUS if is_anonymous else await guard.logins.by_header(header, asked)
+            log_in = guard.logins.for_fetch if service == UPLOAD_PACK else guard.logins.by_header
+            identity = await log_in(header, asked)
             if change is not None:
                 change.identity, change.path = identity, asked
             with AuditedVisit(self._edge, identity, service, "http", request.remote or "", change):

@@ -74,6 +74,9 @@ async def check_rename(
     await _check_arrival(edge, origin, view, new_path, is_fork=False)
     left = set(Place(view.path).scopes) - set(Place(new_path).scopes)
     _check_crossing(edge, left, f"move {view.path!r} out of it")
+    old, new = (edge.guard.role("", Place(at, view.repository_id)) for at in (view.path, new_path))
+    what = f"move {view.path!r} to {new_path!r}"
+    edge.guard.require_no_more_public(_visit().identity, old, new, what)
 
 
 async def check_fork(
@@ -85,6 +88,9 @@ async def check_fork(
     If the path is taken, the request may be a repeat, which apply must answer. So the refusal
     waits, and spares that one id: apply makes no fork with an id that exists.
     """
+    if not edge.guard.is_public(Place(view.path, view.repository_id)):
+        new, what = edge.guard.role("", Place(new_path)), f"fork {view.path!r} to {new_path!r}"
+        edge.guard.require_no_more_public(_visit().identity, "none", new, what)
     try:
         counter = await _check_arrival(edge, origin, view, new_path, is_fork=True)
         return lambda command: command.MergeFrom(log_pb2.ForkRepository(judged_counter=counter))

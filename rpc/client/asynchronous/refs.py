@@ -9,7 +9,7 @@ from quorepo.rpc.client import codecs
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.attempts import Attempts
-from quorepo.rpc.client.choices import choice
+from quorepo.rpc.client.choices import check_not_emptied, choice
 from quorepo.rpc.client.errors import OutcomeUnknown, from_status
 from quorepo.rpc.client.literals import Consistency, RefOrder
 from quorepo.rpc.client.session import Session
@@ -279,11 +279,12 @@ class Refs:
         """Sets refs to what they were `at` a time or `before` a revision, in one transaction.
 
         Args:
-            names: branches or full names; none: all refs, so refs created since are deleted.
+            names: branches or full names; left out: all refs, so refs created since are deleted.
             expected_plan: `plan` of a dry run; the call fails if it would do anything else.
         """
         if (at is None) == (before is None):
             raise TypeError("restore() needs exactly one of `at` and `before`")
+        check_not_emptied("names", names, "all refs")
         request = pb.RestoreRefsRequest(
             # Without an id, a broken dry run counts as a read, whose outcome is never in doubt.
             request_id="" if dry_run and not request_id else codecs.request_uuid(request_id),

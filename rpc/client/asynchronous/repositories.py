@@ -14,7 +14,7 @@ from quorepo.rpc.client.access_types import MintedToken
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.client.choices import choice
+from quorepo.rpc.client.choices import check_not_emptied, choice
 from quorepo.rpc.client.errors import CutStream, node_too_old
 from quorepo.rpc.client.literals import ArchiveKind, Consistency, ObjectFormat
 from quorepo.rpc.client.session import Session
@@ -499,13 +499,14 @@ class Repositories:
         error saw all of it.
 
         Args:
-            refs: full names; none: all, and HEAD.
+            refs: full names; left out: all, and HEAD.
             exclusions: revisions that the receiver has.
 
         Raises:
             NotFound
             CutStream: it came damaged or in part.
         """
+        check_not_emptied("refs", refs, "all refs")
         request = pb.CreateBundleRequest(
             path=path,
             refs=[codecs.to_bytes(name) for name in refs],

@@ -9,6 +9,7 @@ from quorepo.rpc.client.access_types import AccessChange, Rule
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.choices import check_pushers
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.session import Session
 from quorepo.v1 import access_pb2
@@ -46,6 +47,7 @@ class Rules:
         """
         if not all(0 <= n < 2**64 for n in (max_file_bytes, max_push_bytes, max_repository_bytes)):
             raise InvalidArgument("a size must be 0 or more, and below 2**64")
+        check_pushers(pushers)
         rule = pb.Rule(
             path=path,
             ref_pattern=ref_pattern,

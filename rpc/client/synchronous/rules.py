@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_types import AccessChange, Rule
 from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.choices import check_pushers
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
@@ -47,6 +48,7 @@ class Rules:
         """
         if not all(0 <= n < 2**64 for n in (max_file_bytes, max_push_bytes, max_repository_bytes)):
             raise InvalidArgument("a size must be 0 or more, and below 2**64")
+        check_pushers(pushers)
         rule = pb.Rule(
             path=path,
             ref_pattern=ref_pattern,

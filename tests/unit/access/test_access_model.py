@@ -49,6 +49,11 @@ class World:
         assert told in ({"OK"} if expected else refusals), (function, arguments, user, self.model)
         return expected
 
+    def public(self, path, repository_id=None):
+        """The role of `@anyone` on that repository, if it had this path."""
+        model = Model({path: repository_id}, {"": {"@anyone"}}, self.model.grants)
+        return model.role("", path)
+
     def has(self, user, role, path):
         return path in self.model.ids and self.model.role(user, path) >= role
 
@@ -84,12 +89,15 @@ class World:
 
     def fork(self, user, path, other):
         may = self.has(user, READ, path) and self.may_create(user, other)
+        may = may and (self.public(path, self.model.ids[path]) or not self.public(other))
         request = repository_pb2.ForkRepositoryRequest(path=path, new_path=other)
         if self.works(may, user, self.api.call, self.api.repositories.ForkRepository, request):
             self.made(user, other)
 
     def rename(self, user, path, other):
         may = self.has(user, ADMIN, path) and self.may_create(user, other)
+        moved = self.model.ids.get(path)
+        may = may and self.public(other, moved) <= self.public(path, moved)
         is_done = self.works(may, user, access.rename, self.api, path, other)
         if is_done or access.outcome(access.rename, self.api, path, other) == "OK":
             self.model.ids[other] = self.model.ids.pop(path)

@@ -1,6 +1,7 @@
 """Tokens that an issuer or the cluster signed open what they name, and no more than their maker."""
 
 import hmac
+import json
 import time
 
 import jwt
@@ -65,6 +66,40 @@ def test_a_wrong_claim_is_refused_by_its_name(api, team, app, claims, words):
     request = repository_pb2.GetRepositoryRequest(path=app)
     refused = api.refused(api.repositories.GetRepository, request, token)
     assert (refused.code, words in refused.text) == ("UNAUTHENTICATED", True), refused.text
+
+
+def signed(platform, header, **claims):
+    """By hand, because PyJWT would refuse these headers, and `Platform` leaves null out."""
+    parts = ({"alg": "EdDSA", **header}, platform.claims() | claims)
+    start = b".".join(base64url_encode(json.dumps(part).encode()) for part in parts)
+    return (start + b"." + base64url_encode(platform.key.sign(start))).decode()
+
+
+def test_ed25519_is_a_name_of_eddsa(api, team, app):
+    assert reading(api, app, signed(Platform(api, team), {"alg": "Ed25519"})) == "OK"
+
+
+def test_a_wrong_header_and_null_are_refused_by_name(api, team, app):
+    platform, request = Platform(api, team), repository_pb2.GetRepositoryRequest(path=app)
+    nulls = ("refs", "repositories", "repository_ids", "operations", "iat", "nbf", "aud")
+    for words, token in (
+        ("algorithm 'PS256' is none of", signed(platform, {"alg": "PS256"})),
+        ("algorithm", signed(platform, {"alg": ["EdDSA"]})),
+        ("no registered key", signed(platform, {"alg": "ES256"})),
+        ("bound-to", signed(platform, {"crit": ["bound-to"], "bound-to": "x"})),
+        ("no_force", signed(platform, {}, refs=[{"pattern": "*", "no_force": None}])),
+        *((f"'{name}", signed(platform, {}, **{name: None})) for name in nulls),
+    ):
+        refused = api.refused(api.repositories.GetRepository, request, token)
+        assert (refused.code, words in refused.text) == ("UNAUTHENTICATED", True), refused.text
+
+
+def test_an_empty_list_of_refs_opens_none_also_in_a_minted_token(api, team, app, work):
+    token = Platform(api, team).token(operations=["write"], refs=[])
+    work.commit("first")
+    for each in (token, mint(api, app, token, write=True)):
+        pushed = work.git("push", api.under_test.url(app, each), "main", check=False)
+        assert "claim 'refs'" in pushed.stderr
 
 
 def test_the_clock_of_an_issuer_may_be_a_minute_off(api, team, app):

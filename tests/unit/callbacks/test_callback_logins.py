@@ -92,14 +92,17 @@ def test_a_lie_or_a_failure_lets_nobody_in(api, forge, status, team, app):
         {**READER, "operations": ["admin"]},
         {**READER, "ref": [{"pattern": "misspelt"}]},
         {**READER, "user": "two\nlines"},
+        {**READER, "refs": None},
+        {**READER, "repositories": None},
         YES,
         raw(b"", 500),
         {**READER, "operations": []},
         {**READER, "repositories": []},
         {**READER, "repositories": [team]},
+        {"allow": False, "user": "", "refs": None, "operations": None},
     ]
     forge.answer = lambda asked: answers[int(asked["token"])]
-    assert [status(n) for n in range(len(answers))] == [503] * 9 + [404, 404, 200]
+    assert [status(n) for n in range(len(answers))] == [503] * 11 + [404, 404, 200, 401]
     assert reading(api, app, "0") == "UNAVAILABLE"
 
 
@@ -141,6 +144,25 @@ def test_a_key_opens_only_the_callbacks_path_and_never_revives_a_user(
     admin.users.add_key(user, line)
     admin.users.disable(user)
     assert not lists(app)
+
+
+@needs_openssh
+def test_a_guest_reads_what_is_public(api, edge, forge, admin, status, work, app, tmp_path):
+    make_key(tmp_path / "key")
+    admin.repositories.create(elsewhere := unique("elsewhere"))
+    forge.answer = lambda asked: NO if asked["token"] == "bad" else {**READER, "operations": []}
+    for path, refusal in ((app, 404), (elsewhere, 401)):
+        url, ssh = f"ssh://git@{edge.config.listen.ssh}/{path}", with_key(tmp_path / "key")
+        assert status("good", path) == refusal
+        grant(api, "@anyone", "write", path)
+        assert status("good", path) == 200
+        work.git("ls-remote", url, environment=ssh)
+        assert (
+            "may not write" in work.git("push", url, "main:x", environment=ssh, check=False).stderr
+        )
+    assert (reading(api, app, "good"), status("bad")) == ("OK", 401)
+    for path in (app, elsewhere):
+        admin.access.revoke("@anyone", path)
 
 
 @pytest.fixture
