@@ -29,6 +29,10 @@ otherwise. Relative paths are relative to the file.
 Unknown sections and keys are refused, with the nearest known name. The parts are checked against
 each other before anything starts; a mistake ends the node with exit code 78.
 
+A key with `_s` in its name is a number of seconds, and a key with `bytes` a number of bytes. Both
+also take a text with a [unit](cli.md#rules-for-every-command), such as `"14d"` or `"10GiB"`; the
+schema for editors knows only the numbers.
+
 Files with secrets have mode 0600, or 0440 where root owns them, as Kubernetes (`defaultMode: 0440`
 with `fsGroup`) and systemd (`LoadCredential`) hand them out.
 

@@ -33,6 +33,7 @@ from quorepo.rpc.config.config_types import (
     machine_name,
     split_address,
 )
+from quorepo.rpc.config.config_units import convert_units
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.imports_config import ImportsSection
 from quorepo.rpc.config.listener_config import (
@@ -221,10 +222,11 @@ def load_with_origins(
     path = Path(path).absolute()
     data = _read_toml(path)
     variables = apply_environment(data, os.environ if environment is None else environment)
+    unit_problems = convert_units(data)
     try:
         config = NodeConfig.model_validate(data, context={"base": path.parent})
     except ValidationError as error:
-        problems = "\n".join(f"  {line}" for line in _problems(error, variables))
+        problems = "\n".join(f"  {line}" for line in _problems(error, variables, unit_problems))
         raise ConfigError(
             f"configuration {str(path)!r} is wrong, nothing was started:\n{problems}"
         ) from error
@@ -263,7 +265,9 @@ def _read_toml(path: Path) -> dict[str, Any]:
         raise ConfigError(f"configuration {str(path)!r} is not TOML: {error}") from error
 
 
-def _problems(error: ValidationError, variables: Mapping[str, str]) -> Iterator[str]:
+def _problems(
+    error: ValidationError, variables: Mapping[str, str], unit_problems: Mapping[str, str]
+) -> Iterator[str]:
     """One line per problem, in the words of the file: section, key, what is wrong. Values from the
     environment are marked as such."""
     for detail in error.errors():
@@ -283,7 +287,7 @@ def _problems(error: ValidationError, variables: Mapping[str, str]) -> Iterator[
             what = "section" if len(location) == 1 else "key"
             yield f"missing {what} {where!r}"
         else:
-            message = detail["msg"].removeprefix("Value error, ")
+            message = unit_problems.get(where) or detail["msg"].removeprefix("Value error, ")
             yield f"{where}: {message}{origin}" if where else message
 
 

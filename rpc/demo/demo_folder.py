@@ -23,6 +23,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorepo.rpc.access.users_file import load_ssh_keys
+from quorepo.rpc.config.config_units import takes_unit
 from quorepo.rpc.demo.demo_certificates import provide_certificates
 from quorepo.rpc.public_keys import openssh_line
 from quorepo.storage.disk.layout import write_durably
@@ -339,7 +340,9 @@ def _override_toml(overrides: Sequence[str]) -> str:
                 f"cannot set {name.strip()!r}: expected SECTION.KEY=VALUE with a section of "
                 f"{', '.join(_OVERRIDABLE)}; nothing was changed"
             )
-        if section == "backup" and key in ("url", "key_file") and value[:1] not in ('"', "'"):
+        is_text = section == "backup" and key in ("url", "key_file")
+        has_unit = takes_unit(key) and value[-1:].isalpha()
+        if (is_text or has_unit) and value[:1] not in ('"', "'"):
             value = json.dumps(value, ensure_ascii=False)  # a shell removes the quotes
         try:
             tomllib.loads(f"{key} = {value}")

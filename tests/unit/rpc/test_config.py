@@ -87,6 +87,16 @@ def test_every_section_can_be_set(tmp_path: Path) -> None:
     assert (config.workers.count, config.workers.queue_max) == (3, 5)
 
 
+def test_seconds_and_bytes_may_have_a_unit(tmp_path: Path) -> None:
+    text = '[storage]\nprune_grace_s = "14d"\nhistory_retention_s = 30\nreserve_bytes = "2GiB"\n'
+    storage = load(tmp_path, GOOD + text).storage
+    assert (storage.prune_grace_s, storage.history_retention_s) == (14 * 86_400, 30)
+    assert storage.reserve_bytes == 2**31
+    told = refusal(tmp_path, GOOD + text.replace("14d", "6m").replace("GiB", "Gbit"))
+    assert "storage.prune_grace_s: '6m' is ambiguous" in told
+    assert "storage.reserve_bytes: '2Gbit' is no size" in told
+
+
 def test_a_configuration_does_not_change(tmp_path: Path) -> None:
     config = load(tmp_path, GOOD)
     with pytest.raises(ValueError, match="frozen"):
