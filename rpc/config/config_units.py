@@ -23,7 +23,7 @@ def takes_unit(key: str) -> bool:
 
 def convert_units(table: dict[str, Any], prefix: str = "") -> dict[str, str]:
     """Replaces such values by numbers, in sections too. Returns why it could not, by dotted key."""
-    problems = {}
+    problems: dict[str, str] = {}
     for key, value in table.items():
         if isinstance(value, dict):
             problems |= convert_units(value, f"{prefix}{key}.")
