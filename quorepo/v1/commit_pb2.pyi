@@ -561,7 +561,7 @@ class ListCommitsRequest(_message.Message):
     author: _builtins.bytes
     """only commits whose author, "Name <email>", has this text"""
     ignore_case: _builtins.bool
-    """applies to `author`"""
+    """applies to `author` and `message_contains`, also beyond ASCII"""
     first_parent: _builtins.bool
     order: Global___CommitOrder.ValueType
     page_size: _builtins.int
@@ -1328,8 +1328,11 @@ class SearchContentRequest(_message.Message):
     pattern: _builtins.bytes
     """a text, without a line end"""
     regular_expression: _builtins.bool
-    """of Python's `re`, over bytes"""
+    """Of Python's `re`, over the UTF-8 characters of each line; any other byte is one character. An
+    expression that names a byte beyond ASCII, such as `\\xff`, matches bytes instead.
+    """
     ignore_case: _builtins.bool
+    """also beyond ASCII, as `git grep -i` in a UTF-8 locale"""
     matches_max: _builtins.int
     """default 100, at most api.search_matches_max"""
     @_builtins.property

@@ -7,15 +7,24 @@ of a range, this does not: the range comes from generations.
 
 from __future__ import annotations
 
+import contextlib
 import heapq
 import itertools
+import re
 from collections.abc import Container, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from quorepo.storage.git.walk import commits_between
 from quorepo.storage.history.history_source import History
+from quorepo.storage.history.letter_case import find_in_any_case
 
 __all__ = ["LogQuery", "commits_of", "count_commits", "count_diverging", "last_commit_for_path"]
+
+# Only character sets: Python also has codecs that are none, such as the slow `punycode`.
+_ENCODING = re.compile(
+    rb"\nencoding ((?:iso|latin|windows|cp|koi|euc|shift|sjis|gb|big5)[\w-]{0,16})$",
+    re.IGNORECASE | re.MULTILINE,
+)
 
 
 @dataclass(frozen=True)
@@ -81,6 +90,14 @@ def count_diverging(
 def last_commit_for_path(history: History, tip: bytes, path: bytes) -> bytes | None:
     """The newest commit that changed what lies at a path; None when none ever had it."""
     return next(commits_of(history, LogQuery((tip,), paths=(path,))), None)
+
+
+def _forms(text: bytes, headers: bytes) -> Iterator[bytes]:
+    """A part of a commit as it is stored, and in UTF-8, which `git log` searches."""
+    yield text
+    if encoding := _ENCODING.search(headers):
+        with contextlib.suppress(LookupError, UnicodeError):  # git, too, then keeps the bytes
+            yield text.decode(encoding[1].decode()).encode()
 
 
 class _Walk:
@@ -163,12 +180,13 @@ class _Walk:
             if line.startswith(b"author "):
                 author = line[7 : line.rfind(b">") + 1]
                 break
-        for wanted, text in ((query.author, author), (query.message, message)):
-            if query.ignore_case:
-                wanted, text = wanted.lower(), text.lower()
-            if wanted not in text:
-                return False
-        return True
+        return all(
+            any(
+                find_in_any_case(wanted, form) >= 0 if query.ignore_case else wanted in form
+                for form in _forms(text, headers)
+            )
+            for wanted, text in ((query.author, author), (query.message, message))
+        )
 
     def _simplified(self, oid: bytes) -> tuple[bool, Sequence[bytes]]:
         """(whether a path changed, the parents that the walk goes on to)."""

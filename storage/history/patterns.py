@@ -5,22 +5,29 @@ time in proportion to the text, but has a different syntax, no lookaround and no
 an expression is taken apart here, and goes to RE2 only if all of its parts mean the same to both,
 or can be written so that they do. Must not know what is searched.
 
+An expression matches UTF-8 characters, and each other byte counts as one character. An expression
+that names bytes beyond ASCII, such as `[\\x80-\\xff]`, matches bytes.
+
 Whatever runs, the same texts match, from the same byte on; ends and groups are not asked for.
 """
 
 from __future__ import annotations
 
+import contextlib
+import functools
 import re
-from typing import Any, Protocol
+from collections.abc import Mapping
+from typing import Any, NamedTuple, Protocol
 
 from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.history.letter_case import byte_count, characters, find_in_any_case
 
 try:
     import re2
 except ImportError:  # no wheel for this machine: then all is for `re`
     re2 = None
 
-__all__ = ["Pattern", "compile_pattern", "for_re2"]
+__all__ = ["Pattern", "compile_pattern", "for_re2", "sees_line_ends"]
 
 _MEMORY_BYTES_MAX = 32 * 1024 * 1024  # of one RE2 expression
 
@@ -39,49 +46,125 @@ class Pattern(Protocol):
         """The first match."""
 
 
-# Escapes that are the same outside and inside of brackets. `\s` is not: RE2's lacks \v.
-_ESCAPE = rb"\\(?:[dDwWafnrtv]|x[0-9a-fA-F]{2}|[^0-9A-Za-z\x80-\xff])"
+_ESCAPE = rb"\\(?:[dDsSwWafnrtv]|x[0-9a-fA-F]{2}|[^0-9A-Za-z\x80-\xff])"
+# RE2 takes a count with a leading zero, or of ten digits, for plain text.
+_COUNT = rb"(?:0|[1-9][0-9]{0,3})"
 _PART = re.compile(
-    rb"(?P<same>[^\\\[\](){}*+?]|\\[bBA]|" + _ESCAPE + rb"|\(\?:|\((?!\?)|\))"
+    rb"(?P<same>[^\\\[\](){}*+?]|\\A|\(\?:|\((?!\?)|\))"
+    rb"|(?P<escape>\\b|" + _ESCAPE + rb")"  # not `\B`: of an empty text, Python's versions differ
     rb"|(?P<name>\(\?P<[A-Za-z_][A-Za-z0-9_]*>)"
     rb"|(?P<brace>\{(?![0-9,]+\})|\})"
-    rb"|(?P<space>\\[sS])"
-    rb"|(?P<set>\[\^?(?:\]|(?=[^\]]))(?:[^\\\[\]]|\[(?!:)|\\s|" + _ESCAPE + rb")*\])"
-    rb"|(?P<repeat>(?:[*+?]|\{[0-9]+(?:,[0-9]*)?\})\??(?![*+?{]))"
+    rb"|(?P<set>\[\^?+\]?+(?:[^\\\[\]]|\[(?!:)|" + _ESCAPE + rb")*\])"
+    rb"|(?:[*+?]|\{" + _COUNT + rb"(?:," + _COUNT + rb"?)?\})\??(?![*+?{])"
 )  # fmt: skip
-_SPACES = rb"\t\n\x0b\x0c\r "
-_NOT_ASCII = re.compile(rb"[\x80-\xff]|\\x[89a-fA-F]")
+_ESCAPED = re.compile(rb"\\(.)", re.DOTALL)
+_BYTE_ESCAPE = re.compile(rb"\\(?:(x[89a-fA-F]|[23][0-7]{2})|.)", re.DOTALL)
+_SEES_LINE_ENDS = re.compile(rb"\\[AZz]|\(\?(?:<?!|>|[a-z]*-)|[*+?}]\+")
+
+# How RE2 writes the classes of `re` within brackets, where its own differ. None: it cannot.
+_Classes = Mapping[bytes, bytes | None]
+_OF_BYTES: _Classes = {b"s": rb"\t\n\x0b\x0c\r "}
+_OF_ASCII: _Classes = {b"s": rb"\t\n\x0b\x0c\r\x1c\x1d\x1e\x1f "}
+_OF_UNICODE: _Classes = {
+    b"s": rb"\t-\r\x1c-\x1f\x85\pZ", b"w": rb"\pL\pN_", b"d": rb"\p{Nd}", b"b": None,
+}  # fmt: skip
+# The libraries differ on the cases of the Turkish İ and ı, and of the Greek iota below.
+_ODD_CASES = tuple(character.encode() for character in "\u0130\u0131\u0345")
 
 
 def compile_pattern(pattern: bytes, *, regular_expression: bool, ignore_case: bool) -> Pattern:
-    """The pattern, for lines. Raises InvalidArgument."""
+    """The pattern, for lines. It can take long: call it in a worker. Raises InvalidArgument."""
     if not pattern or b"\n" in pattern:
         raise InvalidArgument("pattern must not be empty, and must not have a line end")
-    source = pattern if regular_expression else re.escape(pattern)
+    if not regular_expression:
+        return _AnyCase(pattern) if ignore_case else re.compile(re.escape(pattern))
+    flags = re.MULTILINE | (re.IGNORECASE if ignore_case else 0)
     try:
-        known = re.compile(source, re.MULTILINE | (re.IGNORECASE if ignore_case else 0))
-    except (re.error, OverflowError, RecursionError) as error:
+        if not any(_BYTE_ESCAPE.findall(pattern)):
+            with contextlib.suppress(UnicodeDecodeError, re.error):  # `(?L)` is valid for bytes
+                return _OfCharacters(re.compile(pattern.decode(), flags), ignore_case)
+        known = re.compile(pattern, flags)
+    except (re.error, OverflowError, RecursionError, ValueError) as error:
         raise InvalidArgument(f"pattern is no regular expression: {error}") from None
-    return (for_re2(source, ignore_case=ignore_case) if regular_expression else None) or known
+    return for_re2(pattern, ignore_case=ignore_case) or known
 
 
-def for_re2(source: bytes, *, ignore_case: bool) -> Pattern | None:
-    """An RE2 pattern that matches like the valid `re` expression with MULTILINE, or None."""
+def sees_line_ends(source: bytes) -> bool:
+    """Whether an expression may match a line alone but not the same line within its file."""
+    return _SEES_LINE_ENDS.search(source) is not None
+
+
+class _At(NamedTuple):
+    place: int
+
+    def start(self) -> int:
+        return self.place
+
+
+class _AnyCase(NamedTuple):
+    wanted: bytes
+
+    def search(self, text: bytes, /) -> Match | None:
+        place = find_in_any_case(self.wanted, text)
+        return None if place < 0 else _At(place)
+
+
+class _OfCharacters:
+    """An expression over characters. RE2's Unicode classes are large and it lacks a Unicode `\\b`,
+    so ASCII texts get a program of their own."""
+
+    def __init__(self, known: re.Pattern[str], ignore_case: bool) -> None:
+        self._known = known
+        self._ignore_case = ignore_case
+
+    @functools.cached_property
+    def _for_ascii(self) -> Pattern | None:
+        return self._for_re2(_OF_ASCII)
+
+    @functools.cached_property
+    def _for_unicode(self) -> Pattern | None:
+        return self._for_re2(_OF_UNICODE)
+
+    def _for_re2(self, classes: _Classes) -> Pattern | None:
+        source = self._known.pattern.encode()
+        if self._has_odd_cases(source):
+            return None
+        return for_re2(source, ignore_case=self._ignore_case, classes=classes)
+
+    def _has_odd_cases(self, text: bytes) -> bool:
+        return bool(self._known.flags & re.IGNORECASE) and any(odd in text for odd in _ODD_CASES)
+
+    def search(self, text: bytes, /) -> Match | None:
+        if text.isascii() and self._for_ascii:
+            return self._for_ascii.search(text)
+        decoded, match = characters(text), None
+        if text.isascii() or self._has_odd_cases(text) or not self._for_unicode:
+            match = self._known.search(decoded)
+            return match and _At(byte_count(decoded[: match.start()]))
+        encoded = decoded.encode("utf-8", "surrogatepass")  # RE2 would skip invalid bytes
+        found = self._for_unicode.search(encoded)
+        return found and _At(byte_count(encoded[: found.start()].decode("utf-8", "surrogatepass")))
+
+
+def for_re2(source: bytes, *, ignore_case: bool, classes: _Classes = _OF_BYTES) -> Pattern | None:
+    """An RE2 pattern that matches like the valid `re` expression with MULTILINE, or None. With the
+    default `classes` a byte is a character; with others, source and texts are UTF-8."""
     if re2 is None:
         return None
     if source.startswith(b"(?i)"):
         source, ignore_case = source[4:], True
-    if ignore_case and _NOT_ASCII.search(source):
-        return None  # to `re` only ASCII has cases
+    of_bytes = classes is _OF_BYTES
+    if ignore_case and of_bytes and (not source.isascii() or any(_BYTE_ESCAPE.findall(source))):
+        return None  # to `re` only the bytes of ASCII have cases
     parts, position = [b"(?m)"], 0
     while position < len(source):
         part = _PART.match(source, position)
-        if part is None or part["same"] == b"\\B":  # of an empty text, Python's versions differ
+        if part is None or (written := _written(part, classes)) is None:
             return None
-        parts.append(_written(part))
+        parts.append(written)
         position = part.end()
     options: Any = re2.Options()
-    options.encoding = re2.Options.Encoding.LATIN1  # a byte is a character, as for `re`
+    options.encoding = re2.Options.Encoding.LATIN1 if of_bytes else re2.Options.Encoding.UTF8
     options.case_sensitive = not ignore_case
     options.never_capture = True
     options.log_errors = False
@@ -94,14 +177,17 @@ def for_re2(source: bytes, *, ignore_case: bool) -> Pattern | None:
     return made
 
 
-def _written(part: re.Match[bytes]) -> bytes:
-    """As RE2 writes what `re` means."""
+def _written(part: re.Match[bytes], classes: _Classes) -> bytes | None:
+    """As RE2 writes what `re` means; None if it cannot."""
     if part["name"]:
         return b"("
     if part["brace"]:
         return b"\\" + part["brace"]
-    if part["space"]:
-        return b"[%b%b]" % (b"^" if part["space"] == b"\\S" else b"", _SPACES)
+    if part["escape"] and (letter := part[0][1:]).lower() in classes:
+        members = classes[letter.lower()]
+        return members and b"[%b%b]" % (b"^" if letter.isupper() else b"", members)
     if part["set"]:
-        return re.sub(rb"\\(.)", lambda m: _SPACES if m[1] == b"s" else m[0], part[0], flags=re.S)
+        if any(one.isupper() and one.lower() in classes for one in _ESCAPED.findall(part[0])):
+            return None  # brackets cannot hold the opposite of several members
+        return _ESCAPED.sub(lambda escape: classes.get(escape[1]) or escape[0], part[0])
     return part[0]

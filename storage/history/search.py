@@ -40,9 +40,11 @@ def search(
     matches_max: int,
     bytes_max: int,
     budget: CpuBudget,
+    *,
+    each_line: bool = False,
 ) -> tuple[list[Match], str]:
     """(matching lines in order of paths, what ended the search early: "bytes", "matches" or "").
-    Raises CpuTimeSpent.
+    `each_line`: a file without a match may still have a line that matches. Raises CpuTimeSpent.
     """
     wanted = PathFilter(paths)
     found: list[Match] = []
@@ -56,16 +58,18 @@ def search(
         content = history.blob(entry.oid)
         if is_binary(content):
             continue
-        for number, column, line in budget.call(_matching_lines, content, pattern):
+        for number, column, line in budget.call(_matching_lines, content, pattern, each_line):
             if len(found) == matches_max:
                 return found, "matches"
             found.append(Match(entry.path, entry.oid, number, column, line[:_LINE_BYTES_SHOWN]))
     return found, ""
 
 
-def _matching_lines(content: bytes, pattern: Pattern) -> list[tuple[int, int, bytes]]:
+def _matching_lines(
+    content: bytes, pattern: Pattern, each_line: bool
+) -> list[tuple[int, int, bytes]]:
     """(number from 1, column from 1, line) of each line with a match."""
-    if pattern.search(content) is None:
+    if not each_line and pattern.search(content) is None:
         return []
     result = []
     for number, line in enumerate(content.split(b"\n"), 1):

@@ -371,7 +371,7 @@ class Commits:
         matches_max: int = 100,
         consistency: Consistency | None = None,
     ) -> SearchResult:
-        """Lines of files that have a text, or match a regular expression of Python over bytes.
+        """Lines of files that have a text, or match a regular expression of Python over UTF-8.
 
         The search is bounded by matches, bytes and time: look at `truncated_by`.
 

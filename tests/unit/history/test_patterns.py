@@ -14,6 +14,8 @@ from quorepo.storage.history.patterns import compile_pattern, for_re2
 
 pytest.importorskip("re2", reason="no wheel for this machine")
 
+pytestmark = pytest.mark.filterwarnings("ignore:Possible nested set:FutureWarning")
+
 # As people write them who look for something in code.
 WRITTEN = [
     rb"TODO|FIXME",
@@ -54,6 +56,10 @@ OF_RE_ALONE = [
     rb"\Bfoo",
     rb"\060",
     rb"(?s:.)x",
+    rb"k{01}",
+    rb"k{1,02}",
+    rb"k{1000000000}",
+    rb"[^]\S[a]",
 ]
 ATOMS = [
     b"a", b"b", b"A", b"x", b"1", b" ", b".", b"_", b"-", b"/", b"{", b"}", b"\xc3\xa9", b"\xff",
@@ -61,7 +67,8 @@ ATOMS = [
     rb"\\", rb"\[", rb"\-", rb"\ ", b"^", b"$", b"[ab]", b"[^ab]", b"[a-x_]", rb"[\w.-]",
     rb"[^\s]", rb"[\s,]", b"[]a]", b"[^]a]", b"[a-]", rb"[\]a]", b"[a[]", rb"[\W]", b"()",
 ]  # fmt: skip
-REPEATS = [b"", b"", b"", b"*", b"+", b"?", b"*?", b"+?", b"??", b"{2}", b"{1,}", b"{1,2}", b"{0}?"]
+REPEATS = [b"", b"", b"", b"*", b"+", b"?", b"*?", b"+?", b"??", b"{2}", b"{1,}", b"{1,2}", b"{0}?",
+           b"{01}", b"{0,01}", b"{,1}", b"{,}", b"{}"]  # fmt: skip
 
 
 def _joined(inner: st.SearchStrategy[bytes]) -> st.SearchStrategy[bytes]:
@@ -107,6 +114,43 @@ def test_what_people_write_finds_the_same(source: bytes, text: bytes, ignore_cas
 @example(b"\xe9", b"\xc9", True)
 def test_any_expression_finds_the_same(source: bytes, text: bytes, ignore_case: bool) -> None:
     check_same(source, text, ignore_case=ignore_case)
+
+
+LETTERS = "éÉßẞſsSkKKσςΣiIİıͅ٣²\xa0\x1c\u2028—😀"
+WIDE_ATOMS = [*map(str.encode, LETTERS), "[à-ÿ]".encode(), "[^é]".encode(), rb"[^\W\d]", b"[h-t]"]
+WIDE_EXPRESSIONS = st.recursive(
+    st.sampled_from([atom for atom in ATOMS if atom != b"\xff"] + WIDE_ATOMS), _joined, max_leaves=4
+)
+WIDE_TEXTS = st.lists(st.sampled_from(PIECES + WIDE_ATOMS), max_size=8).map(b"".join)
+
+
+@given(WIDE_EXPRESSIONS, WIDE_TEXTS, st.booleans())
+@example(rb"\bx", "éx x".encode(), False)
+@example(rb"a.b", b"\xe9 a\xffb", False)
+@example(b"i", "İ".encode(), True)
+def test_an_expression_matches_characters(source: bytes, text: bytes, ignore_case: bool) -> None:
+    try:
+        known = re.compile(source.decode(), re.MULTILINE | (re.IGNORECASE if ignore_case else 0))
+    except re.error:
+        return
+    expected = []
+    for part in (text, *text.split(b"\n")):
+        match = known.search(part.decode("utf-8", "surrogateescape"))
+        before = match and match.string[: match.start()].encode("utf-8", "surrogateescape")
+        expected.append(None if before is None else len(before))
+    pattern = compile_pattern(source, regular_expression=True, ignore_case=ignore_case)
+    assert starts(pattern, text) == expected
+
+
+@pytest.mark.parametrize("source", [rb"\xc3\xa9", rb"[\x80-\xff]{2}", rb"\303", b"\xa9|\xc3"])
+def test_an_expression_that_names_bytes_matches_bytes(source: bytes) -> None:
+    pattern = compile_pattern(source, regular_expression=True, ignore_case=False)
+    assert starts(pattern, "café".encode()) == [3, 3]
+
+
+def test_a_text_beyond_ascii_takes_no_exponential_time() -> None:
+    pattern = compile_pattern(rb"(\w+\w+)+!", regular_expression=True, ignore_case=True)
+    assert pattern.search("ü".encode() * 200 + b"\xff") is None
 
 
 def test_who_runs_what() -> None:
