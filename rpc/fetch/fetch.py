@@ -15,6 +15,7 @@ one fetch may reach different nodes).
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import logging
 import time
 from collections.abc import Callable, Sequence
@@ -34,6 +35,7 @@ from quorepo.rpc.fetch.fetch_keys import (
 from quorepo.rpc.fetch.old_reads import OldReads
 from quorepo.rpc.fetch.pack_stream import send_pack, small_reply
 from quorepo.rpc.fetch.small_replies import SmallReply
+from quorepo.rpc.reads.forks import unreached
 from quorepo.rpc.reads.opened import are_open
 from quorepo.rpc.reads.reads import Reads
 from quorepo.rpc.reads.repository_view import RepositoryView
@@ -198,6 +200,18 @@ async def _object_info(
             ObjectSizes(request.oids, tips), view.describe(), edge.config.limits.worker_timeout_s
         )
     return object_info_answer(request, sizes)
+
+
+async def _without_unreached(
+    edge: EdgeContext, view: RepositoryView, request: FetchRequest
+) -> FetchRequest:
+    """Leaves out the client's commits that only a fork's source had. An acknowledgement would
+    confirm such a commit, and a thin pack would name its files as the bases of deltas."""
+    withheld = await unreached(edge, view, request.haves)
+    if not withheld:
+        return request
+    haves = tuple(oid for oid in request.haves if oid not in withheld)
+    return dataclasses.replace(request, haves=haves)
 
 
 def _silence(_text: str) -> None:
@@ -399,14 +413,15 @@ class _Fetch:
             seen = view_digest(view)
             return seen, negotiation_key(seen, request)
 
-        def find() -> Negotiation | Negotiate:
+        def find(request: FetchRequest) -> Negotiation | Negotiate:
             refs = view.git_view()
             tips = [*refs.tips(), *former]
             found = negotiate_at_once(view.packs, request, tips)
             return found or Negotiate(request, tips, excluded_tips(request, refs))
 
         async def ask() -> Negotiation:
-            found = await self._off_loop(find)
+            own = await _without_unreached(self._edge, view, request)
+            found = await self._off_loop(lambda: find(own))
             if isinstance(found, Negotiation):
                 return found
             return await self._run(found, view, _silence)

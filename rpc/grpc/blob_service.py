@@ -123,9 +123,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
             if bool(item.oid) == bool(item.path):
                 raise InvalidArgument("each item needs an oid or a path, and not both")
         view = await open_view(self._edge, context, request.repository, request.consistency)
-        batch = await self._edge.reads.in_thread(
-            lambda: _Batch(self._history.history(view), view, request)
-        )
+        batch = await self._history.read(view, lambda history: _Batch(history, view, request))
         yield _Response(
             header=_Response.Header(items=len(request.items), revision=revision_message(view))
         )

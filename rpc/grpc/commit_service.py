@@ -31,13 +31,13 @@ from quorepo.rpc.grpc.read_messages import (
     unhexed,
 )
 from quorepo.rpc.reads import objects
+from quorepo.rpc.reads.forks import NeedsLongWalk
 from quorepo.rpc.reads.history import HistoryReads, commit_named, resolve, tree_of
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import questions, streams
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery
-from quorepo.storage.history.patterns import compile_pattern
 from quorepo.storage.history.questions import Page
 from quorepo.storage.history.search import Match
 from quorepo.storage.history.trees import Listed
@@ -445,7 +445,14 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
 
         def read(history: History) -> commit_pb2.CheckObjectsExistResponse:
             names = request.revisions
-            found = {name: _found(history, view, name) for name in dict.fromkeys(names)}
+            found, undecided = {}, set[bytes]()
+            for name in dict.fromkeys(names):
+                try:
+                    found[name] = _found(history, view, name)
+                except NeedsLongWalk as need:  # one job of a worker decides all names
+                    undecided.update(need.oids)
+            if undecided:
+                raise NeedsLongWalk(undecided)
             return commit_pb2.CheckObjectsExistResponse(
                 objects=[found[name] for name in names],
                 revision=revision_message(view),
@@ -521,11 +528,6 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         commits: list[str] = []
 
         def prepare(history: History) -> questions.Search:
-            compile_pattern(  # refused before a worker is asked
-                request.pattern,
-                regular_expression=request.regular_expression,
-                ignore_case=request.ignore_case,
-            )
             commit, tree = tree_of(history, view, request.commit, b"")
             commits.append(commit.hex() if commit else "")
             return questions.Search(

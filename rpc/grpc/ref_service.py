@@ -44,6 +44,7 @@ from quorepo.rpc.grpc.ref_pages import (
 )
 from quorepo.rpc.grpc.ref_restore import RefRestores
 from quorepo.rpc.grpc.ref_updates import RefUpdates
+from quorepo.rpc.reads.forks import unusable
 from quorepo.rpc.reads.history import HistoryReads, commit_named, head_of, resolve
 from quorepo.rpc.reads.objects import parse_oid
 from quorepo.rpc.reads.repository_view import RepositoryView
@@ -405,8 +406,9 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             command.branch = branch_name(request.branch, limits)
             check_not_hidden(self._edge, caller(), [command.branch])
         else:
-            command.detached_oid = parse_oid(view, request.oid, "oid")
-            await self._edge.reads.in_thread(lambda: _check_commit(view, command.detached_oid))
+            oid = command.detached_oid = parse_oid(view, request.oid, "oid")
+            withheld = await unusable(self._edge, view, [oid])
+            await self._edge.reads.in_thread(lambda: _check_commit(view, oid, withheld))
         match request.WhichOneof("expectation"):
             case None:
                 command.any_old = True
@@ -417,8 +419,8 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         return command
 
 
-def _check_commit(view: RepositoryView, oid: bytes) -> None:
-    if oid not in view.packs:
+def _check_commit(view: RepositoryView, oid: bytes, withheld: set[bytes]) -> None:
+    if oid not in view.packs or oid in withheld:
         raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
     if view.packs.object_type(oid) != COMMIT:
         raise InvalidArgument(f"HEAD must point to a commit, {oid.hex()} is none")

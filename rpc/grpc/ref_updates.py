@@ -12,7 +12,7 @@ import asyncio
 import dataclasses
 import itertools
 import uuid
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.rights import Identity
@@ -24,6 +24,7 @@ from quorepo.rpc.grpc.conversions import request_uuid, telling_request_id
 from quorepo.rpc.grpc.error_status import NameConflict, ReferencesMismatch, to_status
 from quorepo.rpc.grpc.interceptor import end_after_answer
 from quorepo.rpc.grpc.read_messages import ANSWER_BYTES_MAX
+from quorepo.rpc.reads.forks import unusable
 from quorepo.rpc.reads.objects import parse_oid
 from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.reads.repository_view import RepositoryView
@@ -266,15 +267,17 @@ class RefUpdates:
             raise changes
 
         async def verify(target: Target) -> Verified:
-            """Again, because objects were pruned meanwhile."""
+            """Checks the objects of a fork, and any objects again after a prune."""
             if target.view is None:
                 raise RepositoryNotFound(target.path)
             seen = target.view
-            await self._edge.reads.in_thread(lambda: _check_objects(seen, changes))
+            withheld = await unusable(self._edge, seen, [c.new for c in changes if c.new])
+            await self._edge.reads.in_thread(lambda: _check_objects(seen, changes, withheld))
             return Verified(target)
 
+        target = Target(view.path, view, view.object_format)
         result = await self._transactions.commit(
-            Verified(Target(view.path, view, view.object_format)),
+            await verify(target) if view.row.forked_from else Verified(target),
             changes,
             atomic=not request.message.allow_partial,
             origin=self._edge.origin(identity.user, request.request_id.bytes),
@@ -308,7 +311,8 @@ def _checked(request: _Request, view: RepositoryView | None) -> _Ready | Quorepo
     try:
         changes = [_change(view, update) for update in request.message.updates]
         _refuse_repeated(changes)
-        _check_objects(view, changes)
+        if not view.row.forked_from:  # a fork's check may need a worker; others must not wait
+            _check_objects(view, changes, ())
     except QuorepoError as error:
         return _Ready(view, error)
     return _Ready(view, changes)
@@ -344,12 +348,14 @@ def _refuse_repeated(changes: Sequence[RefChange]) -> None:
         seen.add(change.name)
 
 
-def _check_objects(view: RepositoryView, changes: Iterable[RefChange]) -> None:
+def _check_objects(
+    view: RepositoryView, changes: Iterable[RefChange], withheld: Container[bytes]
+) -> None:
     """A stored object brings all that it refers to (storage/DESIGN.md, invariant 3)."""
     for change in changes:
         if change.new is None:
             continue
-        if change.new not in view.packs:
+        if change.new not in view.packs or change.new in withheld:
             raise NotFound(f"object {change.new.hex()} is not in {view.path!r}")
         if change.name.startswith(_BRANCHES) and view.packs.object_type(change.new) != COMMIT:
             raise InvalidArgument(

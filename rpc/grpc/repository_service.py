@@ -463,7 +463,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         view = await open_view(self._edge, context, request.path, request.consistency)
 
         def prepare(history: History) -> questions.Fsck:
-            return questions.Fsck(list(view.refs.items()), api.fsck_problems_max)
+            fork = self._edge.reads.forks.values(view)
+            return questions.Fsck(list(view.refs.items()), api.fsck_problems_max, fork)
 
         def finish(history: History, found: Findings) -> repository_pb2.FsckRepositoryResponse:
             problems = [

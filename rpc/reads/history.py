@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import functools
 import threading
 import uuid
 from collections.abc import AsyncGenerator, Callable
@@ -23,6 +24,7 @@ from msgspec.structs import replace
 
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads import objects
+from quorepo.rpc.reads.forks import with_long_walks
 from quorepo.rpc.reads.read_deadlines import took_too_long
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
@@ -118,7 +120,7 @@ class HistoryReads:
 
     def history(self, view: RepositoryView, budget: int | None = None) -> History:
         """What a view shows, with the caches of its repository. Opens pack indexes: call it off the
-        event loop.
+        event loop. Naming an object of a fork can raise NeedsLongWalk; the methods below handle it.
         """
         with self._lock:
             caches = self._caches.get(view.repository_id)
@@ -127,7 +129,8 @@ class HistoryReads:
             self._caches.move_to_end(view.repository_id)
             while len(self._caches) > _REPOSITORIES_CACHED_MAX:
                 self._caches.popitem(last=False)
-        return History(view.packs, caches, budget)
+        reached = functools.partial(self._edge.reads.forks.reached, view)
+        return History(view.packs, caches, budget, reached if view.row.forked_from else None)
 
     async def read(
         self,
@@ -143,7 +146,7 @@ class HistoryReads:
         if small:
             with contextlib.suppress(TooMuchWork):
                 return self._at_once(view, function)
-        return await self._edge.reads.in_thread(lambda: function(self.history(view, budget)))
+        return await with_long_walks(self._edge, view, lambda: function(self.history(view, budget)))
 
     def _at_once(self, view: RepositoryView, function: Callable[[History], _T]) -> _T:
         """Runs on the event loop, where a millisecond is acceptable; a hand-over to a thread and
@@ -190,7 +193,7 @@ class HistoryReads:
                 return question, None
             return question, finish(self.history(view), found)
 
-        question, result = await self._edge.reads.in_thread(quickly)
+        question, result = await with_long_walks(self._edge, view, quickly)
         where = "worker" if result is None else "edge"
         self._edge.metrics.questions.labels(kind.label, where).inc()
         if result is None:
@@ -236,7 +239,7 @@ class HistoryReads:
             with contextlib.suppress(TooMuchWork):
                 found = self._at_once(view, lambda history: attempt(history, prepare(history)))
         if found is None:
-            found = await self._edge.reads.in_thread(quickly)
+            found = await with_long_walks(self._edge, view, quickly)
         where = "edge" if isinstance(found, list) else "worker"
         self._edge.metrics.questions.labels(kind.label, where).inc()
         if isinstance(found, list):

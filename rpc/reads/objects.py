@@ -117,12 +117,14 @@ def blob_size(view: RepositoryView, oid: bytes) -> int:
     """Bytes of a blob.
 
     Raises:
-        NotFound: no such object.
+        NotFound: no such object; in a fork also a commit or a tag, which may be the source's alone.
         InvalidArgument: another kind of object.
     """
-    if oid not in view.packs:
+    kind = view.packs.object_type(oid) if oid in view.packs else None
+    if view.row.forked_from and kind not in (BLOB, TREE):
+        raise NotFound(f"object {oid.hex()} is not in {view.path!r}, or is no blob")
+    if kind is None:
         raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
-    kind = view.packs.object_type(oid)
     if kind != BLOB:
         raise InvalidArgument(f"object {oid.hex()} is a {_type_name(kind)}, not a blob")
     return view.packs.object_size(oid)

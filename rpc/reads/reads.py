@@ -20,6 +20,7 @@ from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, Reposito
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visits import opened
 from quorepo.rpc.core.core_client import NO_MAJORITY_STEP, Core
+from quorepo.rpc.reads.forks import Forks
 from quorepo.rpc.reads.glances import Glances
 from quorepo.rpc.reads.ref_tables import PeeledCache, RefTables, StoredTable
 from quorepo.rpc.reads.repository_view import RepositoryView
@@ -73,6 +74,7 @@ class Reads:
         self.changes = changes
         self.groups = sorted(readers)
         self._readers = readers
+        self.forks = Forks(readers)
         self._rounds: Rounds[None, None] = Rounds(self._ask_core)
         self._layouts = layouts
         self._pack_cache = pack_cache
@@ -175,7 +177,9 @@ class Reads:
         """A view of files outside the store, which shares no cache with other views."""
         packs, peeled = PackCache(cache_bytes_max=_APART_CACHE_BYTES_MAX), PeeledCache(_PEELED_MAX)
         tables = RefTables(self._readers[path.group], layout, packs, peeled)
-        return RepositoryView(path, snapshot, layout, packs, peeled, tables, self._hidden)
+        view = RepositoryView(path, snapshot, layout, packs, peeled, tables, self._hidden)
+        view.is_apart = True
+        return view
 
     def log_time_ms(self) -> int:
         """A time (Unix ms) before which this node has all acknowledged writes. Blocks."""

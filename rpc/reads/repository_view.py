@@ -84,6 +84,8 @@ class RepositoryView:
         self._encoded: dict[str, bytes] = {}
         self.is_being_opened = False  # rpc/reads/opened.py's
         self.hides_refs = False  # from a caller of the API
+        self.is_apart = False  # a preview, which the state does not have
+        self.history_id = self.row.repository_id  # of the repository whose past refs count
 
     @property
     def repository_id(self) -> str:

@@ -11,7 +11,8 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from quorepo.storage.errors import CorruptPack, DamagedPack
+from quorepo.storage.errors import CorruptPack, DamagedPack, NotFound
+from quorepo.storage.git.fork_reach import Reach, RefValues
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.pack_set import COMMIT, TAG, TREE, TYPE_NAMES, PackFile
 from quorepo.storage.verify.fsck import Fsck
@@ -45,10 +46,15 @@ class _EnoughError(Exception):
 
 
 def check_everything(
-    history: History, refs: Mapping[bytes, bytes], problems_max: int, policy: FsckPolicy
+    history: History,
+    refs: Mapping[bytes, bytes],
+    problems_max: int,
+    policy: FsckPolicy,
+    fork: RefValues | None = None,
 ) -> Findings:
-    """Checks all packs and refs; stops after `problems_max` problems."""
-    check = _Checkup(history, policy, problems_max)
+    """Checks all packs and refs; stops after `problems_max` problems. Of an object that the refs of
+    a fork never reached, only damage is told, and not the id."""
+    check = _Checkup(history, policy, problems_max, fork)
     truncated = False
     try:
         check.run(refs)
@@ -58,7 +64,9 @@ def check_everything(
 
 
 class _Checkup:
-    def __init__(self, history: History, policy: FsckPolicy, problems_max: int) -> None:
+    def __init__(
+        self, history: History, policy: FsckPolicy, problems_max: int, fork: RefValues | None
+    ) -> None:
         self.problems: list[Problem] = []
         self.objects = 0
         self._history = history
@@ -66,6 +74,10 @@ class _Checkup:
         self._referred: dict[bytes, tuple[int, bytes]] = {}
         self._current = b""
         self._fsck = Fsck(policy, history.objects.object_format, self._refer)
+        self._reach: Reach | None = None
+        if fork is not None:
+            self._reach = Reach()
+            self._reach.add(fork.oids)
 
     def run(self, refs: Mapping[bytes, bytes]) -> None:
         for pack in self._history.objects.packs:
@@ -95,10 +107,10 @@ class _Checkup:
         try:
             kind, content = objects.get_at(pack, offset)
         except DamagedPack as error:
-            self._tell("damagedPack", error.message, oid)
+            self._tell_damage("damagedPack", error.message, oid, oid)
             return
         if objects.object_format.object_id(TYPE_NAMES[kind], content) != oid:
-            self._tell("hashMismatch", "its content has another id", oid)
+            self._tell_damage("hashMismatch", "its content has another id", oid, oid)
             return
         self._current = oid
         checks = {COMMIT: self._fsck.commit, TREE: self._fsck.tree, TAG: self._fsck.tag}
@@ -106,8 +118,8 @@ class _Checkup:
             if kind in checks:
                 checks[kind](oid, content)
         except CorruptPack as error:
-            message_id = error.metadata.get("message_id", "badObject")
-            self._tell(message_id, error.message, oid)
+            if self._may_name(oid):
+                self._tell(error.metadata.get("message_id", "badObject"), error.message, oid)
 
     def _refer(self, oid: bytes, kind: int) -> None:
         self._referred.setdefault(oid, (kind, self._current))
@@ -116,13 +128,26 @@ class _Checkup:
         located = self._history.objects.locate(oid)
         if located is None:
             text = f"object {referrer.hex()} refers to it, and it does not exist"
-            self._tell("missingObject", text, oid)
+            self._tell_damage("missingObject", text, oid, referrer)
             return
         found = self._history.objects.type_at(*located)
         if found != kind:
             have, want = (TYPE_NAMES[number].decode() for number in (found, kind))
             text = f"object {referrer.hex()} refers to it as a {want}, it is a {have}"
-            self._tell("wrongType", text, oid)
+            self._tell_damage("wrongType", text, oid, referrer)
+
+    def _may_name(self, oid: bytes) -> bool:
+        try:
+            return self._reach is None or self._reach.has(self._history.reader, oid)
+        except (CorruptPack, DamagedPack, NotFound):  # damage, told elsewhere, blocks the walk
+            return False
+
+    def _tell_damage(self, message_id: str, text: str, oid: bytes, stored: bytes) -> None:
+        """`stored` is the object in which the damage was seen."""
+        if self._may_name(stored):
+            self._tell(message_id, text, oid)
+        else:
+            self._tell(message_id, "in an object that no ref of this fork is known to reach")
 
     def _tell(self, message_id: str, text: str, oid: bytes = b"", ref_name: bytes = b"") -> None:
         if len(self.problems) >= self._problems_max:

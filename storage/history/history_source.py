@@ -6,7 +6,7 @@ all revisions of one repository; that an object exists is checked where a questi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.commit_graph import is_at_hand, parse_commit
@@ -61,10 +61,16 @@ class History:
     """One repository at one revision, for one question."""
 
     def __init__(
-        self, objects: PackSet, caches: Caches | None = None, budget: int | None = None
+        self,
+        objects: PackSet,
+        caches: Caches | None = None,
+        budget: int | None = None,
+        reached: Callable[[Collection[bytes]], set[bytes]] | None = None,
     ) -> None:
-        """`budget`: how many commits and trees may be looked at before `TooMuchWork`."""
+        """`budget`: how many commits and trees may be looked at before `TooMuchWork`. `reached`,
+        of a fork: selects the stored objects that its refs reach or once reached."""
         self.objects = objects
+        self.reached = reached
         self.hash_bytes = objects.object_format.hash_bytes
         self.reader = CommitReader(objects, (caches := caches or Caches()).commits)
         self._caches = caches
@@ -237,8 +243,13 @@ class History:
         return InvalidArgument(f"object {oid.hex()} is a {have}, not a {want}")
 
     def need(self, oid: bytes) -> None:
-        """Raises NotFound when the revision does not have the object."""
-        if oid not in self.objects:
+        """Checks an id that a caller gave. Raises NotFound when the revision does not have the
+        object, or when it is a commit or a tag that the refs of a fork never reached."""
+        if oid not in self.objects or (
+            self.reached is not None
+            and self.objects.object_type(oid) not in (TREE, BLOB)
+            and not self.reached([oid])
+        ):
             raise NotFound(f"object {oid.hex()} does not exist")
 
 

@@ -13,13 +13,14 @@ from typing import Generic, TypeVar
 from msgspec import Struct
 
 from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.git.fork_reach import RefValues
 from quorepo.storage.history import log_walk, merge_base
 from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths
 from quorepo.storage.history.checkup import Findings, check_everything
 from quorepo.storage.history.history_jobs import Question
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import file_patch
-from quorepo.storage.history.patterns import compile_pattern
+from quorepo.storage.history.patterns import compile_pattern, sees_line_ends
 from quorepo.storage.history.renames import RenameOptions, find_renames
 from quorepo.storage.history.search import Match, search
 from quorepo.storage.history.trees import LfsPointer, Listed, lfs_pointer, list_tree
@@ -302,6 +303,7 @@ class Search(Question[Page[Match]]):
                     self.matches_max,
                     self.search_bytes_max,
                     budget,
+                    each_line=self.regular_expression and sees_line_ends(self.pattern),
                 )
         except CpuTimeSpent:
             raise LimitExceeded(
@@ -315,12 +317,15 @@ class Search(Question[Page[Match]]):
 
 
 class Fsck(Question[Findings]):
-    """Reads and checks everything. `refs` are (name, id)."""
+    """Reads and checks everything. `refs` are (name, id); `fork` is None for other repositories."""
 
     label = "fsck"
     starts_in = "worker"
     refs: list[tuple[bytes, bytes]]
     problems_max: int
+    fork: RefValues | None = None
 
     def answer(self, history: History) -> Findings:
-        return check_everything(history, dict(self.refs), self.problems_max, FsckPolicy())
+        return check_everything(
+            history, dict(self.refs), self.problems_max, FsckPolicy(), self.fork
+        )

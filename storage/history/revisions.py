@@ -24,6 +24,10 @@ __all__ = ["REVISION_BYTES_MAX", "AmbiguousObject", "peel", "resolve", "shown"]
 REVISION_BYTES_MAX = 4096
 _ABBREVIATION_MIN = 4
 _CANDIDATES_SHOWN_MAX = 16
+_FORK_CANDIDATES_MAX = 256  # of one pack; four digits leave so many of 16 million objects
+# A fork checks all objects that begin with so many digits. With more digits, the time of the check
+# would tell a caller the id of an unreached object, digit by digit.
+_FORK_DIGITS_MAX = 8
 _TAG_CHAIN_MAX = 64
 _GENERATIONS_MAX = 10_000
 _STEPS = re.compile(rb"[~^]")
@@ -120,11 +124,17 @@ def _named(history: History, name: bytes, lookup: Lookup, may_abbreviate: bool) 
 
 
 def _beginning_with(history: History, digits: str) -> list[bytes]:
-    """Ids that begin with these digits, a few of them, in order."""
-    found: set[bytes] = set()
-    for pack in history.objects.packs:
-        found.update(pack.oids_beginning_with(digits, _CANDIDATES_SHOWN_MAX))
-    return sorted(found)[:_CANDIDATES_SHOWN_MAX]
+    """Ids that begin with these digits, a few of them, in order. Of a fork only reached ones."""
+
+    def stored(start: str, at_most: int) -> set[bytes]:
+        packs = history.objects.packs
+        return {oid for pack in packs for oid in pack.oids_beginning_with(start, at_most)}
+
+    if history.reached is None:
+        found = stored(digits, _CANDIDATES_SHOWN_MAX)
+    else:
+        found = history.reached(stored(digits[:_FORK_DIGITS_MAX], _FORK_CANDIDATES_MAX))
+    return sorted(oid for oid in found if oid.hex().startswith(digits))[:_CANDIDATES_SHOWN_MAX]
 
 
 def _stepped(history: History, oid: bytes, step: re.Match[bytes], text: bytes) -> bytes:

@@ -94,6 +94,7 @@ def ingest_pack(
     progress: Callable[[str], None] | None = None,
     inline_bytes_max: int = 0,
     refused: dict[bytes, str] | None = None,
+    usable: PackSet | None = None,
 ) -> IngestResult | None:
     """Verifies the pack in `upload` and moves it, complete and indexed, into the group's
     quarantine; or returns it, if it has no more than `inline_bytes_max` bytes with its index.
@@ -105,12 +106,14 @@ def ingest_pack(
     With `refused`, a ref that can't be set does not fail the others: it is put there with the
     reason. Without, or when there is no other, it is CorruptPack.
 
+    `usable` is the part of `existing` that the push may name without sending it; None: all of it.
+
     Raises CorruptPack, LimitExceeded, StorageFull, and DamagedPack when a stored object that is
     needed cannot be read. Other OSErrors pass through.
     """
     index_path = index_in_progress(upload)
     try:
-        ingest = _Ingest(existing, object_format, limits, fsck, progress or _no_progress)
+        ingest = _Ingest(existing, object_format, limits, fsck, progress or _no_progress, usable)
         with upload.open("r+b") as file:
             count = ingest.verify(file, new_tips, refused)
             if count == 0:
@@ -171,14 +174,16 @@ class _Ingest:
         limits: StorageLimits,
         policy: FsckPolicy,
         progress: Callable[[str], None],
+        usable: PackSet | None = None,
     ) -> None:
         self._existing = existing
+        usable = usable or existing
         self._format = object_format
         self._limits = limits
         self._resolver = PackResolver(
-            existing, object_format, limits, self._on_object, self._on_external_base, progress
+            usable, object_format, limits, self._on_object, self._on_external_base, progress
         )
-        self._connectivity = Connectivity(existing, self._resolver.objects, self._resolver.types)
+        self._connectivity = Connectivity(usable, self._resolver.objects, self._resolver.types)
         self._fsck = Fsck(policy, object_format, self._connectivity.refer)
         self._commits: dict[bytes, Commit] | None = None  # None: the pack gets no graph here
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
+from quorepo.storage.git.fork_reach import RefValues, Without, reached_in_worker
 from quorepo.storage.verify.ingest import (
     FsckPolicy,
     IngestResult,
@@ -34,13 +35,17 @@ class Ingest(Job[Ingested]):
     tips: Sequence[Tip]
     fsck: Mapping[str, str] | None = None
     each_ref: bool = False  # refuse single refs instead of the whole pack
+    fork: RefValues | None = None  # the push must send the commits and tags that these do not reach
 
     def run(self, context: JobContext) -> Ingested:
         refused: dict[bytes, str] = {}
+        existing, usable = context.repository.open(), None
+        if self.fork is not None:
+            usable = Without(existing, reached_in_worker(context, existing, self.fork))
         pack = ingest_pack(
             self.upload,
             context.repository.layout,
-            context.repository.open(),
+            existing,
             self.tips,
             context.repository.object_format,
             context.limits,
@@ -48,6 +53,7 @@ class Ingest(Job[Ingested]):
             context.progress,
             context.limits.inline_pack_bytes_max,
             refused if self.each_ref else None,
+            usable,
         )
         return Ingested(pack, list(refused.items()))
 

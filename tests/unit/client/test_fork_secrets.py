@@ -1,0 +1,225 @@
+"""The users of a fork find no commit or tag that the fork's refs never reached."""
+
+import base64
+import hashlib
+import itertools
+import types
+import zlib
+
+import pytest
+from support.edge import TOKEN
+from support.git import WorkTree
+
+import quorepo
+from quorepo import errors
+from quorepo.rpc.reads import forks
+from quorepo.storage.git.pack_entries import encode_header
+from quorepo.storage.packs.pack_set import COMMIT, TYPE_NAMES
+from quorepo.types import FileAction, RefUpdate, Signature
+from quorepo.v1 import commit_pb2
+
+SOURCE = "vendor/template"
+ANN = Signature("Ann", "ann@example.org")
+NUMBERS = itertools.count()
+
+
+@pytest.fixture(scope="module")
+def client(api):
+    with quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def source(api, client, tmp_path_factory):
+    """`secret`, its parent and its tag were deleted. They share a pack with what stays."""
+    work = WorkTree(tmp_path_factory.mktemp("source") / "work")
+    old = work.commit("old", {"README": "old\n"})
+    work.git("checkout", "--quiet", "-b", "gone")
+    parent = work.commit("parent")
+    secret = work.commit("secret", {"key": "SECRET\n"})
+    work.git("tag", "--annotate", "--message=secret", "gone-tag")
+    work.git("checkout", "--quiet", "main")
+    middle = work.commit("middle", {"README": "middle\n"})
+    work.git("tag", "--annotate", "--message=release", "v1")
+    work.git("update-index", "--add", "--cacheinfo", f"160000,{secret},module")
+    work.git("commit", "--quiet", "--message=a gitlink reaches nothing")
+    url = api.under_test.url(SOURCE)
+    work.git("push", "--quiet", url, "main", "gone", "v1", "gone-tag")
+    work.git("push", "--quiet", url, ":gone", ":gone-tag")
+
+    def oid(name):
+        return work.git("rev-parse", name).stdout.strip()
+
+    return types.SimpleNamespace(
+        work=work, oid=oid, old=old, middle=middle, parent=parent, secret=secret,
+        tag=oid("gone-tag"),
+    )  # fmt: skip
+
+
+@pytest.fixture(params=["edge", "worker"])
+def fork(request, client, source, monkeypatch):
+    """A new fork, whose walks are short enough for the edge, or are not."""
+    if request.param == "worker":
+        monkeypatch.setattr(forks, "_STEPS_MAX", 0)
+    return client.repositories.fork(SOURCE, f"customer/app{next(NUMBERS)}").path
+
+
+def found(client, path, *names):
+    return [one.oid for one in client.commits.check_objects(path, names)]
+
+
+def refusal(call, oid):
+    with pytest.raises(errors.NotFound) as caught:
+        call(oid)
+    return str(caught.value).replace(oid, "ID").partition("request id")[0]
+
+
+def test_short_ids_find_only_what_the_refs_reach(client, source, fork):
+    stored = source.work.git("cat-file", "--batch-all-objects", "--batch-check=%(objectname)")
+    reached = source.work.git("rev-list", "--objects", "--no-object-names", "main", "v1")
+    for digits in (7, 12):
+        names = [oid[:digits] for oid in stored.stdout.split()]
+        assert set(found(client, fork, *names)) - {""} == set(reached.stdout.split())
+    assert found(client, SOURCE, source.secret[:7]) == [source.secret]
+
+
+def test_an_unreached_object_makes_no_short_id_ambiguous(api, client, work, path):
+    by_start, number = {}, 0
+    while True:
+        content = b"%d" % (number := number + 1)
+        oid = hashlib.sha1(b"blob %d\0%b" % (len(content), content)).hexdigest()
+        if oid[:4] in by_start:
+            break
+        by_start[oid[:4]] = content
+    work.commit("stays", {"a": content})
+    work.git("branch", "stays")
+    work.commit("goes", {"a": by_start[oid[:4]]})
+    work.git("push", "--quiet", api.under_test.url(path), "stays:main", "main:gone")
+    client.repositories.fork(path, f"{path}-both")
+    client.operations.delete_branch(path, "gone")
+    client.repositories.fork(path, f"{path}-one")
+    assert found(client, f"{path}-one", oid[:4]) == [oid]
+    with pytest.raises(errors.InvalidArgument, match="ambiguous"):
+        found(client, f"{path}-both", oid[:4])
+
+
+def test_every_call_answers_as_for_a_missing_object(client, source, fork):
+    commits, refs, operations = client.commits, client.refs, client.operations
+    files = [FileAction("write", "a", b"a")]
+    for call in (
+        lambda oid: commits.get(fork, oid),
+        lambda oid: commits.get(fork, f"{oid}~1"),
+        lambda oid: commits.signed_bytes(fork, oid),
+        lambda oid: commits.stats(fork, oid),
+        lambda oid: commits.is_ancestor(fork, "main", oid),
+        lambda oid: commits.search(fork, "SECRET", oid),
+        lambda oid: list(commits.list(fork, oid)),
+        lambda oid: list(commits.tree(fork, f"{oid}^{{tree}}")),
+        lambda oid: list(commits.blame(fork, "key", commit=oid)),
+        lambda oid: client.blobs.get(fork, oid),
+        lambda oid: client.blobs.file(fork, "key", oid),
+        lambda oid: list(client.blobs.batch(fork, [b"key"], oid)),
+        lambda oid: list(client.diffs.patches(fork, "main", oid)),
+        lambda oid: list(client.repositories.archive(fork, oid)),
+        lambda oid: list(client.repositories.bundle(fork, exclusions=[oid])),
+        lambda oid: list(refs.containing(fork, oid)),
+        lambda oid: refs.merge_bases(fork, ["main", oid]),
+        lambda oid: refs.update(fork, [RefUpdate("refs/heads/new", oid, expected_oid=None)]),
+        lambda oid: refs.set_head(fork, oid=oid),
+        lambda oid: operations.create_branch(fork, "new", oid),
+        lambda oid: operations.create_tag(fork, "new", oid),
+        lambda oid: operations.commit_files(fork, "new", files, message="m", author=ANN, start=oid),
+        lambda oid: operations.merge(fork, "main", oid, author=ANN),
+        lambda oid: operations.merge_check(fork, "main", oid),
+        lambda oid: operations.cherry_pick(fork, "main", oid, committer=ANN),
+        lambda oid: operations.revert(fork, "main", oid, author=ANN),
+        lambda oid: operations.rebase(fork, "main", oid, committer=ANN),
+    ):
+        assert refusal(call, source.secret) == refusal(call, source.tag) == refusal(call, "1" * 40)
+
+
+def test_a_forged_page_token_names_no_unreached_commit(api, source, fork):
+    request = commit_pb2.ListCommitsRequest(repository=fork, page_size=1)
+    token = base64.urlsafe_b64decode(api.call(api.commits.ListCommits, request).next_page_token)
+    forged = token.replace(source.oid("main").encode(), source.secret.encode())
+    request.page_token = base64.urlsafe_b64encode(forged).decode()
+    assert api.refused(api.commits.ListCommits, request).code == "NOT_FOUND"
+
+
+def test_what_a_ref_once_reached_stays(client, source, fork):
+    first, release = source.oid("main"), source.oid("v1")
+    assert found(client, fork, source.old, release) == [source.old, release]
+    files = [FileAction("write", "a", b"a")]
+    own = client.operations.commit_files(fork, "main", files, message="m", author=ANN).commit_oid
+    client.refs.update(fork, [RefUpdate("refs/heads/main", source.old, expected_oid=own)])
+    client.operations.delete_tag(fork, "v1")
+    former = [first, source.middle, release, own]
+    assert found(client, fork, *former) == former
+
+    client.repositories.fork(fork, f"{fork}-again")
+    assert found(client, f"{fork}-again", source.old, *former) == [source.old, "", "", "", ""]
+
+    repository_id = client.repositories.get(fork).repository_id
+    client.repositories.delete(fork)
+    client.repositories.undelete(repository_id)
+    assert found(client, fork, *former, source.secret) == [*former, ""]
+    client.operations.create_branch(fork, "back", source.middle[:8])
+
+
+def test_a_node_that_knows_nothing_finds_the_first_refs_after_they_moved(client, source, fork):
+    client.refs.update(fork, [RefUpdate("refs/heads/main", source.old, expected_oid=None)])
+    assert found(client, fork, source.oid("main")) == [source.oid("main")]
+
+
+def packet(text):
+    return b"%04x%b" % (len(text) + 4, text.encode())
+
+
+def push(client, path, oid, pack):
+    line = packet(f"{'0' * 40} {oid} refs/tags/taken\0report-status")
+    return b"".join(client.transfers.receive_pack(path, line + b"0000" + pack)).decode()
+
+
+def pack_of(*entries):
+    body = b"PACK" + (2).to_bytes(4) + len(entries).to_bytes(4) + b"".join(entries)
+    return body + hashlib.sha1(body).digest()
+
+
+def whole(kind, content):
+    oid = hashlib.sha1(b"%b %d\0%b" % (TYPE_NAMES[kind], len(content), content)).hexdigest()
+    return oid, pack_of(encode_header(kind, len(content)) + zlib.compress(content))
+
+
+def test_a_pusher_who_has_the_commit_may_push_it(api, client, source, fork):
+    assert found(client, fork, source.secret, source.parent) == ["", ""]
+    source.work.git("-c", "push.negotiate=true", "push", api.under_test.url(fork), "gone")
+    assert found(client, fork, source.secret, source.parent) == [source.secret, source.parent]
+
+
+def test_objects_that_a_writer_sent_earlier_can_get_a_ref(client, source, fork):
+    """A restore brings the commits of hidden refs in this way."""
+    tree, who = source.oid("main^{tree}"), "A <a@example.org> 1 +0000"
+    oid, pack = whole(COMMIT, f"tree {tree}\nauthor {who}\ncommitter {who}\n\nm\n".encode())
+    assert "ok refs/tags/taken" in push(client, fork, source.old, pack)
+    client.refs.update(fork, [RefUpdate("refs/heads/later", oid, expected_oid=None)])
+    assert found(client, fork, oid) == [oid]
+
+
+def test_a_fetch_confirms_no_unreached_commit(api, source, fork):
+    def common(path):
+        tip = "--negotiation-tip=gone"
+        return source.work.git("fetch", "--negotiate-only", tip, api.under_test.url(path)).stdout
+
+    assert source.secret in common(SOURCE)
+    assert common(fork).split() == [source.old]
+
+
+def test_fsck_names_no_unreached_object(client, source, fork):
+    who = "A <a@example.org> 1 +1"  # pushes accept a bad zone, and fsck reports it
+    text = f"tree {source.oid('main^{tree}')}\nauthor {who}\ncommitter {who}\n\nm\n"
+    oid, pack = whole(COMMIT, text.encode())
+    assert "ok refs/tags/taken" in push(client, fork, oid, pack)
+    client.operations.delete_tag(fork, "taken")
+    client.repositories.fork(fork, f"{fork}-again")
+    assert [one.oid for one in client.repositories.fsck(fork).problems] == [oid]
+    assert not client.repositories.fsck(f"{fork}-again").problems
