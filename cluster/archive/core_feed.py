@@ -50,6 +50,7 @@ class _Backlog:
     oldest_ms: int  # none of them is older
     measured_after: int = -1  # the archived index for which `oldest_ms` is exact
     fills_segment: bool = False
+    unknown_since: float | None = None  # while the group has a leader that tells no progress
 
 
 class ArchiveFeed:
@@ -79,7 +80,10 @@ class ArchiveFeed:
     async def _measure(self) -> None:
         for group, backlog in self._backlogs.items():
             archived = self._known.groups[group].progress.index
-            if self._host.status(group).commit_index <= archived:
+            status = self._host.status(group)
+            since = backlog.unknown_since or time.monotonic()
+            backlog.unknown_since = since if status.leader and not archived else None
+            if status.commit_index <= archived:
                 backlog.oldest_ms, backlog.fills_segment = now_ms(), False
                 continue
             errand = self._host.run_on(group, functools.partial(_backlog_after, archived))
@@ -106,6 +110,7 @@ class ArchiveFeed:
             is_behind = group.behind_entries or not group.progress.index
             since = (backlog.oldest_ms if is_behind else 0, group.progress.broken_ms)
             group.behind_ms = max((max(1, now_ms() - ms) for ms in since if ms), default=0)
+            group.unknown_ms = int((now - (backlog.unknown_since or now)) * 1000)
         return view
 
     def pinned_index(self, group: int, extent: LogExtent) -> int | None:
@@ -155,6 +160,7 @@ class ArchiveFeed:
     async def report(self, report: archiver_pb2.ArchiverReport) -> None:
         known = self._known
         known.has_report, known.written_bytes = True, report.written_bytes
+        known.key_id = report.key_id
         del known.problems[:]
         known.problems.extend(report.problems)
         for group, progress in report.groups.items():

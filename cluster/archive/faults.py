@@ -1,14 +1,24 @@
-"""The three ways in which an archive fails."""
+"""The ways in which an archive fails."""
 
 from __future__ import annotations
 
 from quorepo.storage.errors import Rejected, Unavailable
 
-__all__ = ["ArchiveDamaged", "ArchiveUnavailable", "ArchiveUnusable"]
+__all__ = ["ArchiveDamaged", "ArchiveRefused", "ArchiveUnavailable", "ArchiveUnusable"]
 
 
 class ArchiveUnavailable(Unavailable):
     """The store did not answer, is full, or refused the request. This says nothing of the data."""
+
+
+class ArchiveRefused(ArchiveUnavailable):
+    """Waiting does not help: wrong credentials, a missing bucket or folder, a missing right."""
+
+    def __init__(self, attempt: str, cause: str, next_step: str, store_words: str = "") -> None:
+        """`cause` and `next_step` name no URL and no path, so every user may see them."""
+        said = f" ({store_words})" if store_words else ""
+        super().__init__(f"{attempt}: {cause}{said}", next_step=next_step)
+        self.cause = cause
 
 
 class ArchiveDamaged(Rejected):

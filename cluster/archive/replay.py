@@ -29,7 +29,9 @@ __all__ = [
     "Moment",
     "Rebuilt",
     "fetch_base",
+    "oldest_moment",
     "rebuild",
+    "refuse_too_old",
     "start_ms",
     "starts",
     "time_text",
@@ -37,6 +39,7 @@ __all__ = [
 ]
 
 _NEVER = 1 << 62
+_LIST = "quorepo backup list shows the moments and timelines that can be restored"
 EMPTY = Stamp(0, 0, 0)  # a log that begins at index 1 needs no base
 
 
@@ -103,6 +106,30 @@ def start_ms(log: ArchivedLog, start: Stamp) -> int:
     return start.time_ms
 
 
+def oldest_moment(archive: Archive, from_timeline: int = 0) -> tuple[int, int] | None:
+    """The timeline and the log time of the first moment that all groups can give."""
+    for number in (one for one in timeline_numbers(archive) if one >= from_timeline):
+        times = [_first_ms(ArchivedLog(archive, number, g)) for g in groups_of(archive, number)]
+        if times and all(times):
+            return number, max(times)
+    return None
+
+
+def _first_ms(log: ArchivedLog) -> int:
+    return min(filter(None, (start_ms(log, start) for start in starts(log))), default=0)
+
+
+def refuse_too_old(archive: Archive, timeline: int, moment: Moment) -> None:
+    """Raises NotFound. A log that begins at its first entry would give an empty state instead."""
+    oldest = oldest_moment(archive, timeline) if moment.time_ms != _NEVER else None
+    if oldest and moment.time_ms < oldest[1]:
+        when = time_text(oldest[1])
+        raise NotFound(
+            f"that is too early: the oldest moment is {when}, in timeline {oldest[0]}",
+            next_step=f"give --at {when} or later; {_LIST}",
+        )
+
+
 def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:
     """The timeline that was in force at the moment. Raises NotFound for an empty archive."""
     numbers = timeline_numbers(archive)
@@ -147,10 +174,11 @@ def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
         return rebuilt
     if faults:
         raise ArchiveDamaged(f"{log.folder} has no sound base: {'; '.join(faults)}")
+    oldest = oldest_moment(log.archive, log.timeline)
     reach = f"begins at {time_text(known[0].time_ms)}" if known else "has no base"
     raise NotFound(
         f"group {log.group} in timeline {log.timeline} of the archive {reach}",
-        next_step="quorepo backup list shows the moments and timelines that can be restored",
+        next_step=f"the oldest moment is {time_text(oldest[1])}; {_LIST}" if oldest else _LIST,
     )
 
 

@@ -28,7 +28,12 @@ _MAGIC = b"qrpa"
 _COMPRESSED, _ENCRYPTED = 1, 2
 _HEAD_BYTES, _KEY_ID_BYTES, _NONCE_BYTES, _CHECK_BYTES, _KEY_BYTES = 6, 8, 12, 4, 32
 _BODY_BYTES_MAX = 256 * 1024**2  # far above any object that a writer makes
-_MAKE_KEY = "make a key with: (umask 077; openssl rand -hex 32 > FILE)"
+_FIND_KEY = (
+    "copy the key from another node or from its safe place, and name it with backup.key_file or "
+    "--key-file. If no copy is left, nobody can read the archive: keep every node's disk, and "
+    "begin again at a new backup.url. Only a new archive takes a new key: "
+    "(umask 077; openssl rand -hex 32 > NEW-FILE)"
+)
 
 
 def read_keys(path: Path) -> list[bytes]:
@@ -39,11 +44,13 @@ def read_keys(path: Path) -> list[bytes]:
         lines = [line.strip() for line in path.read_text("utf-8-sig").splitlines()]
         keys = [_decoded(line) for line in lines if line and not line.startswith("#")]
     except OSError as error:
-        raise ConfigError(f"cannot read the key {path}: {error.strerror}") from error
+        step = "run this as the key's owner" if isinstance(error, PermissionError) else _FIND_KEY
+        fault = f"cannot read the key {path}: {error.strerror}"
+        raise ConfigError(fault, next_step=step) from error
     except ValueError:
         keys = []
     if not keys or any(len(key) != _KEY_BYTES for key in keys):
-        raise ConfigError(f"{path} must hold 32 bytes in hex or base64", next_step=_MAKE_KEY)
+        raise ConfigError(f"{path} must hold 32 bytes in hex or base64", next_step=_FIND_KEY)
     return keys
 
 
@@ -59,6 +66,11 @@ class Sealer:
         self._ciphers = {
             _derived(key, b"id")[:_KEY_ID_BYTES]: AESGCM(_derived(key, b"objects")) for key in keys
         }
+
+    @property
+    def key_id(self) -> str:
+        """Names the key that encrypts, and tells nothing of it. Empty without a key."""
+        return next(iter(self._ciphers), b"").hex()
 
     def seal(self, name: str, body: bytes, *, compress: bool) -> bytes:
         """The bytes to store under `name`."""
@@ -97,10 +109,10 @@ class Sealer:
         key_id, start = bytes(body[:_KEY_ID_BYTES]), _KEY_ID_BYTES + _NONCE_BYTES
         cipher = self._ciphers.get(key_id)
         if cipher is None:
-            given = "another key" if self._ciphers else "no key"
+            given = f"another key ({self.key_id})" if self._ciphers else "no key"
             raise ArchiveUnusable(
                 f"{name} is encrypted with key {key_id.hex()}, and {given} was given",
-                next_step="name the key's file with backup.key_file or --key-file",
+                next_step=_FIND_KEY,
             )
         try:
             return cipher.decrypt(body[_KEY_ID_BYTES:start], body[start:], name.encode() + head)

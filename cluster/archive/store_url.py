@@ -8,12 +8,15 @@ import os
 from pathlib import Path
 from urllib.parse import parse_qsl, unquote, urlsplit
 
+from quorepo.cluster.archive.faults import ArchiveRefused
 from quorepo.storage.errors import InvalidArgument
 
 __all__ = ["StoreUrl"]
 
+_BY_HOST = "virtual_hosted_style_request"
+_CHECKSUMS = ("sha256", "crc64nvme", "none")
 _OPTIONS = {
-    "s3": ("endpoint", "region", "virtual_hosted_style_request", "allow_http"),
+    "s3": ("endpoint", "region", _BY_HOST, "checksum_algorithm", "allow_http"),
     "gs": (),
     "az": ("account_name", "endpoint", "allow_http"),
 }
@@ -54,6 +57,8 @@ class StoreUrl:
             raise InvalidArgument("the archive's URL names no known store", next_step=_FORMS)
         if "endpoint" in options and endpoint.scheme not in ("http", "https"):
             raise InvalidArgument("the archive's endpoint must begin with https://")
+        if options.get("checksum_algorithm", "none").lower() not in _CHECKSUMS:
+            raise InvalidArgument(f"checksum_algorithm must be one of: {', '.join(_CHECKSUMS)}")
         parsed = cls(f"{url.scheme}://{url.netloc}{url.path.rstrip('/')}", options)
         if endpoint.scheme == "http" and not parsed.allows_http:
             raise InvalidArgument(
@@ -67,9 +72,39 @@ class StoreUrl:
         """Plain HTTP stays on this machine, unless the URL allows more."""
         if self.options.get("allow_http", "").lower() == "true":
             return True
-        default = os.environ.get("AWS_ENDPOINT_URL") or os.environ.get("AWS_ENDPOINT", "")
-        host = urlsplit(self.options.get("endpoint", default)).hostname or ""
+        host = urlsplit(self._endpoint).hostname or ""
         try:
             return host == "localhost" or ipaddress.ip_address(host).is_loopback
         except ValueError:
             return False
+
+    @property
+    def _endpoint(self) -> str:
+        names = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+        return next(filter(None, (self.options.get("endpoint"), *map(os.environ.get, names))), "")
+
+    def library_options(self) -> dict[str, str]:
+        """The options for obstore, such that the environment cannot lead it to another place.
+
+        Raises ArchiveRefused if obstore would drop the bucket's name.
+        """
+        options = {key: value for key, value in self.options.items() if key != "allow_http"}
+        if not self.location.startswith("s3:"):
+            return options
+        if "endpoint" in options:  # AWS_ENDPOINT_URL_S3 beats the plain option
+            options["aws_endpoint_url_s3"] = options["endpoint"]
+        # A bucket with Object Lock refuses a write without a checksum.
+        default = os.environ.get("AWS_CHECKSUM_ALGORITHM", "sha256")
+        if (checksum := options.pop("checksum_algorithm", default).lower()) != "none":
+            options["checksum_algorithm"] = checksum
+        by_host = options.get(_BY_HOST, os.environ.get(f"AWS_{_BY_HOST.upper()}", ""))
+        if self._endpoint and by_host.lower() in ("1", "true", "on", "yes", "y"):
+            bucket, endpoint = urlsplit(self.location).netloc, urlsplit(self._endpoint)
+            is_in_host = f"{endpoint.hostname}.".startswith(f"{bucket}.")
+            if not is_in_host and endpoint.path.strip("/") != bucket:
+                raise ArchiveRefused(
+                    f"cannot open {self.location}",
+                    f"with {_BY_HOST}, the endpoint must name the bucket",
+                    f"write endpoint=https://BUCKET.HOST, or {_BY_HOST}=false",
+                )
+        return options

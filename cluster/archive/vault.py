@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
-from quorepo.cluster.archive.bucket import Bucket
+from quorepo.cluster.archive.bucket import INCOMING, Bucket, Listed
 from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.sealing import Sealer, read_keys
 
@@ -19,6 +19,7 @@ __all__ = ["MARKS", "Archive", "side_by_side"]
 
 MARKS = "marks"
 _PURGES = "purges"
+_FOLDERS = ("timelines", "log", "packs", "states", "verifications", "leases", MARKS, _PURGES)
 
 M = TypeVar("M", bound=Message)
 A = TypeVar("A")
@@ -64,6 +65,11 @@ class Archive:
             return None if body is None else kind.FromString(body)
         except DecodeError as error:
             raise ArchiveDamaged(f"{name} is damaged: {error}") from error
+
+    def objects(self) -> Iterator[Listed]:
+        """Leaves foreign folders alone, such as the unreadable `lost+found` of a volume."""
+        for folder in (*_FOLDERS, INCOMING):
+            yield from self.bucket.listing(folder)
 
     def mark(self, name: str, why: str) -> None:
         """Tells writers not to count on a segment or on a blob's copy. Readers still use it."""

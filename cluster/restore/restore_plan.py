@@ -12,7 +12,15 @@ from pathlib import Path
 from quorepo.cluster.archive.archived_log import ArchivedLog
 from quorepo.cluster.archive.catalog import Source
 from quorepo.cluster.archive.faults import ArchiveDamaged
-from quorepo.cluster.archive.replay import LATEST, Moment, Rebuilt, rebuild, starts, timeline_at
+from quorepo.cluster.archive.replay import (
+    LATEST,
+    Moment,
+    Rebuilt,
+    rebuild,
+    refuse_too_old,
+    starts,
+    timeline_at,
+)
 from quorepo.cluster.archive.timelines import groups_of, owner_of, timeline_numbers
 from quorepo.cluster.archive.unpacking import plan_packs
 from quorepo.cluster.archive.vault import Archive
@@ -47,6 +55,7 @@ class Plan:
         self.notes: list[str] = []
         self.missing: list[str] = []  # why entries up to the moment are lacking
         self.timeline = wanted.timeline or self._choose_timeline()
+        refuse_too_old(wanted.archive, self.timeline, wanted.moment)
         # The directory comes last: in a growing archive it then knows every repository's path.
         self.groups = {
             log.group: self._rebuild(log, "moment", wanted.moment)

@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/backup.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x18\n\x16GetBackupStatusRequest\"C\n\x17GetBackupStatusResponse\x12(\n\x06status\x18\x01 \x01(\x0b\x32\x18.quorepo.v1.BackupStatus\" \n\x10\x42\x61\x63kupNowRequest\x12\x0c\n\x04\x62\x61se\x18\x01 \x01(\x08\"=\n\x11\x42\x61\x63kupNowResponse\x12(\n\x06status\x18\x01 \x01(\x0b\x32\x18.quorepo.v1.BackupStatus\"\xfa\x02\n\x0c\x42\x61\x63kupStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x10\n\x08key_file\x18\x03 \x01(\t\x12\x10\n\x08timeline\x18\x04 \x01(\x04\x12\x15\n\x08\x62\x65hind_s\x18\x05 \x01(\x01H\x00\x88\x01\x01\x12\x12\n\nsize_bytes\x18\x06 \x01(\x04\x12/\n\x0boldest_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x35\n\x11verification_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1b\n\x13verification_passed\x18\t \x01(\x08\x12\'\n\x06groups\x18\n \x03(\x0b\x32\x17.quorepo.v1.BackupGroup\x12+\n\x08problems\x18\x0b \x03(\x0b\x32\x19.quorepo.v1.BackupProblem\x12\x15\n\rwritten_bytes\x18\x0c \x01(\x04\x42\x0b\n\t_behind_s\"\x9b\x01\n\x0b\x42\x61\x63kupGroup\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x16\n\x0e\x61rchived_index\x18\x03 \x01(\x04\x12\x16\n\x0e\x62\x65hind_entries\x18\x04 \x01(\x04\x12\x10\n\x08\x62\x65hind_s\x18\x05 \x01(\x01\x12-\n\tbase_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"`\n\rBackupProblem\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08severity\x18\x02 \x01(\t\x12\x0c\n\x04what\x18\x03 \x01(\t\x12\x11\n\tnext_step\x18\x04 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t2\xb5\x01\n\rBackupService\x12Z\n\x0fGetBackupStatus\x12\".quorepo.v1.GetBackupStatusRequest\x1a#.quorepo.v1.GetBackupStatusResponse\x12H\n\tBackupNow\x12\x1c.quorepo.v1.BackupNowRequest\x1a\x1d.quorepo.v1.BackupNowResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/backup.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x18\n\x16GetBackupStatusRequest\"C\n\x17GetBackupStatusResponse\x12(\n\x06status\x18\x01 \x01(\x0b\x32\x18.quorepo.v1.BackupStatus\" \n\x10\x42\x61\x63kupNowRequest\x12\x0c\n\x04\x62\x61se\x18\x01 \x01(\x08\"=\n\x11\x42\x61\x63kupNowResponse\x12(\n\x06status\x18\x01 \x01(\x0b\x32\x18.quorepo.v1.BackupStatus\"\x8a\x03\n\x0c\x42\x61\x63kupStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x10\n\x08key_file\x18\x03 \x01(\t\x12\x10\n\x08timeline\x18\x04 \x01(\x04\x12\x15\n\x08\x62\x65hind_s\x18\x05 \x01(\x01H\x00\x88\x01\x01\x12\x12\n\nsize_bytes\x18\x06 \x01(\x04\x12/\n\x0boldest_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x35\n\x11verification_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1b\n\x13verification_passed\x18\t \x01(\x08\x12\'\n\x06groups\x18\n \x03(\x0b\x32\x17.quorepo.v1.BackupGroup\x12+\n\x08problems\x18\x0b \x03(\x0b\x32\x19.quorepo.v1.BackupProblem\x12\x15\n\rwritten_bytes\x18\x0c \x01(\x04\x12\x0e\n\x06key_id\x18\r \x01(\tB\x0b\n\t_behind_s\"\xb3\x01\n\x0b\x42\x61\x63kupGroup\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x16\n\x0e\x61rchived_index\x18\x03 \x01(\x04\x12\x16\n\x0e\x62\x65hind_entries\x18\x04 \x01(\x04\x12\x10\n\x08\x62\x65hind_s\x18\x05 \x01(\x01\x12-\n\tbase_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x16\n\x0e\x62\x65hind_unknown\x18\x07 \x01(\x08\"`\n\rBackupProblem\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08severity\x18\x02 \x01(\t\x12\x0c\n\x04what\x18\x03 \x01(\t\x12\x11\n\tnext_step\x18\x04 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t2\xb5\x01\n\rBackupService\x12Z\n\x0fGetBackupStatus\x12\".quorepo.v1.GetBackupStatusRequest\x1a#.quorepo.v1.GetBackupStatusResponse\x12H\n\tBackupNow\x12\x1c.quorepo.v1.BackupNowRequest\x1a\x1d.quorepo.v1.BackupNowResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -41,11 +41,11 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_BACKUPNOWRESPONSE']._serialized_start=201
   _globals['_BACKUPNOWRESPONSE']._serialized_end=262
   _globals['_BACKUPSTATUS']._serialized_start=265
-  _globals['_BACKUPSTATUS']._serialized_end=643
-  _globals['_BACKUPGROUP']._serialized_start=646
-  _globals['_BACKUPGROUP']._serialized_end=801
-  _globals['_BACKUPPROBLEM']._serialized_start=803
-  _globals['_BACKUPPROBLEM']._serialized_end=899
-  _globals['_BACKUPSERVICE']._serialized_start=902
-  _globals['_BACKUPSERVICE']._serialized_end=1083
+  _globals['_BACKUPSTATUS']._serialized_end=659
+  _globals['_BACKUPGROUP']._serialized_start=662
+  _globals['_BACKUPGROUP']._serialized_end=841
+  _globals['_BACKUPPROBLEM']._serialized_start=843
+  _globals['_BACKUPPROBLEM']._serialized_end=939
+  _globals['_BACKUPSERVICE']._serialized_start=942
+  _globals['_BACKUPSERVICE']._serialized_end=1123
 # @@protoc_insertion_point(module_scope)

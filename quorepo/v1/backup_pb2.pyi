@@ -110,6 +110,7 @@ class BackupStatus(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
+    KEY_ID_FIELD_NUMBER: _builtins.int
     enabled: _builtins.bool
     """a node that answered has a backup.url"""
     url: _builtins.str
@@ -119,12 +120,16 @@ class BackupStatus(_message.Message):
     timeline: _builtins.int
     """0: not known yet"""
     behind_s: _builtins.float
-    """The age of the oldest change that the archive cannot restore; 0: it has all. Not set: no backup."""
+    """The age of the oldest change that the archive cannot restore; 0: it has all.
+    Not set: there is no backup, or the figure is not known.
+    """
     size_bytes: _builtins.int
-    """of the whole archive, at its last listing"""
+    """of the whole archive, at its last listing; 0: not known"""
     verification_passed: _builtins.bool
     written_bytes: _builtins.int
     """by the answering node's archiver, since it started"""
+    key_id: _builtins.str
+    """of the key with which that archiver encrypts; told like the url"""
     @_builtins.property
     def oldest_time(self) -> _timestamp_pb2.Timestamp:
         """the oldest moment that can be restored"""
@@ -152,10 +157,11 @@ class BackupStatus(_message.Message):
         groups: _abc.Iterable[Global___BackupGroup] | None = ...,
         problems: _abc.Iterable[Global___BackupProblem] | None = ...,
         written_bytes: _builtins.int = ...,
+        key_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "oldest_time", b"oldest_time", "verification_time", b"verification_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "enabled", b"enabled", "groups", b"groups", "key_file", b"key_file", "oldest_time", b"oldest_time", "problems", b"problems", "size_bytes", b"size_bytes", "timeline", b"timeline", "url", b"url", "verification_passed", b"verification_passed", "verification_time", b"verification_time", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "enabled", b"enabled", "groups", b"groups", "key_file", b"key_file", "key_id", b"key_id", "oldest_time", b"oldest_time", "problems", b"problems", "size_bytes", b"size_bytes", "timeline", b"timeline", "url", b"url", "verification_passed", b"verification_passed", "verification_time", b"verification_time", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__behind_s: _TypeAlias = _typing.Literal["behind_s"]  # noqa: Y015
     _WhichOneofArgType__behind_s: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s"]  # noqa: Y015
@@ -173,12 +179,16 @@ class BackupGroup(_message.Message):
     BEHIND_ENTRIES_FIELD_NUMBER: _builtins.int
     BEHIND_S_FIELD_NUMBER: _builtins.int
     BASE_TIME_FIELD_NUMBER: _builtins.int
+    BEHIND_UNKNOWN_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     node: _builtins.str
     """the leader, which uploads; empty: none"""
     archived_index: _builtins.int
+    """as last heard; 0: not known"""
     behind_entries: _builtins.int
     behind_s: _builtins.float
+    behind_unknown: _builtins.bool
+    """no leader tells how far the archive is, so the two `behind` are 0"""
     @_builtins.property
     def base_time(self) -> _timestamp_pb2.Timestamp:
         """when the newest base was made"""
@@ -192,10 +202,11 @@ class BackupGroup(_message.Message):
         behind_entries: _builtins.int = ...,
         behind_s: _builtins.float = ...,
         base_time: _timestamp_pb2.Timestamp | None = ...,
+        behind_unknown: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["base_time", b"base_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived_index", b"archived_index", "base_time", b"base_time", "behind_entries", b"behind_entries", "behind_s", b"behind_s", "group", b"group", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["archived_index", b"archived_index", "base_time", b"base_time", "behind_entries", b"behind_entries", "behind_s", b"behind_s", "behind_unknown", b"behind_unknown", "group", b"group", "node", b"node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,9 +6,7 @@ import math
 import time
 from collections.abc import Sequence
 
-from quorepo.cluster.archive.archived_log import ArchivedLog
-from quorepo.cluster.archive.replay import start_ms, starts
-from quorepo.cluster.archive.timelines import groups_of, timeline_numbers
+from quorepo.cluster.archive.replay import oldest_moment
 from quorepo.cluster.archive.upkeep.trial_report import last_verification
 from quorepo.cluster.archive.vault import Archive
 from quorepo.internal.v1 import archiver_pb2
@@ -41,22 +39,10 @@ class Surveyor:
         )
         survey.verified_ms, survey.verification_passed = last_verification(self._archive)
         if is_asked or not last.oldest_ms or now - self._listed_at >= _LISTING_INTERVAL_S:
-            survey.oldest_ms = _oldest_ms(self._archive)
+            survey.oldest_ms = (oldest_moment(self._archive) or (0, 0))[1]
             if now - self._listed_at >= self._pause_s:
-                sizes = [one.size_bytes for one in self._archive.bucket.listing()]
+                sizes = [one.size_bytes for one in self._archive.objects()]
                 survey.size_bytes, self._listed_at = sum(sizes), now
                 self._pause_s = (len(sizes) - _FEW_OBJECTS) * _PAUSE_PER_OBJECT_S
         self._survey, self._looked_at = survey, now
         return survey
-
-
-def _oldest_ms(archive: Archive) -> int:
-    for number in timeline_numbers(archive):
-        times = [_first_ms(ArchivedLog(archive, number, g)) for g in groups_of(archive, number)]
-        if times and all(times):
-            return max(times)
-    return 0
-
-
-def _first_ms(log: ArchivedLog) -> int:
-    return min(filter(None, (start_ms(log, start) for start in starts(log))), default=0)

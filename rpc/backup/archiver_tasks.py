@@ -15,7 +15,12 @@ import time
 from collections.abc import Callable
 from typing import NoReturn
 
-from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnavailable, ArchiveUnusable
+from quorepo.cluster.archive.faults import (
+    ArchiveDamaged,
+    ArchiveRefused,
+    ArchiveUnavailable,
+    ArchiveUnusable,
+)
 from quorepo.cluster.archive.vault import Archive
 from quorepo.internal.v1 import archiver_pb2
 from quorepo.rpc.backup.archive_survey import Surveyor
@@ -197,7 +202,7 @@ class Archiver:
             log.debug("the backup waits", extra=fields(task=name, error=str(error)))
         except Exception as error:  # a thread that ended would stop the backup unseen
             problem, before = _problem_of(error, self.view.url), self._problems.get(name)
-            if isinstance(error, ArchiveUnusable | PacksLost):
+            if isinstance(error, ArchiveRefused | ArchiveUnusable | PacksLost):
                 problem.refused.extend(wishes)
             if before is None or before.what != problem.what:
                 is_bug = not isinstance(error, QuorepoError | OSError)
@@ -215,6 +220,7 @@ class Archiver:
                 survey=self._survey if self.leads_directory() else None,
                 problems=list(self._problems.values()),
                 written_bytes=self._timeline.archive.written_bytes if self._timeline else 0,
+                key_id=self._timeline.archive.sealer.key_id if self._timeline else "",
             )
             for group in self._groups:
                 if (led := self._current(group)) and (progress := led.progress()).index:
@@ -233,10 +239,13 @@ def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
         return archiver_pb2.ArchiverProblem(
             what=what, next_step=error.next_step or "check the store; quorepo backup verify"
         )
-    if isinstance(error, ArchiveUnavailable):
+    if isinstance(error, ArchiveRefused):
+        what, step = error.cause, error.next_step
+    elif isinstance(error, ArchiveUnavailable):
         what, step = "the store fails", f"check backup.url, the credentials and the store; {look}"
     elif isinstance(error, NoVerdict):
         what, step = "the trial restore gave no verdict", f"run quorepo backup verify; {look}"
     else:
         what, step = "the archiver fails", f"look at the node's disk and log; {look}"
-    return archiver_pb2.ArchiverProblem(what=what, detail=str(error)[:1000], next_step=step)
+    detail = str(error).removesuffix(f"; {step}")
+    return archiver_pb2.ArchiverProblem(what=what, detail=detail[:1000], next_step=step)

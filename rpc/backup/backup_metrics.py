@@ -13,7 +13,7 @@ __all__ = ["BackupMetrics"]
 
 
 class BackupMetrics(Collector):
-    """Has no series without a backup, because "0 seconds behind" would be false."""
+    """Has no series for a figure that is not known, because "0 seconds behind" would be false."""
 
     def __init__(self) -> None:
         self.status = backup_pb2.BackupStatus()
@@ -25,14 +25,23 @@ class BackupMetrics(Collector):
         entries = sum(group.behind_entries for group in status.groups)
         base_s = min(group.base_time.seconds for group in status.groups)
         verified_s = status.verification_time.seconds
-        for name, meaning, value in (
-            ("behind_seconds", "Age of the oldest change that the archive lacks.", status.behind_s),
-            ("behind_entries", "Committed log entries that the archive lacks.", entries),
-            ("archive_bytes", "Size of the archive at its last listing.", status.size_bytes),
-            ("base_timestamp_seconds", "Every group has a base of this time or later.", base_s),
-            ("verification_timestamp_seconds", "The last verification; 0: none.", verified_s),
-            ("verification_passed", "1 if that verification passed.", status.verification_passed),
-        ):
+        gauges: list[tuple[str, str, float]] = []
+        if status.HasField("behind_s"):
+            meaning = "Age of the oldest change that the archive lacks."
+            gauges += [
+                ("behind_seconds", meaning, status.behind_s),
+                ("behind_entries", "Committed log entries that the archive lacks.", entries),
+            ]
+        if base_s:
+            meaning = "Every group has a base of this time or later."
+            gauges.append(("base_timestamp_seconds", meaning, base_s))
+        if status.size_bytes:  # the archive was surveyed
+            gauges += [
+                ("archive_bytes", "Size of the archive at its last listing.", status.size_bytes),
+                ("verification_timestamp_seconds", "The last verification; 0: none.", verified_s),
+                ("verification_passed", "1 if it passed.", status.verification_passed),
+            ]
+        for name, meaning, value in gauges:
             yield GaugeMetricFamily(f"quorepo_backup_{name}", meaning, value)
         meaning = "Bytes that this node sent to the archive."
         yield CounterMetricFamily("quorepo_backup_written_bytes", meaning, status.written_bytes)

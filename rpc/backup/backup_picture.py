@@ -35,9 +35,13 @@ def backup_status(
     )
     if for_admin:
         answer.url, answer.key_file = config.url, str(config.key_file or "")
+        answer.key_id = status.backup.key_id
     if not reports:
         return answer
     answer.problems.extend(_of_nodes(status, reports, for_admin))
+    # A leader without a backup.url reports nothing, and archives nothing.
+    may_lead_unseen = any(view.groups and not view.backup.url for view in status.views)
+    behind_ms = unknown_ms = 0
     for number in sorted(group.group for group in status.groups):
         node = _best_informed(reports, number)
         known = reports[node].groups[number]
@@ -45,14 +49,22 @@ def backup_status(
             group=number,
             node=node if known.leading_term else "",
             archived_index=known.progress.index,
-            behind_entries=known.behind_entries,
-            behind_s=known.behind_ms / 1000,
         )
+        # Without a leader, more may have been archived or acknowledged than this node has heard.
+        is_led = known.leading_term or may_lead_unseen
+        if is_led and known.progress.index:
+            group.behind_entries, group.behind_s = known.behind_entries, known.behind_ms / 1000
+            behind_ms = max(behind_ms, known.behind_ms)
+        else:
+            group.behind_unknown = True
+            untold_ms = known.unknown_ms if known.HasField("unknown_ms") else known.behind_ms
+            unknown_ms = max(unknown_ms, untold_ms if is_led else 0)
         if known.progress.base_ms:
             group.base_time.FromMilliseconds(known.progress.base_ms)
         answer.timeline = max(answer.timeline, known.progress.timeline)
-        answer.behind_s = max(answer.behind_s, group.behind_s)
         answer.problems.extend(_of_gap(known.progress, now_ms))
+    if not any(group.behind_unknown for group in answer.groups):
+        answer.behind_s = behind_ms / 1000
     directory = answer.groups[0].group
     surveyed = reports[_best_informed(reports, directory)]
     survey = surveyed.survey
@@ -62,7 +74,7 @@ def backup_status(
     if survey.verified_ms:
         answer.verification_time.FromMilliseconds(survey.verified_ms)
     begun_ms = surveyed.groups[directory].progress.begun_ms
-    answer.problems.extend(_of_lag(answer.behind_s, reports, config))
+    answer.problems.extend(_of_lag(behind_ms, unknown_ms, reports, config))
     answer.problems.extend(_of_verification(survey, begun_ms, now_ms, config))
     return answer
 
@@ -108,20 +120,23 @@ def _of_gap(
     if progress.gap and progress.broken_ms:
         yield _warning("backup_gap", what, "quorepo backup now waits for the base that closes it")
     elif progress.gap and now_ms - progress.gap_ms < _GAP_SHOWN_MS:
-        step = "nothing: a new base has closed it"
+        step = "nothing: a new base has closed it; quorepo backup list shows the moments left"
         yield backup_pb2.BackupProblem(
             kind="backup_gap", severity="info", what=what, next_step=step
         )
 
 
 def _of_lag(
-    behind_s: float, reports: _Reports, config: BackupSection
+    behind_ms: int, unknown_ms: int, reports: _Reports, config: BackupSection
 ) -> Iterator[backup_pb2.BackupProblem]:
-    if behind_s > config.behind_s_max:
-        what = f"the backup is {behind_s:.0f} s behind"
+    lag_ms = max(behind_ms, unknown_ms)
+    if lag_ms > config.behind_s_max * 1000:
+        what = f"the backup is {lag_ms / 1000:.0f} s behind"
+        if unknown_ms > behind_ms:
+            what = f"for {lag_ms / 1000:.0f} s it has not been known how far the backup is"
         yield _warning("backup_behind", what, "quorepo backup status; check the store's speed")
     full = sorted(node for node, one in reports.items() if one.journal_used > _JOURNAL_USED_MAX)
-    if full and behind_s * 1000 > _BACKLOG_MS_MIN:
+    if full and lag_ms > _BACKLOG_MS_MIN:
         yield _warning(
             "backup_backlog",
             f"the journal of {', '.join(full)} is above half of backup.journal_bytes_max; at the "

@@ -19,7 +19,7 @@ from quorepo.cluster.archive.replay import time_text
 from quorepo.cluster.archive.upkeep.trial_report import last_verification
 from quorepo.internal.v1 import archiver_pb2
 from quorepo.rpc.backup.log_upload import LogUpload
-from quorepo.rpc.backup.needed_objects import NeededObjects, PackPurged
+from quorepo.rpc.backup.needed_objects import NeededObjects, ObjectLost, PackPurged
 from quorepo.rpc.backup.own_timeline import OwnTimeline
 from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.storage.errors import Rejected
@@ -119,23 +119,32 @@ class LedGroup:
         index, needed = self._upload.index, self._needed
         # A restore takes the newest base, which may be a rival's.
         stamp = max([*self._log.bases(), *([needed.stamp] if needed else [])], default=None)
-        if stamp is None:
-            return "the group has no base"
         try:
+            if stamp is None:
+                if self._base[0].startswith(f"{self._log.folder}/"):  # from the last leader
+                    raise ObjectLost(f"{self._base[0]} is missing")
+                return "the group has no base"
             if needed is None or needed.stamp != stamp:
                 needed = self._adopt(stamp)
             needed.check(index, again=again)
         except PackPurged as fault:
             return str(fault)
+        except ObjectLost as fault:
+            self._note_gap(f"the store has lost objects ({fault})", f"before {time_text(now_ms())}")
+            self._upload.write_receipt()  # it also writes the notes of purges again
+            return str(fault)
         except ArchiveDamaged as fault:
-            self._broken_ms = self._broken_ms or now_ms()
+            assert stamp is not None
             since_ms = needed.time_ms if needed and needed.index < index else stamp.time_ms
-            span = f"{time_text(since_ms)} to {time_text(now_ms())}"
-            self._gap = f"{fault}, so the moments from {span} may not be restorable", now_ms()
-            logger.warning("the archive has a gap", extra=fields(gap=self._gap[0]))
-            self._on_progress()
+            self._note_gap(str(fault), f"from {time_text(since_ms)} to {time_text(now_ms())}")
             return str(fault)
         return ""
+
+    def _note_gap(self, cause: str, span: str) -> None:
+        self._broken_ms = self._broken_ms or now_ms()
+        self._gap = f"{cause}, so the moments {span} may not be restorable", now_ms()
+        logger.warning("the archive has a gap", extra=fields(gap=self._gap[0]))
+        self._on_progress()
 
     def _adopt(self, stamp: Stamp) -> NeededObjects:
         with self._node.scratch(self._log.group) as folder:

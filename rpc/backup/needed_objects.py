@@ -6,6 +6,8 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import random
+import time
 from collections.abc import Container
 from pathlib import Path
 
@@ -16,9 +18,16 @@ from quorepo.cluster.archive.chain import is_blob
 from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.vault import MARKS, side_by_side
 
-__all__ = ["NeededObjects", "PackPurged"]
+__all__ = ["NeededObjects", "ObjectLost", "PackPurged"]
 
 _SINGLE_LOOKS_MAX = 200  # for more names, listings are cheaper
+# The pause after a look at all objects grows with its price. Meanwhile a few objects stand for all.
+_PAUSE_PER_LISTED_S, _PAUSE_PER_LOOK_S = 0.01, 0.5
+_SAMPLE = 16
+
+
+class ObjectLost(ArchiveDamaged):
+    """The store no longer has an object that it had. Any earlier moment may need that object."""
 
 
 class PackPurged(ArchiveDamaged):
@@ -39,6 +48,7 @@ class NeededObjects:
         self.index, self.time_ms, self._next_segment = base.index, base.time_ms, base.segment
         self._seen: set[str] = set()
         self._unseen = {log.base_name(stamp)}
+        self._again_at = 0.0
         marks = log.archive.marks()
         for file in (base.state, base.catalog):
             self._need(Blob.of_base(file), marks)
@@ -52,25 +62,38 @@ class NeededObjects:
                     self._need(Blob.of_pack(source.pack), marks)
 
     def check(self, index: int, *, again: bool) -> None:
-        """Checks the log up to `index`. `again` also looks for what earlier checks have seen."""
-        if again:
-            self._unseen, self._seen = self._unseen | self._seen, set()
+        """Checks the log up to `index`, and some objects that earlier checks have seen.
+
+        It looks for all of those with `again`, or when the pause since the last such look is over.
+        """
+        is_full = again or time.monotonic() >= self._again_at
+        bucket, base = self._log.archive.bucket, self._log.base_name(self.stamp)
+        if not bucket.exists(base):
+            raise ObjectLost(f"{base} is missing")
         if self.index < index:
             self._follow(index)
-        bucket, unlisted = self._log.archive.bucket, set(self._unseen)
-        if len(unlisted) > _SINGLE_LOOKS_MAX and (again or not self._seen):
+        count = len(self._seen) if is_full else min(_SAMPLE, len(self._seen))
+        unlisted, listed = self._unseen.union(random.sample(list(self._seen), count)), 0
+        if len(unlisted) > _SINGLE_LOOKS_MAX and is_full:
             for folder in (PACKS, f"{self._log.folder}/segments"):
-                unlisted.difference_update(one.name for one in bucket.listing(folder))
+                if any(name.startswith(folder) for name in unlisted):
+                    for one in bucket.listing(folder):
+                        unlisted.discard(one.name)
+                        listed += 1
         purged = ""
         for name, exists in zip(unlisted, side_by_side(bucket.exists, unlisted), strict=True):
             if not exists:
                 if not self._is_purged(name):
-                    raise ArchiveDamaged(f"{name} is missing")
+                    kind = ObjectLost if name in self._seen else ArchiveDamaged
+                    raise kind(f"{name} is missing")
                 purged = name
         if purged:
             raise PackPurged(f"{purged} was purged")
         self._seen |= self._unseen
         self._unseen = set()
+        if is_full:
+            pause_s = listed * _PAUSE_PER_LISTED_S + len(unlisted) * _PAUSE_PER_LOOK_S
+            self._again_at = time.monotonic() + pause_s
 
     def _is_purged(self, name: str) -> bool:
         first_copy = f"{name.partition('.')[0]}.0"

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorepo.cluster.archive.faults import ArchiveRefused
 from quorepo.rpc.cli.failures import (
     EXIT_FAILED,
     EXIT_UNAVAILABLE,
@@ -28,7 +29,14 @@ from quorepo.storage.errors import ConfigError, InvalidArgument, QuorepoError, U
 if TYPE_CHECKING:
     from quorepo.cluster.archive.vault import Archive
 
-__all__ = ["ArchiveOptions", "archive_failures", "archive_options", "as_url", "under_way"]
+__all__ = [
+    "ArchiveOptions",
+    "archive_failures",
+    "archive_options",
+    "as_url",
+    "may_pass",
+    "under_way",
+]
 
 _SCRATCH_PREFIX = "quorepo-scratch-"
 
@@ -46,8 +54,6 @@ class ArchiveOptions:
         """The archive. Errors within the block become a Failure."""
         from quorepo.cluster.archive.vault import Archive
 
-        if not self.url:
-            raise click.UsageError("Missing option '--from': the backup.url of the cluster.")
         with archive_failures():
             try:
                 archive = Archive.open(self.url, self.key_file)
@@ -82,6 +88,11 @@ def _locked(folder: Path, flags: int = 0) -> Iterator[None]:
         os.close(descriptor)
 
 
+def may_pass(error: Exception) -> bool:
+    """Whether "try again later" is good advice."""
+    return isinstance(error, Unavailable) and not isinstance(error, ArchiveRefused)
+
+
 @contextlib.contextmanager
 def archive_failures() -> Iterator[None]:
     """Turns the errors of an archive and of the local disk into a Failure."""
@@ -90,8 +101,7 @@ def archive_failures() -> Iterator[None]:
     try:
         yield
     except QuorepoError as error:
-        code = EXIT_UNAVAILABLE if isinstance(error, Unavailable) else EXIT_FAILED
-        raise _failure(error, code) from error
+        raise _failure(error, EXIT_UNAVAILABLE if may_pass(error) else EXIT_FAILED) from error
     except BrokenPipeError:
         raise
     except (OSError, sqlite3.OperationalError) as error:
@@ -109,9 +119,11 @@ def under_way(work: str, again: str = "repeat the command") -> Iterator[None]:
             yield
     except Failure as failure:
         cause = failure.cause if isinstance(failure, CallFailure) else failure.message
+        refusal = failure.__cause__
+        remedy = refusal.next_step if isinstance(refusal, ArchiveRefused) else "remove the cause"
         raise Failure(
             f"{work} is not complete: {cause}",
-            next_step=f"remove the cause, and {again} (harmless)",
+            next_step=f"{remedy}, and {again} (harmless)",
             exit_code=EXIT_UNKNOWN,
         ) from failure
 

@@ -67,6 +67,8 @@ def command(
             f"warning: --wait is {wait}; below a day, a running upload or restore can lose objects"
         )
     with source.opened() as archive, source.scratch() as scratch:
+        if not dry_run:
+            archive.bucket.check_writer()
         plan = plan_expiry(archive, scratch, now_ms=now_ms, keep_ms=keep_ms, wait_ms=wait_ms)
         document = {
             "dry_run": dry_run,

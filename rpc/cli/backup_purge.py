@@ -52,9 +52,16 @@ def command(
         plan_purge,
         purge,
     )
+    from quorepo.cluster.archive.upkeep.read_once import read_once
 
-    with source.opened() as archive, source.scratch() as scratch:
+    with (
+        source.opened() as whole,
+        source.scratch() as scratch,
+        read_once(whole, scratch) as archive,
+    ):
         name = normalize_path(name)
+        if not dry_run:
+            archive.bucket.check_writer()
         has_cluster = _catch_up(settings, archive.bucket.url)
         known = known_repositories(archive, scratch)
         repository_id = known.deleted(name)

@@ -1,4 +1,4 @@
-"""How the commands of `quorepo backup` find the archive: --from, --config, or the cluster."""
+"""How `quorepo backup` and `quorepo restore` find the archive: --from, --config, or the cluster."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from quorepo.rpc.cli.archive_options import ArchiveOptions, archive_failures, ar
 from quorepo.rpc.cli.failures import Failure
 from quorepo.rpc.cli.shared_options import Settings, common_options, config_option
 
-__all__ = ["backup_options"]
+__all__ = ["backup_options", "located"]
 
 _WITHOUT_CLUSTER = "or name the archive with --from URL"
 
@@ -26,12 +26,17 @@ def backup_options(function: Callable[..., Any]) -> Callable[..., Any]:
     @common_options
     @functools.wraps(function)
     def wrapper(source: ArchiveOptions, config: str | None, settings: Settings, **rest: Any) -> Any:
-        if not source.url:
-            url, key_file = _of_config(config) if config else _of_cluster(settings)
-            source = dataclasses.replace(source, url=url, key_file=source.key_file or key_file)
-        return function(source=source, settings=settings, **rest)
+        return function(source=located(source, config, settings), settings=settings, **rest)
 
     return wrapper
+
+
+def located(source: ArchiveOptions, config: str | None, settings: Settings) -> ArchiveOptions:
+    """Without --from, the URL and the key of --config, or else of the cluster."""
+    if source.url:
+        return source
+    url, key_file = _of_config(config) if config else _of_cluster(settings)
+    return dataclasses.replace(source, url=url, key_file=source.key_file or key_file)
 
 
 def _of_config(path: str) -> tuple[str, Path | None]:

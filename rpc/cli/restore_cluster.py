@@ -10,8 +10,6 @@ import shlex
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 
-import click
-
 from quorepo.cluster.archive.replay import LATEST, Moment
 from quorepo.cluster.archive.store_url import StoreUrl
 from quorepo.cluster.archive.vault import Archive
@@ -23,7 +21,7 @@ from quorepo.cluster.restore.revocations import Narrowing
 from quorepo.cluster.restore.target_disk import TargetDisk
 from quorepo.cluster.restore.whole_restore import Order, Report
 from quorepo.rpc.access.narrowed_records import narrowed_callback, narrowed_issuer
-from quorepo.rpc.cli.archive_options import ArchiveOptions
+from quorepo.rpc.cli.archive_options import ArchiveOptions, may_pass
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.failures import (
     EXIT_REFUSED,
@@ -39,7 +37,7 @@ from quorepo.rpc.config.node_config import NodeConfig, load_config
 from quorepo.rpc.demo.demo_folder import DemoLayout
 from quorepo.rpc.node.enrol import tls_files
 from quorepo.rpc.node.fitness import refuse_unfit
-from quorepo.storage.errors import FatalError, QuorepoError, Rejected, Unavailable
+from quorepo.storage.errors import FatalError, QuorepoError, Rejected
 from quorepo.types import Revision
 
 __all__ = ["Choice", "restore_cluster", "restore_demo"]
@@ -125,14 +123,12 @@ def _as_failure() -> Iterator[None]:
         raise Failure(f"the restore stopped: {error}", next_step=again) from error
     except QuorepoError as error:
         code = EXIT_REFUSED if isinstance(error, Rejected) else EXIT_UNKNOWN
-        code = EXIT_UNAVAILABLE if isinstance(error, Unavailable) else code
+        code = EXIT_UNAVAILABLE if may_pass(error) else code
         raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
 
 
 def _order(choice: Choice, node: NodeConfig) -> Order:
     backup, source = node.backup, choice.source
-    if not source.url:
-        raise click.UsageError("Missing option '--from': the backup.url of the cluster.")
     location = StoreUrl.parse(source.url).location
     has_its_key = not backup.url or StoreUrl.parse(backup.url).location == location
     key_file = source.key_file or (backup.key_file if has_its_key else None)

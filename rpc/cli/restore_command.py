@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.archive_options import ArchiveOptions, archive_options
+from quorepo.rpc.cli.backup_source import located
 from quorepo.rpc.cli.moments import PointInTime
 from quorepo.rpc.cli.shared_options import Settings, common_options, config_option
 
@@ -67,10 +68,12 @@ def command(
     stays so. If that node's backup.url names the archive, the old cluster is superseded and takes
     no more writes; otherwise the archive is only read.
 
+    Without --from, the archive is the backup.url of --config, or else of the running cluster.
+
     \b
     Examples:
       quorepo restore --from /mnt/backup --config /var/lib/quorepo/quorepo.toml --dry-run
-      quorepo restore --from /mnt/backup --at '2h ago' --repository team/app --as team/app-old
+      quorepo restore --at '2h ago' --repository team/app --as team/app-old
       quorepo restore --from /mnt/backup --at 2030-01-31T14:00Z --below team --dry-run
     """
     if repository is None and below is None:
@@ -78,6 +81,7 @@ def command(
 
         if new_path is not None:
             raise click.UsageError("--as needs --repository PATH or --below PATH.")
+        source = located(source, config, settings) if config else source
         choice = Choice(source, at, timeline, allow_partial)
         restore_cluster(choice, config, dry_run=dry_run, yes=yes, output=settings.output)
         return
@@ -95,4 +99,6 @@ def command(
         wanted = Wanted(repository or below or "", new_path, below is not None, at, timeline)
     except InvalidArgument as error:
         raise click.UsageError(str(error)) from error
-    restore_repositories(source, wanted, settings, dry_run=dry_run, yes=yes)
+    restore_repositories(
+        located(source, config, settings), wanted, settings, dry_run=dry_run, yes=yes
+    )

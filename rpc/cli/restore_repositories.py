@@ -17,7 +17,7 @@ from rich.filesize import decimal
 from quorepo import Client, errors
 from quorepo.cluster.archive.store_url import StoreUrl
 from quorepo.rpc.cli.api import api_client, moment, text
-from quorepo.rpc.cli.archive_options import ArchiveOptions
+from quorepo.rpc.cli.archive_options import ArchiveOptions, may_pass
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.moments import moment_line
@@ -30,7 +30,7 @@ from quorepo.rpc.restoring.present import head_of
 from quorepo.rpc.restoring.repository_plan import Plan, plan_restore
 from quorepo.rpc.restoring.restorer import Restorer
 from quorepo.rpc.restoring.wanted import Wanted
-from quorepo.storage.errors import QuorepoError, Rejected, Unavailable
+from quorepo.storage.errors import QuorepoError, Rejected
 
 __all__ = ["restore_repositories"]
 
@@ -93,7 +93,8 @@ def _catch_up(client: Client, url: StoreUrl, wanted: Wanted) -> None:
     try:
         status = client.backup.status()
         is_its_archive = status.url and StoreUrl.parse(status.url).location == url.location
-        if is_its_archive and status.behind_s and age_s <= status.behind_s + _CLOCK_SKEW_S:
+        behind_s = math.inf if status.behind_s is None else status.behind_s
+        if is_its_archive and behind_s and age_s <= behind_s + _CLOCK_SKEW_S:
             client.backup.now(timeout_s=_CATCH_UP_S)
     except (errors.PermissionDenied, errors.Unauthenticated):
         return  # the plan says what the archive cannot know
@@ -131,7 +132,7 @@ def _failure(error: QuorepoError | errors.ApiError) -> Failure:
     cause = str(error).removesuffix(f"; {step}").partition("; nothing was changed")[0]
     if error.conclusion == "unknown":
         return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNKNOWN)
-    if isinstance(error, Unavailable | errors.Unavailable):
+    if may_pass(error) or isinstance(error, errors.Unavailable):
         return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNAVAILABLE)
     if isinstance(error, errors.ReferenceMismatch) or "stale info" in cause:
         step = "a ref moved meanwhile; repeat the command for a new plan"

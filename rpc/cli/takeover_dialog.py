@@ -39,7 +39,7 @@ without_archive_option = click.option(
 @contextlib.contextmanager
 def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfig]:
     """Locks the node's data directory and `others`, and turns errors into Failure."""
-    from quorepo.cluster.archive.faults import ArchiveUnavailable
+    from quorepo.cluster.archive.faults import ArchiveRefused, ArchiveUnavailable
     from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.errors import ConfigError, FatalError, OutcomeUnknown, QuorepoError
 
@@ -54,6 +54,9 @@ def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfi
             yield node
         except FatalError as error:
             raise Failure(str(error), exit_code=EXIT_REFUSED) from error
+        except ArchiveRefused as error:
+            step = f"{error.next_step}; if the archive is lost, add --without-archive"
+            raise Failure(error.message, next_step=step, exit_code=EXIT_REFUSED) from error
         except ArchiveUnavailable as error:
             step = "make backup.url reachable and run this again, or add --without-archive"
             raise Failure(error.message, next_step=step, exit_code=EXIT_UNAVAILABLE) from error

@@ -5,9 +5,12 @@ from __future__ import annotations
 import dataclasses
 from datetime import datetime
 
+from quorepo.rpc.client.added_fields import added, with_added_fields
+
 __all__ = ["BackupGroup", "BackupProblem", "BackupStatus"]
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class BackupGroup:
     """How far one group is archived, and by which node."""
@@ -18,6 +21,7 @@ class BackupGroup:
     behind_entries: int
     behind_s: float
     base_time: datetime | None
+    behind_unknown: bool = added(False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -31,9 +35,13 @@ class BackupProblem:
     detail: str
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class BackupStatus:
-    """`behind_s` is None without a backup. Only admins get `url` and `key_file`."""
+    """`behind_s` is None without a backup, or if it is not known.
+
+    Only admins get `url`, `key_file` and `key_id`.
+    """
 
     enabled: bool
     url: str
@@ -47,3 +55,4 @@ class BackupStatus:
     groups: tuple[BackupGroup, ...]
     problems: tuple[BackupProblem, ...]
     written_bytes: int
+    key_id: str = added("")

@@ -28,10 +28,10 @@ def check_archive(machine: Machine) -> Iterator[Finding]:
     try:
         yield _of_owner(machine)
     except ConfigError as error:
-        yield Finding(_NUMBER, "error", str(error), error.next_step or "correct backup.key_file")
+        yield Finding(_NUMBER, "error", error.message, error.next_step or "correct backup.key_file")
     except ArchiveUnavailable as error:
         step = "check backup.url and the store; run doctor with the node's credentials"
-        yield Finding(_NUMBER, "warning", str(error), step)
+        yield Finding(_NUMBER, "warning", error.message, error.next_step or step)
     except Rejected as error:
         yield Finding(_NUMBER, "warning", str(error), error.next_step or "quorepo backup verify")
 

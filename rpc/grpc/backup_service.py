@@ -56,8 +56,9 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         if not _is_archived(status, wish.id):
             found = backup_status(status, config.backup, for_admin=True)
             causes = "".join(f"; {one.detail or one.what}" for one in found.problems[:1])
+            lag = f" ({found.behind_s:.0f} s behind)" if found.HasField("behind_s") else ""
             raise Unavailable(
-                f"the backup is not complete yet ({found.behind_s:.0f} s behind){causes}",
+                f"the backup is not complete yet{lag}{causes}",
                 next_step="quorepo backup status; the nodes keep trying",
             )
         return backup_pb2.BackupNowResponse(status=await self._surveyed(context, status))

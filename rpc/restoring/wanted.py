@@ -7,7 +7,7 @@ from contextlib import ExitStack
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
-from quorepo.cluster.archive.replay import LATEST, Moment, timeline_at
+from quorepo.cluster.archive.replay import LATEST, Moment, refuse_too_old, timeline_at
 from quorepo.cluster.archive.timelines import timeline_numbers
 from quorepo.cluster.archive.vault import Archive
 from quorepo.rpc.restoring.past import Former, Past
@@ -57,6 +57,7 @@ class Wanted:
             raise NotFound(
                 f"the archive has no timeline {timeline}", next_step="quorepo backup list"
             )
+        refuse_too_old(archive, timeline, moment)
         past = Past(archive, timeline, moment, scratch, stack)
         if isinstance(self.at, Revision):
             return [before_revision(past, self.path, self.at)]

@@ -12,7 +12,7 @@ from support.waiting import eventually
 
 from quorepo.cluster.archive.vault import Archive
 from quorepo.rpc.backup.trial_schedule import NoVerdict, TrialProcess
-from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_UNAVAILABLE, EXIT_UNKNOWN
+from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_UNKNOWN
 
 
 class Site:
@@ -86,8 +86,10 @@ def credentials_limit_the_commands(site, monkeypatch):
     other.write_text("6b" * 32)
     said = site.cli("backup", "verify", "--key-file", other, code=1)
     use_keys(monkeypatch, "operator", "mistyped")
-    said += site.cli("backup", "list", code=EXIT_UNAVAILABLE)
-    assert all(cause in said for cause in ("another key", "SignatureDoesNotMatch"))
+    said += site.cli("backup", "list", code=1)
+    assert all(
+        cause in said for cause in ("another key", "credentials are wrong", "SignatureDoesNotMatch")
+    )
     assert not any(secret in said for secret in ("mistyped", "secret-of", "5a" * 8, "6b" * 8))
 
 

@@ -1,18 +1,24 @@
-"""Two S3 servers on 127.0.0.1: SeaweedFS, and a small fake that fails on demand.
+"""Two S3 servers on 127.0.0.1: SeaweedFS, and a mock that answers as S3 is documented to.
 
 Both put keys into the environment before they give a URL. Without keys, obstore would ask a cloud's
 metadata service.
 """
 
+import base64
 import contextlib
+import fnmatch
+import hashlib
+import hmac
 import json
 import os
+import re
 import subprocess
+import sys
 import threading
 from datetime import UTC, datetime
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
-from urllib.parse import parse_qsl, unquote, urlsplit
+from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import pytest
 
@@ -22,6 +28,7 @@ from support.demo import free_base_port
 from support.waiting import eventually
 
 WEED = Path(__file__).resolve().parents[2] / "build" / "seaweedfs" / "bin" / "weed"
+_PAGE, _CHUNK_BYTES = 1000, 32 * 1024
 _ALLOWED = {
     "operator": ["s3:*"],
     "node": ["s3:GetObject", "s3:ListBucket", "s3:PutObject"],
@@ -103,7 +110,7 @@ def seaweedfs(folder, monkeypatch):
 
 
 class FakeS3(ThreadingHTTPServer):
-    """Keeps the objects of one bucket as files in `root`."""
+    """Keeps the objects of one bucket as files in `root`. It also fails on demand."""
 
     request_queue_size = 128
 
@@ -115,7 +122,36 @@ class FakeS3(ThreadingHTTPServer):
         self.on_request = lambda method, path: None  # may wait, without holding others up
         self.ignores_conditions = False
         self.old_listing = None  # an earlier result of `objects`
-        self.lock = threading.Lock()
+        self.has_object_lock = False  # with a default retention
+        self.denies_taken_names = False  # as Google does to a user who may not overwrite
+        self.cold = set()  # the names of objects in Glacier
+        self.policies = {"operator": None}  # of each user; None allows everything
+        self.bytes_per_s = None  # of the one link that all requests share
+        self.lock, self._link = threading.Lock(), threading.Lock()
+
+    def handle_error(self, *request):
+        if not isinstance(sys.exception(), ConnectionError):  # a client may give up
+            super().handle_error(*request)
+
+    def carry(self, size_bytes):
+        if self.bytes_per_s:
+            with self._link:
+                threading.Event().wait(size_bytes / self.bytes_per_s)
+            threading.Event().wait(0.0001)  # the others get their turns
+
+    def allows(self, user, action, name=None, is_conditional=False):
+        """Knows the statements that allow, and the condition that a header is present."""
+        if self.policies[user] is None:
+            return True
+        resource = "arn:aws:s3:::backup" + ("" if name is None else f"/{name}")
+        header_is_there = {"Null": {"s3:if-none-match": "false"}}
+        return any(
+            one["Effect"] == "Allow"
+            and action in one["Action"]
+            and fnmatch.fnmatchcase(resource, one["Resource"])
+            and one.get("Condition") in (None, is_conditional and header_is_there)
+            for one in self.policies[user]["Statement"]
+        )
 
     def objects(self, prefix=""):
         files = (path for path in (self.root / prefix).rglob("*") if path.is_file())
@@ -135,46 +171,119 @@ class FakeS3(ThreadingHTTPServer):
                     f"<Contents><Key>{name}</Key><Size>{stat.st_size}</Size>"
                     f"<LastModified>{time}</LastModified></Contents>"
                 )
-        return f"<ListBucketResult>{''.join(sorted(found))}</ListBucketResult>".encode()
+        start = int(query.get("continuation-token", 0))
+        page = sorted(found)[start : start + _PAGE]
+        if len(found) > start + _PAGE:
+            page.append(f"<NextContinuationToken>{start + _PAGE}</NextContinuationToken>")
+        return f"<ListBucketResult>{''.join(page)}</ListBucketResult>".encode()
+
+
+class _Refusal(Exception):
+    """A status, an error code, and maybe a message."""
 
 
 class _Handler(BaseHTTPRequestHandler):
     def _serve(self):
-        body = self.rfile.read(int(self.headers.get("Content-Length", 0)))
-        self.server.on_request(self.command, self.path)
-        with self.server.lock:
-            status, answer = self._answer(self.server, body)
+        store, body = self.server, bytearray()
+        while left := int(self.headers.get("Content-Length", 0)) - len(body):
+            if not (chunk := self.rfile.read(min(left, _CHUNK_BYTES))):
+                return
+            store.carry(len(chunk))
+            body += chunk
+        store.on_request(self.command, self.path)
+        try:
+            with store.lock:
+                status, answer = 200, self._answer(store, body)
+        except _Refusal as refusal:
+            status, code, message, *_ = *refusal.args, ""
+            quoted = f"<CanonicalRequest>{self.headers}</CanonicalRequest>"  # as Amazon does
+            text = f"<Error><Code>{code}</Code><Message>{message}</Message>{quoted}</Error>"
+            answer = text.encode()
         self.send_response(status)
         self.send_header("Content-Length", str(len(answer)))
         self.send_header("ETag", '"1"')
         self.end_headers()
-        if self.command != "HEAD":
-            self.wfile.write(answer)
+        for start in range(0, 0 if self.command == "HEAD" else len(answer), _CHUNK_BYTES):
+            store.carry(len(chunk := answer[start : start + _CHUNK_BYTES]))
+            self.wfile.write(chunk)
 
     do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = _serve
 
     def _answer(self, store, body):
         url = urlsplit(self.path)
-        name = unquote(url.path).removeprefix("/backup").lstrip("/")
+        bucket, _, name = unquote(url.path).lstrip("/").partition("/")
         if self.command == "POST":  # deletes a list of one object
             name = body.decode().partition("<Key>")[2].partition("</Key>")[0]
-        path = store.root / name
         if refusal := store.refusal(self.command, name):
-            quoted = f"<CanonicalRequest>{self.headers}</CanonicalRequest>"  # as Amazon does
-            return refusal[0], f"<Error><Code>{refusal[1]}</Code>{quoted}</Error>".encode()
+            raise _Refusal(*refusal)
+        user, path = self._signer(url), store.root / name
+        if bucket != "backup":
+            raise _Refusal(404, "NoSuchBucket")
+
+        def need(*right):
+            if not store.allows(user, *right):
+                raise _Refusal(403, "AccessDenied")
+
         if self.command in ("POST", "DELETE"):
+            if not store.allows(user, "s3:DeleteObject", name):  # within an answer of 200
+                fault = "<Code>AccessDenied</Code><Message>Access Denied</Message>"
+                return (
+                    f"<DeleteResult><Error><Key>{name}</Key>{fault}</Error></DeleteResult>".encode()
+                )
             path.unlink(missing_ok=True)
-            deleted = f"<Deleted><Key>{name}</Key></Deleted>"
-            return 200, f"<DeleteResult>{deleted}</DeleteResult>".encode()
+            return f"<DeleteResult><Deleted><Key>{name}</Key></Deleted></DeleteResult>".encode()
         if self.command == "PUT":
-            if "If-None-Match" in self.headers and path.exists() and not store.ignores_conditions:
-                return 412, b""
-            path.parent.mkdir(parents=True, exist_ok=True)
-            path.write_bytes(body)
-            return 200, b""
+            need("s3:PutObject", name, "If-None-Match" in self.headers)
+            return self._put(store, path, body)
         if not name:
-            return 200, store.listing(dict(parse_qsl(url.query)))
-        return (200, path.read_bytes()) if path.is_file() else (404, b"")
+            need("s3:ListBucket")
+            return store.listing(dict(parse_qsl(url.query)))
+        need("s3:GetObject", name)
+        if not path.is_file():
+            need("s3:ListBucket")  # only a user who may list learns that a name is absent
+            raise _Refusal(404, "NoSuchKey")
+        if name in store.cold and self.command == "GET":
+            raise _Refusal(403, "InvalidObjectState")
+        return path.read_bytes()
+
+    def _put(self, store, path, body):
+        checksum = self.headers.get("x-amz-checksum-sha256")
+        if checksum and base64.b64decode(checksum) != hashlib.sha256(body).digest():
+            raise _Refusal(400, "BadDigest")
+        if store.has_object_lock and not re.search("x-amz-checksum-", str(self.headers), re.I):
+            needed = "Content-MD5 OR x-amz-checksum- HTTP header is required"
+            raise _Refusal(400, "InvalidRequest", needed)
+        if path.exists() and store.denies_taken_names:
+            raise _Refusal(403, "AccessDenied")
+        if "If-None-Match" in self.headers and path.exists() and not store.ignores_conditions:
+            raise _Refusal(412, "PreconditionFailed")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_bytes(body)
+        return b""
+
+    def _signer(self, url):
+        """The user, by Signature Version 4."""
+        pattern = r"Credential=([^/]+)/(\S+), SignedHeaders=(\S+), Signature=(\w+)"
+        user, scope, names, signature = re.search(pattern, self.headers["Authorization"]).groups()
+        if user not in self.server.policies:
+            raise _Refusal(403, "InvalidAccessKeyId")
+        pairs = sorted(parse_qsl(url.query, keep_blank_values=True))
+        request = (
+            self.command,
+            url.path,
+            "&".join(f"{key}={quote(value, safe='')}" for key, value in pairs),
+            "".join(f"{name}:{self.headers[name]}\n" for name in names.split(";")),
+            names,
+            self.headers["x-amz-content-sha256"],
+        )
+        digest = hashlib.sha256("\n".join(request).encode()).hexdigest()
+        text = f"AWS4-HMAC-SHA256\n{self.headers['x-amz-date']}\n{scope}\n{digest}"
+        key = f"AWS4secret-of-{user}".encode()
+        for part in (*scope.split("/"), text):
+            key = hmac.digest(key, part.encode(), "sha256")
+        if key.hex() != signature:
+            raise _Refusal(403, "SignatureDoesNotMatch")
+        return user
 
     def log_message(self, *_):
         """Keeps the tests' output clean."""

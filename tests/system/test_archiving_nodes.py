@@ -96,6 +96,8 @@ def commands_tell_of_the_backup(story):
     told = json.loads(story.demo.cli("backup", "now", "--base", "-o", "json").stdout)
     assert (told["url"], told["key_file"]) == (story.root.as_uri(), str(story.key))
     assert told["behind_s"] >= 0
+    assert told["key_id"] == Archive.open(story.root.as_uri(), story.key).sealer.key_id != ""
+    story.demo.cli("restore", "--repository", "team/app", "--dry-run")  # it asks for URL and key
     story.check_restores()
     eventually(lambda: re.search(r"oldest moment +20", story.demo.cli("backup", "status").stdout))
     assert "\nBackup: " in story.demo.cli("status").stdout

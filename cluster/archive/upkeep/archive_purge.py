@@ -16,8 +16,10 @@ from quorepo.cluster.archive.bucket import Listed
 from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.replay import rebuild, starts, timeline_at
 from quorepo.cluster.archive.upkeep.marked_objects import delete_pieces, listed_copies
-from quorepo.cluster.archive.upkeep.stretches import all_logs, stretches
+from quorepo.cluster.archive.upkeep.read_once import ReadOnce, read_once
+from quorepo.cluster.archive.upkeep.stretches import all_logs
 from quorepo.cluster.archive.vault import Archive, side_by_side
+from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 
 __all__ = ["Known", "Purge", "known_repositories", "plan_purge", "purge"]
@@ -90,11 +92,15 @@ def known_repositories(archive: Archive, scratch: Path) -> Known:
 
 
 def plan_purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
-    """Changes nothing. It replays every log, because a fork may have lived between two bases."""
+    """Changes nothing."""
+    with read_once(archive, scratch) as once:
+        return _plan(once, repository_id)
+
+
+def _plan(archive: ReadOnce, repository_id: str) -> Purge:
     purged, logs = archive.purged() | {repository_id}, all_logs(archive)
-    held: set[tuple[str, bytes]] = set()
+    held, unreadable = archive.holdings()
     inline: dict[bytes, list[tuple[ArchivedLog, int]]] = {}
-    unreadable = []
     for log in logs:
         for segment in log.walk(0):  # also refused pushes, and segments that only a catalog names
             if isinstance(segment, Hole):
@@ -106,9 +112,6 @@ def plan_purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
                     held.add((one.repository_id, one.pack.digest))
                 if one.pack.pack:
                     inline.setdefault(one.pack.digest, []).append((log, segment.first_index))
-        for stretch in stretches(log, starts(log), scratch, compare_rows=False):
-            held |= stretch.held
-            unreadable += filter(None, [stretch.base_fault])
     own = {digest for holder, digest in held if holder == repository_id}
     digests = {digest for _, digest in held} - {d for holder, d in held if holder not in purged}
     return Purge(
@@ -125,11 +128,12 @@ def purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
     archive.note_purge(repository_id)
     marked: set[str] = set()
     # Until the mark, another repository's push of the same pack counts on the stored pack.
-    while new := (plan := plan_purge(archive, repository_id, scratch)).names() - marked:
-        list(side_by_side(lambda name: archive.mark(name, "purged"), new))
-        marked |= new
+    with read_once(archive, scratch) as once:
+        while new := (plan := _plan(once, repository_id)).names() - marked:
+            list(side_by_side(lambda name: archive.mark(name, "purged"), new))
+            marked |= new
     list(side_by_side(lambda copy: delete_pieces(archive, *copy), plan.copies.items()))
-    list(side_by_side(lambda place: _rewrite(*place, plan.digests), plan.segments))
+    list(side_by_side(lambda place: _rewrite(once.whole, *place, plan.digests), plan.segments))
     return plan
 
 
@@ -142,11 +146,11 @@ def _copies_of(archive: Archive, digests: set[bytes]) -> dict[str, list[Listed]]
     return copies | {copy: [] for copy, exists in zip(unlisted, found, strict=True) if exists}
 
 
-def _rewrite(log: ArchivedLog, first_index: int, digests: set[bytes]) -> None:
-    if segment := log.segment(first_index):
+def _rewrite(archive: Archive, log: ArchivedLog, first_index: int, digests: set[bytes]) -> None:
+    name = log.segment_name(first_index)
+    if segment := archive.record(name, archive_pb2.Segment):
         for one in segment.packs:
             if one.pack.digest in digests:
                 one.pack.pack = one.pack.index = b""
-        name, archive = log.segment_name(first_index), log.archive
         sealed = archive.sealer.seal(name, segment.SerializeToString(), compress=True)
         archive.bucket.replace(name, sealed)

@@ -11,7 +11,15 @@ from pathlib import Path
 
 from quorepo.cluster.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.archive.faults import ArchiveDamaged
-from quorepo.cluster.archive.replay import EMPTY, Moment, rebuild, start_ms, starts, timeline_at
+from quorepo.cluster.archive.replay import (
+    EMPTY,
+    Moment,
+    rebuild,
+    refuse_too_old,
+    start_ms,
+    starts,
+    timeline_at,
+)
 from quorepo.cluster.archive.timelines import read_timeline, timeline_numbers
 from quorepo.cluster.archive.upkeep.stretches import logs_of, segments_between
 from quorepo.cluster.archive.vault import Archive
@@ -54,7 +62,7 @@ def overview(archive: Archive) -> Overview:
     timeline_at(archive)
     marks, small = set(archive.marks()), set()
     found = Overview(marked=len(marks))
-    for one in archive.bucket.listing():
+    for one in archive.objects():
         found.objects += 1
         found.size_bytes += one.size_bytes
         if one.size_bytes <= _GAP_BYTES_MAX and "/segments/" in one.name:
@@ -75,6 +83,7 @@ def overview(archive: Archive) -> Overview:
 def paths_at(archive: Archive, moment: Moment, scratch: Path) -> tuple[dict[str, str], str]:
     """The repository id of each path, and why later changes may be missing."""
     log = ArchivedLog(archive, timeline_at(archive, moment), DIRECTORY_GROUP)
+    refuse_too_old(archive, log.timeline, moment)
     purged = archive.purged()
     with contextlib.closing(rebuild(log, scratch, moment)) as rebuilt:
         rows = rebuilt.state.execute("SELECT path, repository_id FROM paths ORDER BY path")

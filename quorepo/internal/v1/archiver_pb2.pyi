@@ -196,8 +196,11 @@ class ArchiverReport(_message.Message):
     SURVEY_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
     WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
+    KEY_ID_FIELD_NUMBER: _builtins.int
     written_bytes: _builtins.int
     """since the process started"""
+    key_id: _builtins.str
+    """of the key that encrypts; empty: none, or the archive is not open yet"""
     @_builtins.property
     def groups(self) -> _containers.MessageMap[_builtins.int, Global___ArchiveProgress]:
         """those that this node leads"""
@@ -213,10 +216,11 @@ class ArchiverReport(_message.Message):
         survey: Global___ArchiveSurvey | None = ...,
         problems: _abc.Iterable[Global___ArchiverProblem] | None = ...,
         written_bytes: _builtins.int = ...,
+        key_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["survey", b"survey"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "problems", b"problems", "survey", b"survey", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "key_id", b"key_id", "problems", b"problems", "survey", b"survey", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -247,12 +251,15 @@ class CoreBackupGroup(_message.Message):
     BEHIND_MS_FIELD_NUMBER: _builtins.int
     BEHIND_ENTRIES_FIELD_NUMBER: _builtins.int
     SEGMENT_FULL_FIELD_NUMBER: _builtins.int
+    UNKNOWN_MS_FIELD_NUMBER: _builtins.int
     leading_term: _builtins.int
     """0: this node does not lead"""
     applied_index: _builtins.int
     behind_ms: _builtins.int
     behind_entries: _builtins.int
     segment_full: _builtins.bool
+    unknown_ms: _builtins.int
+    """For how long the group has had a leader, but no progress is known. Older nodes do not set it."""
     @_builtins.property
     def progress(self) -> Global___ArchiveProgress:
         """the leader's last report"""
@@ -266,12 +273,15 @@ class CoreBackupGroup(_message.Message):
         behind_ms: _builtins.int = ...,
         behind_entries: _builtins.int = ...,
         segment_full: _builtins.bool = ...,
+        unknown_ms: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["progress", b"progress"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_unknown_ms", b"_unknown_ms", "progress", b"progress", "unknown_ms", b"unknown_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied_index", b"applied_index", "behind_entries", b"behind_entries", "behind_ms", b"behind_ms", "leading_term", b"leading_term", "progress", b"progress", "segment_full", b"segment_full"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_unknown_ms", b"_unknown_ms", "applied_index", b"applied_index", "behind_entries", b"behind_entries", "behind_ms", b"behind_ms", "leading_term", b"leading_term", "progress", b"progress", "segment_full", b"segment_full", "unknown_ms", b"unknown_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__unknown_ms: _TypeAlias = _typing.Literal["unknown_ms"]  # noqa: Y015
+    _WhichOneofArgType__unknown_ms: _TypeAlias = _typing.Literal["_unknown_ms", b"_unknown_ms"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__unknown_ms) -> _WhichOneofReturnType__unknown_ms | None: ...
 
 Global___CoreBackupGroup: _TypeAlias = CoreBackupGroup  # noqa: Y015
 
@@ -312,6 +322,7 @@ class CoreBackup(_message.Message):
     HAS_REPORT_FIELD_NUMBER: _builtins.int
     WISHES_FIELD_NUMBER: _builtins.int
     JOURNAL_USED_FIELD_NUMBER: _builtins.int
+    KEY_ID_FIELD_NUMBER: _builtins.int
     url: _builtins.str
     """without options"""
     cluster_id: _builtins.str
@@ -321,6 +332,7 @@ class CoreBackup(_message.Message):
     has_report: _builtins.bool
     journal_used: _builtins.float
     """the journal's share of backup.journal_bytes_max"""
+    key_id: _builtins.str
     @_builtins.property
     def groups(self) -> _containers.MessageMap[_builtins.int, Global___CoreBackupGroup]: ...
     @_builtins.property
@@ -344,10 +356,11 @@ class CoreBackup(_message.Message):
         has_report: _builtins.bool = ...,
         wishes: _abc.Iterable[Global___BackupWish] | None = ...,
         journal_used: _builtins.float = ...,
+        key_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["survey", b"survey"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "has_report", b"has_report", "journal_used", b"journal_used", "problems", b"problems", "silent_ms", b"silent_ms", "survey", b"survey", "url", b"url", "wishes", b"wishes", "written_bytes", b"written_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "groups", b"groups", "has_report", b"has_report", "journal_used", b"journal_used", "key_id", b"key_id", "problems", b"problems", "silent_ms", b"silent_ms", "survey", b"survey", "url", b"url", "wishes", b"wishes", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,5 +1,6 @@
 """What the core, the status and the doctor make of the backup's facts."""
 
+import re
 import subprocess
 import sys
 from types import SimpleNamespace
@@ -11,7 +12,11 @@ from quorepo.cluster.archive.core_feed import ArchiveFeed, FeedSettings
 from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.raft.interface import LogExtent
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.backup.backup_metrics import BackupMetrics
 from quorepo.rpc.backup.backup_picture import backup_status
+from quorepo.rpc.cli.backup_status import _print, backup_document
+from quorepo.rpc.client.backup_types import BackupStatus
+from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.rpc.doctor.archive_check import check_archive
 from quorepo.rpc.doctor.findings import Machine
@@ -62,6 +67,30 @@ def test_without_a_backup_the_lag_is_not_zero():
     status = backup_status(core_pb2.CoreStatus(), BackupSection())
     assert not status.enabled
     assert not status.HasField("behind_s")
+
+
+@pytest.mark.parametrize(
+    ("group", "line", "kinds"),
+    [
+        ({"behind_ms": DAY_MS}, "not known: no leader archives it", []),
+        ({"behind_ms": DAY_MS, "progress": {"index": 7}}, "entry 7; the rest is not known", []),
+        ({"progress": {"index": 7}}, "entry 7; the rest is not known", []),
+        ({"leading_term": 1, "behind_ms": DAY_MS, "unknown_ms": 9}, "n1 has not read", []),
+        ({"leading_term": 1, "unknown_ms": DAY_MS}, "n1 has not read", ["backup_behind"]),
+    ],
+)
+def test_a_figure_that_no_node_can_know_is_not_known(group, line, kinds, capsys):
+    status = backup_status(cluster(groups={0: group}), CONFIG)
+    assert [one.kind for one in status.problems] == kinds
+    document = backup_document(taken(BackupStatus, status))
+    assert document["behind_s"] is document["groups"][0]["behind_entries"] is None
+    _print(document)
+    told = capsys.readouterr().out
+    assert line in told
+    for figure in ("behind", "size", "timeline", "oldest moment", "last verification"):
+        assert re.search(f"^{figure} +not known", told, re.MULTILINE)
+    (metrics := BackupMetrics()).status = status
+    assert [one.name for one in metrics.collect()] == ["quorepo_backup_written_bytes"]
 
 
 def test_a_follower_keeps_its_journal_within_the_limits():

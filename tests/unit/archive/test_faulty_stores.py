@@ -28,6 +28,7 @@ def archive(store):
 
 @pytest.mark.parametrize("says_so", [True, False])
 def test_a_store_without_conditional_writes_is_refused_by_name(store, archive, says_so):
+    archive.bucket = Bucket(store.url, timeout_s=2)  # the library repeats every 5xx
     store.ignores_conditions = True
     store.refusal = lambda *_: says_so and (501, "NotImplemented")
     with pytest.raises(ArchiveUnusable, match="s3://backup has no conditional writes"):
@@ -50,11 +51,13 @@ def test_a_slow_write_that_lands_after_its_timeout_harms_nothing(store, site, ar
     assert site.restored("app") == {b"one", b"two", b"three"}
 
 
-def test_a_full_store_gets_no_segment_without_its_pack(store, site):
+def test_a_full_store_gets_no_segment_without_its_pack(store, site, archive):
     site.push("app", b"one")
+    patient, archive.bucket = archive.bucket, Bucket(store.url, timeout_s=4)
     store.refusal = lambda method, name: method == "PUT" and "packs" in name and (507, "Full")
     with pytest.raises(ArchiveUnavailable, match="Insufficient Storage"):
         site.push("app", b"two", inline=False)
+    archive.bucket = patient
     assert site.restored("app") == {b"one"}
     store.refusal = lambda *_: None
     site.flush()

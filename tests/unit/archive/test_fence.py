@@ -149,7 +149,7 @@ async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
     assert clock.now == 40
 
 
-def test_a_repeated_question_lists_nothing_and_still_sees_a_successor(archive, root, monkeypatch):
+def test_a_repeated_question_is_cheap_and_still_sees_a_successor(archive, root, monkeypatch):
     claim(archive, Timeline(number=1, cluster_id="old"))
     ask = Inquiry(root.as_uri(), None, 0)
     known = ask(Standing("old"))

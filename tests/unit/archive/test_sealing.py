@@ -92,3 +92,11 @@ def test_a_file_without_a_key_tells_how_to_make_one(tmp_path, text):
 def test_a_key_that_all_may_read_is_refused(tmp_path):
     with pytest.raises(ConfigError, match="chmod 600"):
         read_keys(key_file(tmp_path, KEY.hex(), 0o644))
+
+
+def test_a_lost_key_gets_advice_that_keeps_the_archive(tmp_path):
+    with pytest.raises(ConfigError, match=r"from another node.*If no copy is left"):
+        read_keys(tmp_path / "lost")
+    sealer, other = Sealer([KEY]), Sealer([OTHER])
+    with pytest.raises(ArchiveUnusable, match=f"{sealer.key_id}.*{other.key_id}.*no copy is left"):
+        other.open("name", sealer.seal("name", b"", compress=False))

@@ -1,6 +1,9 @@
 """`quorepo backup list|verify|expire|purge` on an archive whose cluster is gone."""
 
 import json
+import re
+import string
+from pathlib import Path
 
 import pytest
 from support.archived_cluster import id_of
@@ -81,3 +84,13 @@ def test_an_empty_folder_is_no_archive(root, backup, command):
 )
 def test_wrong_usage(backup, command):
     backup(*command.split(), code=EXIT_USAGE)
+
+
+def test_the_timers_command_expires(site, root, tmp_path):
+    unit = (Path(__file__).parents[3] / "deploy/systemd/quorepo-expire.service").read_text()
+    values = dict(re.findall(r"^Environment=(\w+)=(.*)", unit, re.MULTILINE))
+    line = string.Template(re.search(r"^ExecStart=\S+/quorepo (.*)", unit, re.MULTILINE)[1])
+    site.work()
+    words = line.substitute(values, ARCHIVE_URL=root.as_uri(), OPTIONS="").split()
+    assert runner(tmp_path, "")(*words, QUOREPO_TOKEN=None).exit_code == 0
+    assert site.archive.marks()

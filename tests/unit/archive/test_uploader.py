@@ -172,6 +172,33 @@ def test_backup_now_replaces_what_the_store_lost(node, root, kind, leader, monke
     assert read_timeline(node.archive, 1).cluster_id == "own"
 
 
+@pytest.mark.parametrize("kind", ["segments", "packs", "bases", "states", "*"])
+@pytest.mark.parametrize("looks", ["at all", "at a sample"])
+def test_an_archive_that_is_emptied_gets_a_base_by_itself(node, root, kind, looks, monkeypatch):
+    pause_s = 0 if looks == "at all" else 3600
+    monkeypatch.setattr(needed_objects, "_PAUSE_PER_LOOK_S", pause_s)
+    monkeypatch.setattr(needed_objects, "_SAMPLE", 16 if pause_s else 0)
+    led = back_up(node.lead())
+    node.push()
+    back_up(led)
+    for folder in [path for path in root.rglob(kind) if path.is_dir()]:
+        shutil.rmtree(folder, ignore_errors=True)
+    node.tick(led)
+    assert "the store has lost objects" in led.progress().gap
+    assert not led.progress().broken_ms
+    node.check_restores()
+
+
+def test_the_next_leader_tells_that_the_archive_was_emptied(node, root):
+    view = archiver_pb2.CoreBackupGroup(progress=back_up(node.lead()).progress())
+    shutil.rmtree(root)
+    root.mkdir()
+    timeline = OwnTimeline(node.archive, node, "own", [1])
+    node.tick(led := LedGroup(timeline, 1, view, BackupSection(), lambda: None))
+    assert "the store has lost objects" in led.progress().gap
+    node.check_restores()
+
+
 @pytest.mark.parametrize("kind", ["segments/", "packs/"])
 def test_an_acknowledged_upload_that_never_arrived_is_noticed(node, kind, monkeypatch):
     led, create = back_up(node.lead()), node.archive.bucket.create

@@ -1,6 +1,7 @@
 """`quorepo restore` of everything, up to the point where the node can start."""
 
 import contextlib
+import re
 import shutil
 import time
 
@@ -60,6 +61,11 @@ def test_a_moment_comes_back_as_a_new_cluster(lost, node, app):
     assert not node.rows("SELECT name FROM nodes UNION SELECT name FROM node_marks")
     assert node.restore("--at", moment) == report
     assert "holds repositories or users" in node.refusal("--yes")
+
+
+def test_a_moment_before_the_archive_is_refused_and_the_named_one_works(node, app):
+    told = node.refusal("--at", "2001-01-01", "--yes")
+    assert node.restore("--at", re.search(r"the oldest moment is (\S+),", told)[1])["whole"]
 
 
 def test_purges_bind_and_retentions_count_from_the_restore(lost, node):

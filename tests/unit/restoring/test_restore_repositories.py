@@ -348,6 +348,7 @@ def test_wrong_options(site, app, monkeypatch):
     site.client.repositories.create(app)
     site.moment()
     assert "future" in site.refusal(app, f"{datetime.now().astimezone().year + 2}-01-01")
+    assert "the oldest moment is 20" in site.refusal(app, "2001-01-01")
     site.refusal(app, "now", "--below", "team", code=2)
     site.refusal(app, "now", "--as", "", code=2)
     site.command("--below", "", code=2)

@@ -1,0 +1,64 @@
+"""An archive in a folder that several users and machines share."""
+
+import os
+
+import pytest
+from support.cli import runner
+
+from quorepo.cluster.archive.bucket import Bucket
+from quorepo.cluster.archive.faults import ArchiveRefused
+from quorepo.cluster.archive.timelines import claim
+from quorepo.cluster.archive.upkeep.overview import overview
+from quorepo.cluster.site.inquiry import Inquiry
+from quorepo.cluster.site.standing import Standing
+from quorepo.internal.v1.archive_pb2 import Timeline
+from quorepo.rpc.backup.archive_survey import Surveyor
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root gives a folder away")
+@pytest.mark.parametrize(
+    ("line", "code"), [("purge gone --yes", 1), ("expire --keep 1d --yes", 1), ("verify", 0)]
+)
+def test_root_leaves_no_file_in_another_users_archive(site, root, tmp_path, line, code):
+    site.work()
+    os.chown(root / "timelines", 54321, 54321)
+    before = sorted(root.rglob("*"))
+    result = runner(tmp_path, "")("backup", *line.split(), "--from", str(root), QUOREPO_TOKEN=None)
+    assert result.exit_code == code
+    assert "sudo -u '#54321'" in result.stderr
+    assert sorted(root.rglob("*")) == before
+
+
+def test_a_server_that_maps_all_users_to_one_takes_every_writer(site, archive, monkeypatch):
+    monkeypatch.setattr(os, "geteuid", lambda: 54321)
+    assert archive.create("name")
+
+
+def test_foreign_folders_of_the_volume_are_not_read(site, archive, root):
+    site.push("app", b"one")
+    size_bytes = sum(path.stat().st_size for path in site.files())
+    (foreign := root / "lost+found").mkdir()
+    (foreign / "loop").symlink_to(foreign)  # a walk fails on it, also as root
+    assert overview(archive).size_bytes == Surveyor(archive).look([]).size_bytes == size_bytes
+
+
+def test_nothing_is_written_to_a_bare_mount_point(root, monkeypatch):
+    root.mkdir()
+    mounts = {root}
+    monkeypatch.setattr(os.path, "ismount", mounts.__contains__)
+    bucket = Bucket(root.as_uri())
+    mounts.clear()
+    with pytest.raises(ArchiveRefused, match="no longer mounted"):
+        bucket.create("name", b"")
+    assert not list(root.iterdir())
+    mounts.add(root)
+    assert bucket.create("name", b"")
+
+
+def test_the_fence_sees_a_successor_whose_name_is_cached_as_absent(archive, root, monkeypatch):
+    claim(archive, Timeline(number=1, cluster_id="old"))
+    ask = Inquiry(root.as_uri(), None, 0)
+    known = ask(Standing("old"))
+    claim(archive, Timeline(number=2, cluster_id="new"))
+    monkeypatch.setattr(Bucket, "exists", lambda *_: False)
+    assert ask(known).superseded_by == 2
