@@ -58,7 +58,7 @@ class _Comparison:
         (self._is_history_whole,) = later.execute(query, parting).fetchone()
         self._is_cut = group_cut(later)[0] >= parting[0]
         self._history = later.execute(
-            "SELECT action, subject, scope, detail FROM access_history WHERE log_index >= ?"
+            "SELECT action, subject, scope, detail, path FROM access_history WHERE log_index >= ?"
             " ORDER BY log_index",
             parting,
         ).fetchall()
@@ -123,12 +123,32 @@ class _Comparison:
         grants = _grants_in(self._own)
         if self._descends:  # the tables also know what was cut from the history
             grants = self._grants_by_tables(grants)
-        for action, subject, scope, role in self._history:
+        paths: dict[str, str] = {}  # by scope, as the history last named it
+        for action, subject, scope, role, path in self._history:
+            paths[scope] = path or paths.get(scope, "")
             if action == "grant":
                 grants[subject][scope] = role
             elif action == "revoke":
                 grants[subject].pop(scope, None)
+            elif action == "revoke below":
+                for each in self._revoked_below(subject, scope, grants[subject], paths):
+                    del grants[subject][each]
         return grants
+
+    def _revoked_below(
+        self, subject: str, top: str, roles: Mapping[str, str], paths: Mapping[str, str]
+    ) -> list[str]:
+        """The history does not name these scopes. A grant that the later state has was spared."""
+        query = "SELECT scope FROM grants WHERE subject = ?1 UNION"
+        query += " SELECT scope FROM ended_grants WHERE subject = ?1"
+        spared = {scope for (scope,) in self._later.execute(query, (subject,))}
+        return [
+            scope
+            for scope, role in roles.items()
+            if role != "none"
+            and scope not in spared
+            and top in (scope, *_folders_above(paths.get(scope) or self._path(scope)))
+        ]
 
     def _grants_by_tables(
         self, own: Mapping[str, Mapping[str, str]]

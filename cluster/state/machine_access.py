@@ -18,6 +18,8 @@ from quorepo.storage.errors import FatalError
 
 __all__ = ["change_access", "end_grants", "note_release", "note_rename"]
 
+_ROLES = ("none", "read", "write", "admin")
+
 
 def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied:
     """Makes one change and records it in the history."""
@@ -149,6 +151,44 @@ def _set_grant(context: Context, command: access_pb2.SetGrant) -> Applied:
     return _done(context, "grant", subject, scope, command.role)
 
 
+def _revoke_below(context: Context, command: access_pb2.RevokeBelow) -> Applied:
+    subject, top = command.subject, _path(context, command.scope)
+    if not top:
+        return _missing("the repository was deleted")
+    rows = context.connection.execute(
+        "SELECT coalesce(path, scope) AS shown, scope, role"
+        " FROM grants LEFT JOIN paths ON repository_id = scope"
+        " WHERE subject = ? ORDER BY scope != '/', shown",  # folders before their contents
+        (subject,),
+    ).fetchall()
+    staying: dict[str, str] = {}  # roles by scope
+    seen = revoked = 0
+    for path, scope, role in rows:
+        is_below = top == "/" or (path.startswith(top) if top.endswith("/") else path == top)
+        seen += is_below
+        # A grant hides the grants above it, so its removal can widen a right.
+        if is_below and role != "none" and _inherited(staying, path) <= _ROLES.index(role):
+            query = "DELETE FROM grants WHERE subject = ? AND scope = ?"
+            revoked += _write(context, query, subject, scope)
+        else:
+            staying[scope] = role
+    if not seen:
+        return _missing(f"{subject!a} has no grant on {top!a} or below it")
+    applied = _done(context, "revoke below", subject, command.scope, f"{revoked} of {seen} grants")
+    assert applied.result is not None
+    applied.result.access.revoked = revoked
+    return applied
+
+
+def _inherited(roles: Mapping[str, str], path: str) -> int:
+    """The rank of the role that the nearest folder gives a path."""
+    while path != "/":
+        path = path[: path.rfind("/", 0, -1) + 1] or "/"
+        if path in roles:
+            return _ROLES.index(roles[path])
+    return 0
+
+
 def _set_policy(context: Context, command: access_pb2.SetPolicy) -> Applied:
     path = _path(context, command.scope)
     if not path:
@@ -207,6 +247,7 @@ _KINDS: Mapping[str, Callable[[Context, Any], Applied]] = {
     "note_use": _note_use,
     "set_group_member": _set_group_member,
     "set_grant": _set_grant,
+    "revoke_below": _revoke_below,
     "set_policy": _set_policy,
     "set_issuer": _set_issuer,
     "revoke_issued": _revoke_issued,

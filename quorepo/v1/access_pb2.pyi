@@ -54,18 +54,38 @@ class AccessChange(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NODES_BEHIND_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
+    REMAINING_COUNT_FIELD_NUMBER: _builtins.int
+    IN_USERS_FILE_FIELD_NUMBER: _builtins.int
+    REVOKED_COUNT_FIELD_NUMBER: _builtins.int
+    remaining_count: _builtins.int
+    """also counts those beyond the first 100"""
+    in_users_file: _builtins.bool
+    """after such a removal: auth.tokens_file of the answering node gives the user a role everywhere"""
+    revoked_count: _builtins.int
+    """of RevokeGrantsBelow: the grants that it removed"""
     @_builtins.property
     def nodes_behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the other nodes"""
+
+    @_builtins.property
+    def remaining(self) -> _containers.RepeatedCompositeFieldContainer[Global___Grant]:
+        """After the removal of a grant: the grants that still give its subject a role on the path or below it. After the
+        removal of a group's member: the same for the paths of the group's grants. At most 100.
+        """
 
     def __init__(
         self,
         *,
         nodes_behind: _abc.Iterable[_builtins.str] | None = ...,
+        remaining: _abc.Iterable[Global___Grant] | None = ...,
+        remaining_count: _builtins.int = ...,
+        in_users_file: _builtins.bool = ...,
+        revoked_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["nodes_behind", b"nodes_behind"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_users_file", b"in_users_file", "nodes_behind", b"nodes_behind", "remaining", b"remaining", "remaining_count", b"remaining_count", "revoked_count", b"revoked_count"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -150,6 +170,31 @@ class RevokeGrantRequest(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RevokeGrantRequest: _TypeAlias = RevokeGrantRequest  # noqa: Y015
+
+@_typing.final
+class RevokeGrantsBelowRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    request_id: _builtins.str
+    subject: _builtins.str
+    path: _builtins.str
+    def __init__(
+        self,
+        *,
+        request_id: _builtins.str = ...,
+        subject: _builtins.str = ...,
+        path: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "request_id", b"request_id", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeGrantsBelowRequest: _TypeAlias = RevokeGrantsBelowRequest  # noqa: Y015
 
 @_typing.final
 class ListGrantsRequest(_message.Message):

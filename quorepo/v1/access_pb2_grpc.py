@@ -44,6 +44,11 @@ class AccessServiceStub:
                 request_serializer=quorepo_dot_v1_dot_access__pb2.RevokeGrantRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
                 _registered_method=True)
+        self.RevokeGrantsBelow = channel.unary_unary(
+                '/quorepo.v1.AccessService/RevokeGrantsBelow',
+                request_serializer=quorepo_dot_v1_dot_access__pb2.RevokeGrantsBelowRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
+                _registered_method=True)
         self.ListGrants = channel.unary_unary(
                 '/quorepo.v1.AccessService/ListGrants',
                 request_serializer=quorepo_dot_v1_dot_access__pb2.ListGrantsRequest.SerializeToString,
@@ -90,7 +95,8 @@ class AccessServiceServicer:
     """Missing associated documentation comment in .proto file."""
 
     def SetGrant(self, request, context):
-        """Sets the role of a name on a path. Needs an admin of the path or above; for `@anyone`, an admin of `/`.
+        """Sets the role of a name on a path. Needs an admin of the path or above; to raise the role of `@anyone`, an
+        admin of `/`.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -98,6 +104,14 @@ class AccessServiceServicer:
 
     def RevokeGrant(self, request, context):
         """Removes the grant of a name on exactly this path, under the same conditions.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RevokeGrantsBelow(self, request, context):
+        """Removes the grants of a name on a path and below it, in one step. It keeps `none` grants, and grants that narrow
+        a role from above, so it never widens a right. Needs an admin of the path or above.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -171,6 +185,11 @@ def add_AccessServiceServicer_to_server(servicer, server):
             'RevokeGrant': grpc.unary_unary_rpc_method_handler(
                     servicer.RevokeGrant,
                     request_deserializer=quorepo_dot_v1_dot_access__pb2.RevokeGrantRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_access__pb2.AccessChange.SerializeToString,
+            ),
+            'RevokeGrantsBelow': grpc.unary_unary_rpc_method_handler(
+                    servicer.RevokeGrantsBelow,
+                    request_deserializer=quorepo_dot_v1_dot_access__pb2.RevokeGrantsBelowRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_access__pb2.AccessChange.SerializeToString,
             ),
             'ListGrants': grpc.unary_unary_rpc_method_handler(
@@ -267,6 +286,33 @@ class AccessService:
             target,
             '/quorepo.v1.AccessService/RevokeGrant',
             quorepo_dot_v1_dot_access__pb2.RevokeGrantRequest.SerializeToString,
+            quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RevokeGrantsBelow(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.AccessService/RevokeGrantsBelow',
+            quorepo_dot_v1_dot_access__pb2.RevokeGrantsBelowRequest.SerializeToString,
             quorepo_dot_v1_dot_access__pb2.AccessChange.FromString,
             options,
             channel_credentials,

@@ -35,9 +35,15 @@ class AccessServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> AccessServiceAsyncStub: ...
     SetGrant: _grpc.UnaryUnaryMultiCallable[_access_pb2.SetGrantRequest, _access_pb2.AccessChange]
-    """Sets the role of a name on a path. Needs an admin of the path or above; for `@anyone`, an admin of `/`."""
+    """Sets the role of a name on a path. Needs an admin of the path or above; to raise the role of `@anyone`, an
+    admin of `/`.
+    """
     RevokeGrant: _grpc.UnaryUnaryMultiCallable[_access_pb2.RevokeGrantRequest, _access_pb2.AccessChange]
     """Removes the grant of a name on exactly this path, under the same conditions."""
+    RevokeGrantsBelow: _grpc.UnaryUnaryMultiCallable[_access_pb2.RevokeGrantsBelowRequest, _access_pb2.AccessChange]
+    """Removes the grants of a name on a path and below it, in one step. It keeps `none` grants, and grants that narrow
+    a role from above, so it never widens a right. Needs an admin of the path or above.
+    """
     ListGrants: _grpc.UnaryUnaryMultiCallable[_access_pb2.ListGrantsRequest, _access_pb2.ListGrantsResponse]
     """The grants on a path and below it. Needs an admin of the path or above."""
     CheckAccess: _grpc.UnaryUnaryMultiCallable[_access_pb2.CheckAccessRequest, _access_pb2.CheckAccessResponse]
@@ -61,9 +67,15 @@ class AccessServiceStub:
 class AccessServiceAsyncStub(AccessServiceStub):
     def __init__(self, channel: _aio.Channel) -> None: ...
     SetGrant: _aio.UnaryUnaryMultiCallable[_access_pb2.SetGrantRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
-    """Sets the role of a name on a path. Needs an admin of the path or above; for `@anyone`, an admin of `/`."""
+    """Sets the role of a name on a path. Needs an admin of the path or above; to raise the role of `@anyone`, an
+    admin of `/`.
+    """
     RevokeGrant: _aio.UnaryUnaryMultiCallable[_access_pb2.RevokeGrantRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
     """Removes the grant of a name on exactly this path, under the same conditions."""
+    RevokeGrantsBelow: _aio.UnaryUnaryMultiCallable[_access_pb2.RevokeGrantsBelowRequest, _access_pb2.AccessChange]  # type: ignore[assignment]
+    """Removes the grants of a name on a path and below it, in one step. It keeps `none` grants, and grants that narrow
+    a role from above, so it never widens a right. Needs an admin of the path or above.
+    """
     ListGrants: _aio.UnaryUnaryMultiCallable[_access_pb2.ListGrantsRequest, _access_pb2.ListGrantsResponse]  # type: ignore[assignment]
     """The grants on a path and below it. Needs an admin of the path or above."""
     CheckAccess: _aio.UnaryUnaryMultiCallable[_access_pb2.CheckAccessRequest, _access_pb2.CheckAccessResponse]  # type: ignore[assignment]
@@ -90,7 +102,9 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _access_pb2.SetGrantRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
-        """Sets the role of a name on a path. Needs an admin of the path or above; for `@anyone`, an admin of `/`."""
+        """Sets the role of a name on a path. Needs an admin of the path or above; to raise the role of `@anyone`, an
+        admin of `/`.
+        """
 
     @_abc_1.abstractmethod
     def RevokeGrant(
@@ -99,6 +113,16 @@ class AccessServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
         """Removes the grant of a name on exactly this path, under the same conditions."""
+
+    @_abc_1.abstractmethod
+    def RevokeGrantsBelow(
+        self,
+        request: _access_pb2.RevokeGrantsBelowRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_access_pb2.AccessChange, _abc.Awaitable[_access_pb2.AccessChange]]:
+        """Removes the grants of a name on a path and below it, in one step. It keeps `none` grants, and grants that narrow
+        a role from above, so it never widens a right. Needs an admin of the path or above.
+        """
 
     @_abc_1.abstractmethod
     def ListGrants(

@@ -56,6 +56,8 @@ async def propose(
     """
     command = origin.command()
     command.change_access.CopyFrom(change)
+    if change.HasField("revoke_below"):
+        command.level = 7
     result = check_result(await edge.core.propose(GROUP_DIRECTORY, command, timeout_s))
     if not result.HasField("access"):
         raise Rejected("the request id is that of another request; nothing was changed")

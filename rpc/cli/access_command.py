@@ -12,8 +12,10 @@ from quorepo.rpc.cli.access_rule import rule
 from quorepo.rpc.cli.access_shared import (
     ROLE,
     emit_change,
+    emit_removal,
     emit_rows,
     emit_token,
+    grant_document,
     minting_options,
     request_id_option,
 )
@@ -25,7 +27,7 @@ from quorepo.rpc.cli.output import emit_done
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
-    from quorepo.types import Grant, Role
+    from quorepo.types import Role
 
 __all__ = ["command"]
 
@@ -76,22 +78,34 @@ def grant(name: str, role: Role, path: str, request_id: str | None, settings: Se
 @command.command("revoke")
 @click.argument("name")
 @click.argument("path", shell_complete=complete_repository)
+@click.option(
+    "--all-below",
+    is_flag=True,
+    help="Also remove the name's grants below PATH, but none whose removal would widen a right.",
+)
 @request_id_option
 @common_options
-def revoke(name: str, path: str, request_id: str | None, settings: Settings) -> None:
+def revoke(
+    name: str, path: str, all_below: bool, request_id: str | None, settings: Settings
+) -> None:
     """Removes the grant of a name on exactly this path.
 
-    Grants on other paths and grants to the user's groups stay; `quorepo access check` shows what
-    still holds.
+    Grants on other paths and grants to the user's groups stay. The command names those that still
+    give the user a role on the path or below it.
 
     \b
-    Example:
+    Examples:
       quorepo access revoke alice team/app
+      quorepo access revoke alice team/ --all-below
     """
     with api_client(settings) as client:
-        change = client.access.revoke(name, path, request_id=request_id)
-    document = {"name": name, "path": path}
-    emit_change(change, document, settings.output, f"revoked the grant of {name} on {path}")
+        change = client.access.revoke(name, path, all_below=all_below, request_id=request_id)
+    document: dict[str, object] = {"name": name, "path": path}
+    sentence = f"revoked the grant of {name} on {path}"
+    if all_below:
+        document["revoked_count"] = count = change.revoked_count
+        sentence = f"revoked {count} grant{'s' * (count != 1)} of {name} on {path} and below it"
+    emit_removal(change, document, settings.output, sentence)
 
 
 @command.command("list")
@@ -107,7 +121,7 @@ def list_(path: str, name: str, settings: Settings) -> None:
       quorepo access list --name @anyone
     """
     with api_client(settings) as client:
-        documents = [_document(found) for found in client.access.list(path, subject=name)]
+        documents = [grant_document(found) for found in client.access.list(path, subject=name)]
     emit_rows(documents, settings.output, ("name", "role", "path"))
 
 
@@ -130,7 +144,7 @@ def check(name: str, path: str, settings: Settings) -> None:
         "name": name,
         "path": path,
         "role": found.role,
-        "grants": [_document(each) for each in found.grants],
+        "grants": [grant_document(each) for each in found.grants],
         "disabled": found.disabled,
         "file_role": found.file_role or None,
     }
@@ -188,7 +202,3 @@ def rotate_key(yes: bool, request_id: str | None, settings: Settings) -> None:
     with api_client(settings) as client:
         change = client.access.rotate_signing_key(request_id=request_id)
     emit_change(change, {}, settings.output, "replaced the signing key")
-
-
-def _document(found: Grant) -> dict[str, str]:
-    return {"name": found.subject, "role": found.role, "path": found.path}

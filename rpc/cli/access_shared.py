@@ -14,13 +14,15 @@ from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.output import emit, emit_done, note, print_table
 
 if TYPE_CHECKING:
-    from quorepo.types import AccessChange
+    from quorepo.types import AccessChange, Grant
 
 __all__ = [
     "ROLE",
     "emit_change",
+    "emit_removal",
     "emit_rows",
     "emit_token",
+    "grant_document",
     "minting_options",
     "note_behind",
     "read_key",
@@ -60,6 +62,30 @@ def emit_change(
     """Prints what was changed, and names the nodes that do not have the change yet."""
     emit_done({**document, "nodes_behind": list(change.nodes_behind)}, output, sentence)
     note_behind(change)
+
+
+def emit_removal(
+    change: AccessChange, document: Mapping[str, Any], output: str, sentence: str
+) -> None:
+    """`emit_change` that also names, on standard error, what `document["name"]` still reaches."""
+    name = document["name"]
+    left = {
+        "remaining": [grant_document(grant) for grant in change.remaining],
+        "remaining_count": change.remaining_count,
+    }
+    emit_change(change, {**document, **left}, output, sentence)
+    for grant in change.remaining:
+        through = "" if grant.subject == name else f" through {grant.subject}"
+        note(f"warning: {name} still has the role {grant.role} on {grant.path}{through}")
+    if more := change.remaining_count - len(change.remaining):
+        note(f"warning: and {more} more grants; see quorepo access list")
+    if change.in_users_file:
+        note(f"warning: auth.tokens_file still gives {name} a role on every path")
+
+
+def grant_document(grant: Grant) -> dict[str, str]:
+    """A grant as JSON and YAML show it."""
+    return {"name": grant.subject, "role": grant.role, "path": grant.path}
 
 
 def note_behind(change: AccessChange) -> None:

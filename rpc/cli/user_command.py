@@ -9,6 +9,7 @@ import click
 from quorepo.rpc.cli.access_shared import (
     ROLE,
     emit_change,
+    emit_removal,
     emit_rows,
     emit_token,
     note_behind,
@@ -217,6 +218,8 @@ def add_member(group: str, name: str, request_id: str | None, settings: Settings
 def remove_member(group: str, name: str, request_id: str | None, settings: Settings) -> None:
     """Takes a user out of a group. The group's grants stay.
 
+    The command names the grants that still give the user a role on the group's paths.
+
     \b
     Example:
       quorepo user group remove @developers alice
@@ -225,7 +228,7 @@ def remove_member(group: str, name: str, request_id: str | None, settings: Setti
     with api_client(settings) as client:
         change = client.users.remove_from_group(group, name, request_id=request_id)
     sentence = f"removed {name} from {group}"
-    emit_change(change, {"group": group, "name": name}, settings.output, sentence)
+    emit_removal(change, {"group": group, "name": name}, settings.output, sentence)
 
 
 @groups.command("list")

@@ -9,6 +9,7 @@ import dataclasses
 from datetime import datetime
 from typing import Literal
 
+from quorepo.rpc.client.added_fields import added, with_added_fields
 from quorepo.rpc.client.literals import Role, TokenOperation
 
 __all__ = [
@@ -27,11 +28,17 @@ __all__ = [
 ]
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class AccessChange:
     """A change is committed, and all nodes have it except `nodes_behind`."""
 
     nodes_behind: tuple[str, ...]
+    # After the removal of a grant or of a group's member: what still gives the user a role there.
+    remaining: tuple[Grant, ...] = added(())  # at most 100
+    remaining_count: int = added(0)
+    in_users_file: bool = added(False)
+    revoked_count: int = added(0)  # of `revoke` with `all_below`
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

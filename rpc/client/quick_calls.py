@@ -18,6 +18,7 @@ QUICK_CALLS = frozenset(
         "AccessService/MintToken",
         "AccessService/RemoveIssuer",
         "AccessService/RevokeGrant",
+        "AccessService/RevokeGrantsBelow",
         "AccessService/RevokeIssued",
         "AccessService/RotateSigningKey",
         "AccessService/SetGrant",

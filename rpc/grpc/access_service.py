@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from functools import partial
+from sqlite3 import Connection
 from typing import Protocol
 
 from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
 from quorepo.rpc.access.access_changes import new_key, nodes_behind, propose
 from quorepo.rpc.access.minting import Minting, checked_ttl_s
+from quorepo.rpc.access.remaining_grants import reaching
 from quorepo.rpc.access.rights import (
     ANYONE,
     ROLES,
@@ -31,13 +36,27 @@ from quorepo.rpc.grpc.conversions import (
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.health.picture import CORE_TIMEOUT_S
-from quorepo.storage.errors import AlreadyExists, InvalidArgument, NotFound
+from quorepo.storage.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    Unavailable,
+)
 from quorepo.v1 import access_pb2, access_pb2_grpc
 
-__all__ = ["AccessService", "checked_subject", "commit", "role_message", "role_of"]
+__all__ = [
+    "AccessService",
+    "checked_subject",
+    "commit",
+    "commit_removal",
+    "role_message",
+    "role_of",
+]
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 _ISSUED_LIFE_S = 86_400
+_REMAINING_MAX = 100
 
 
 class _Request(Protocol):
@@ -54,6 +73,32 @@ async def commit(
         result = await propose(edge, change, origin, time_left_s(context, PROPOSE_TIMEOUT_S))
         behind = await nodes_behind(edge, result.log_index)
     return access_pb2.AccessChange(nodes_behind=behind), result
+
+
+async def commit_removal(
+    edge: EdgeContext,
+    request: _Request,
+    context: Context,
+    change: ChangeAccess,
+    subject: str,
+    remaining: Callable[[Connection], list[tuple[GrantRow, str]]],
+) -> access_pb2.AccessChange:
+    """`commit` for a change that takes a right away. The answer names what the subject keeps."""
+    request.request_id = str(request_id := request_uuid(request.request_id))
+    answer, result = await commit(edge, request, context, change)
+    with telling_request_id(request_id):
+        try:
+            rows = await edge.guard.directory.many_rows(remaining)
+        except Unavailable as error:  # as it is, this would say that nothing happened
+            raise OutcomeUnknown(
+                f"the change is made, but what {subject!r} keeps is not known ({error.message})",
+                next_step="repeat it with the same request id",
+            ) from error
+    for grant, path in rows[:_REMAINING_MAX]:
+        answer.remaining.add(subject=grant.subject, role=role_message(grant.role), path=path)
+    answer.remaining_count, answer.revoked_count = len(rows), result.revoked
+    answer.in_users_file = subject in edge.file_users.roles
+    return answer
 
 
 class AccessService(access_pb2_grpc.AccessServiceServicer):
@@ -76,8 +121,35 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     ) -> access_pb2.AccessChange:
         """Fails if there is no such grant, so that a mistyped path is noticed."""
         place = await self._guard.administered(caller(), request.path)
-        grant = self._grant(request.subject, place, "")
-        return await self._commit(request, context, ChangeAccess(set_grant=grant))
+        change = ChangeAccess(set_grant=self._grant(request.subject, place, ""))
+        return await self._revoke(request, context, change, place)
+
+    async def RevokeGrantsBelow(
+        self, request: access_pb2.RevokeGrantsBelowRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """A call of its own, because an older node would ignore a flag and revoke one grant."""
+        place = await self._guard.administered(caller(), request.path)
+        subject, folder = checked_subject(request.subject), f"{place.path}/"
+        if place.repository_id and await self._guard.directory.many_rows(
+            access_lookups.grants_below, folder, subject, ("", ""), 1
+        ):
+            raise InvalidArgument(
+                f"{place.path!r} is one repository, and {subject!r} also has grants below "
+                f"{folder!r}; nothing was changed",
+                next_step=f"write {folder} with its slash for those",
+            )
+        removal = entries.RevokeBelow(subject=subject, scope=place.scopes[0])
+        return await self._revoke(request, context, ChangeAccess(revoke_below=removal), place)
+
+    async def _revoke(
+        self,
+        request: access_pb2.RevokeGrantRequest | access_pb2.RevokeGrantsBelowRequest,
+        context: Context,
+        change: ChangeAccess,
+        place: Place,
+    ) -> access_pb2.AccessChange:
+        left = partial(reaching, subject=request.subject, places=[place])
+        return await commit_removal(self._edge, request, context, change, request.subject, left)
 
     def _grant(self, subject: str, place: Place, role: str) -> entries.SetGrant:
         """An empty role removes the grant."""

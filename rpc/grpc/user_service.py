@@ -6,6 +6,7 @@ import base64
 import contextlib
 import hashlib
 import time
+from functools import partial
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import CredentialRow, UserRow
@@ -13,11 +14,12 @@ from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.access.minting import checked_ttl_s
 from quorepo.rpc.access.node_reports import nodes_with_file_user
+from quorepo.rpc.access.remaining_grants import reaching_as_group
 from quorepo.rpc.access.rights import ANYONE, EVERYTHING, checked_name
 from quorepo.rpc.access.tokens import new_token, token_digest
 from quorepo.rpc.access.users_file import ssh_key
 from quorepo.rpc.edge_context import EdgeContext
-from quorepo.rpc.grpc.access_service import commit, role_message, role_of
+from quorepo.rpc.grpc.access_service import commit, commit_removal, role_message, role_of
 from quorepo.rpc.grpc.conversions import PageKey, page_size, request_uuid, timestamp
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
@@ -151,7 +153,10 @@ class UserService(user_pb2_grpc.UserServiceServicer):
             is_member=not request.remove,
         )
         change = entries.ChangeAccess(set_group_member=member)
-        return (await commit(self._edge, request, context, change))[0]
+        if member.is_member:
+            return (await commit(self._edge, request, context, change))[0]
+        left = partial(reaching_as_group, user=member.user, group=member.group)
+        return await commit_removal(self._edge, request, context, change, member.user, left)
 
     async def ListGroups(
         self, request: user_pb2.ListGroupsRequest, context: Context

@@ -66,6 +66,10 @@ FIELDS: dict[str, Callable[[Demo, str], dict[str, Any]]] = {
         "subject": _made(demo, path, "AccessService/SetGrant")["subject"],
         "path": path,
     },
+    "AccessService/RevokeGrantsBelow": lambda demo, path: {
+        "subject": _made(demo, path, "AccessService/SetGrant")["subject"],
+        "path": path,
+    },
     "RuleService/SetRule": lambda _, path: {
         "rule": {"path": path, "ref_pattern": "kept", "no_delete": True}
     },

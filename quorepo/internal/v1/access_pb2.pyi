@@ -37,6 +37,7 @@ class ChangeAccess(_message.Message):
     SET_ISSUER_FIELD_NUMBER: _builtins.int
     REVOKE_ISSUED_FIELD_NUMBER: _builtins.int
     SET_SIGNING_KEY_FIELD_NUMBER: _builtins.int
+    REVOKE_BELOW_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def add_user(self) -> Global___AddUser: ...
     @_builtins.property
@@ -61,6 +62,10 @@ class ChangeAccess(_message.Message):
     def revoke_issued(self) -> Global___RevokeIssued: ...
     @_builtins.property
     def set_signing_key(self) -> Global___SetSigningKey: ...
+    @_builtins.property
+    def revoke_below(self) -> Global___RevokeBelow:
+        """level 7"""
+
     def __init__(
         self,
         *,
@@ -76,12 +81,13 @@ class ChangeAccess(_message.Message):
         set_issuer: Global___SetIssuer | None = ...,
         revoke_issued: Global___RevokeIssued | None = ...,
         set_signing_key: Global___SetSigningKey | None = ...,
+        revoke_below: Global___RevokeBelow | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_credential", b"add_credential", "add_user", b"add_user", "disable_user", b"disable_user", "kind", b"kind", "note_use", b"note_use", "remove_credential", b"remove_credential", "remove_user", b"remove_user", "revoke_below", b"revoke_below", "revoke_issued", b"revoke_issued", "set_grant", b"set_grant", "set_group_member", b"set_group_member", "set_issuer", b"set_issuer", "set_policy", b"set_policy", "set_signing_key", b"set_signing_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["add_user", "disable_user", "remove_user", "add_credential", "remove_credential", "note_use", "set_group_member", "set_grant", "set_policy", "set_issuer", "revoke_issued", "set_signing_key"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["add_user", "disable_user", "remove_user", "add_credential", "remove_credential", "note_use", "set_group_member", "set_grant", "set_policy", "set_issuer", "revoke_issued", "set_signing_key", "revoke_below"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -292,6 +298,30 @@ class SetGrant(_message.Message):
 Global___SetGrant: _TypeAlias = SetGrant  # noqa: Y015
 
 @_typing.final
+class RevokeBelow(_message.Message):
+    """Removes the grants of a subject in a scope and below it, but those whose removal would widen a right."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SUBJECT_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    subject: _builtins.str
+    scope: _builtins.str
+    def __init__(
+        self,
+        *,
+        subject: _builtins.str = ...,
+        scope: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["scope", b"scope", "subject", b"subject"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RevokeBelow: _TypeAlias = RevokeBelow  # noqa: Y015
+
+@_typing.final
 class SetPolicy(_message.Message):
     """Something that holds for every change of refs in a scope."""
 
@@ -414,21 +444,25 @@ class AccessResult(_message.Message):
     LOG_INDEX_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    REVOKED_FIELD_NUMBER: _builtins.int
     log_index: _builtins.int
     digest: _builtins.bytes
     """of the credential that was added"""
     expires_ms: _builtins.int
     """of that credential"""
+    revoked: _builtins.int
+    """the number of grants that RevokeBelow removed"""
     def __init__(
         self,
         *,
         log_index: _builtins.int = ...,
         digest: _builtins.bytes = ...,
         expires_ms: _builtins.int = ...,
+        revoked: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "expires_ms", b"expires_ms", "log_index", b"log_index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "expires_ms", b"expires_ms", "log_index", b"log_index", "revoked", b"revoked"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

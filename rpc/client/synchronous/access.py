@@ -61,16 +61,24 @@ class Access:
         )
         return self._change("AccessService/SetGrant", request)
 
-    def revoke(self, subject: str, path: str, *, request_id: str | None = None) -> AccessChange:
-        """Removes the grant of a subject on exactly this path.
+    def revoke(
+        self, subject: str, path: str, *, all_below: bool = False, request_id: str | None = None
+    ) -> AccessChange:
+        """Removes the grant of a subject on exactly this path. The answer's `remaining` names the
+        grants that still give the subject a role there or below.
+
+        Args:
+            all_below: also removes the subject's grants below the path, in one step. Keeps `none`
+                grants and grants that narrow a role from above, so it never widens a right.
 
         Raises:
             NotFound: there is no such grant.
         """
-        request = pb.RevokeGrantRequest(
-            request_id=codecs.request_uuid(request_id), subject=subject, path=path
-        )
-        return self._change("AccessService/RevokeGrant", request)
+        asked = {"request_id": codecs.request_uuid(request_id), "subject": subject, "path": path}
+        if all_below:
+            request = pb.RevokeGrantsBelowRequest(**asked)
+            return self._change("AccessService/RevokeGrantsBelow", request)
+        return self._change("AccessService/RevokeGrant", pb.RevokeGrantRequest(**asked))
 
     def list(self, path: str = "/", *, subject: str = "", page_size: int = 1000) -> Listing[Grant]:
         """The grants on a path and below it, in the order of their subjects."""

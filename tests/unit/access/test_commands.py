@@ -82,7 +82,8 @@ def test_a_script_adds_a_user_grants_revokes_and_removes(run, name, app, git_may
         (f"user enable {name}", "write"),
         (f"access revoke {name} {app}", "read"),
     ):
-        assert run(line).stderr == ""
+        left = f"warning: {name} still has the role read on /\n"
+        assert run(line).stderr == (left if "revoke" in line else "")
         assert git_may(app, token) == run.json(f"access check {name} {app}")["role"] == role
     assert name in run("user list").stdout
     run(f"user remove {name}")

@@ -42,12 +42,15 @@ def test_each_role_is_the_lower_of_both(lost, node):
         lost.create(path)
         places.append(Place(path, id_of(path)))
 
-    def shuffle():
+    def shuffle(*, is_later=False):
         for subject, place in itertools.product(subjects, places):
             if chance.random() < 0.5:
                 lost.grant(subject, place.path, chance.choice(ROLES))
                 if chance.random() < 0.3:
                     lost.grant(subject, place.path, "")
+        for subject in subjects[::3] if is_later else ():
+            lost.grant(subject, "a/x", "admin")
+            lost.access(revoke_below={"subject": subject, "scope": "a/"})
         return roles(lost.directory.connection.execute("SELECT * FROM grants").fetchall())
 
     def roles(rows):
@@ -57,7 +60,7 @@ def test_each_role_is_the_lower_of_both(lost, node):
             found.append(ROLES.index(highest(one.role for one in deciding_grants(own, place))))
         return found
 
-    then, moment, later = shuffle(), lost.save(), shuffle()
+    then, moment, later = shuffle(), lost.save(), shuffle(is_later=True)
     lost.save()
     node.restore("--at", moment)
     assert roles(node.rows("SELECT * FROM grants")) == list(map(min, then, later))
@@ -113,6 +116,23 @@ def test_issuers_keys_and_secrets(lost, node):
     assert node.rows("SELECT key FROM signing_key") == [(b"new",)]
     kept = record_of(callback_pb2.Callback(url="old"), "new")
     assert node.rows("SELECT record FROM policies") == [(kept,)]
+
+
+def test_a_revocation_below_a_path_goes_by_the_paths_of_its_time(lost, node):
+    paths = ("team/stays", "team/deleted", "team/leaves", "other/comes", "other/stays")
+    for path in paths:
+        lost.create(path)
+        lost.grant("@group", path, "admin")
+    moment = lost.save()
+    for path, new_path in (("team/leaves", "other/left"), ("other/comes", "team/came")):
+        rename = log_pb2.RenamePath(path=path, new_path=new_path, repository_id=id_of(path))
+        assert not lost.directory.rejection(rename)
+    lost.access(revoke_below={"subject": "@group", "scope": "team/"})
+    lost.release("team/deleted")
+    lost.save()
+    node.restore("--at", moment)
+    kept = {scope for (scope,) in node.rows("SELECT scope FROM grants WHERE role != 'none'")}
+    assert kept == {id_of("team/leaves"), id_of("other/stays")}
 
 
 def test_a_timeline_that_branched_off_earlier_revokes_only_what_it_removed(lost, node):

@@ -45,6 +45,7 @@ EVERY_KIND = [
     ChangeAccess(set_issuer={"name": "forge", "record": b"x"}),
     ChangeAccess(revoke_issued={"issuer": "forge", "sub": "eve"}),
     ChangeAccess(set_signing_key={"key": b"k"}),
+    ChangeAccess(revoke_below={"subject": "bob", "scope": "/"}),
     ChangeAccess(remove_user={"user": "bob"}),
 ]
 

@@ -1,0 +1,96 @@
+"""Somebody leaves a team in one step, no right grows, and the answer names what is left."""
+
+import random
+
+import pytest
+from support import cli
+from support.access import add_user, create, grant
+from support.edge import TOKEN
+
+import quorepo
+from quorepo import errors
+from quorepo.rpc.access.rights import ROLES
+
+
+@pytest.fixture
+def admin(endpoint):
+    with quorepo.Client(endpoint, token=TOKEN) as client:
+        yield client
+
+
+def grants(found):
+    return [(each.subject, each.role, each.path) for each in found]
+
+
+def test_a_creator_leaves_with_one_command(api, admin, endpoint, team, tmp_path):
+    user, lead = add_user(api, "write", f"{team}/"), add_user(api, "admin", f"{team}/")
+    name, shell = user.user, cli.runner(tmp_path, endpoint)
+
+    def run(*words):
+        done = shell("access", "revoke", name, *words, QUOREPO_TOKEN=lead.token)
+        return done.exit_code, done.stdout, done.stderr
+
+    for path in ("one", "sub/two"):
+        create(api, f"{team}/{path}", user.token)
+    grant(api, name, "none", f"{team}/secret/")
+    grant(api, name, "read", f"{team}2/")
+    assert run(f"{team}/")[2].splitlines() == [
+        f"warning: {name} still has the role admin on {team}/{path}" for path in ("one", "sub/two")
+    ]
+    entries = len(api.under_test.core.commands)
+    told = f"revoked 2 grants of {name} on {team}/ and below it\n"
+    assert run(f"{team}/", "--all-below") == (0, told, "")
+    [entry] = [c for c in api.under_test.core.commands[entries:] if c.actor == lead.user]
+    assert entry.level == 7  # an older member would stop at it
+    left = [(name, "none", f"{team}/secret/"), (name, "read", f"{team}2/")]
+    assert sorted(grants(admin.access.list(subject=name))) == left
+    assert "may not admin" in run(f"{team}2/", "--all-below")[2]
+    assert "has no grant" in run(f"{team}/typo/", "--all-below")[2]
+
+
+def test_no_right_grows_and_only_narrowing_grants_stay(api, admin, team):
+    chance = random.Random(1)
+    top, inside = f"{team}/t/", [f"{team}/t/{name}" for name in ("", "a", "a/", "a/x", "a/b/")]
+    paths = [f"{team}/", f"{team}/t", *inside]
+    for path in paths:
+        if not path.endswith("/"):
+            create(api, path)
+    for number in range(12):
+        name = f"@{team}-{number}"
+        for path in [top, *chance.sample(paths, 4)]:
+            grant(api, name, chance.choice(ROLES), path)
+
+        def ranks(name=name):
+            return [ROLES.index(admin.access.check(name, path).role) for path in paths]
+
+        before = ranks()
+        admin.access.revoke(name, top, all_below=True)
+        after = ranks()
+        assert after[:2] == before[:2]
+        assert all(
+            new <= min(old, before[0]) for old, new in zip(before[2:], after[2:], strict=True)
+        )
+
+
+def test_a_repository_is_not_taken_for_the_folder_of_its_name(api, admin, team):
+    create(api, team)
+    name = add_user(api, "read", team).user
+    grant(api, name, "read", f"{team}/sub/")
+    with pytest.raises(errors.InvalidArgument, match="with its slash"):
+        admin.access.revoke(name, team, all_below=True)
+    for path in (f"{team}/", team):
+        assert admin.access.revoke(name, path, all_below=True).revoked_count == 1
+
+
+def test_leaving_a_group_names_what_is_left_on_its_paths(api, admin, team, monkeypatch):
+    user, first, second = add_user(api), f"@{team}-1", f"@{team}-2"
+    for group, role, path in ((first, "write", f"{team}/a/"), (second, "read", f"{team}/")):
+        admin.users.add_to_group(group, user.user)
+        grant(api, group, role, path)
+    create(api, f"{team}/a/own", user.token)
+    grant(api, user.user, "write", f"{team}/b/")
+    monkeypatch.setitem(api.under_test.edge.file_users.roles, user.user, "read")
+    change = admin.users.remove_from_group(first, user.user)
+    left = [(user.user, "admin", f"{team}/a/own"), (second, "read", f"{team}/")]
+    assert (grants(change.remaining), change.remaining_count) == (left, 2)
+    assert change.in_users_file
