@@ -175,8 +175,8 @@ class EdgeMetrics:
     def _declare_callbacks(self) -> None:
         self.callbacks = Counter(
             "quorepo_callbacks",
-            "Questions to callbacks, by kind (push, login) and result: yes; no; failed: no usable"
-            " answer; busy: not asked, callbacks.concurrent_max.",
+            "Questions to callbacks, by kind (push, login, rename) and result: yes; no; failed: no"
+            " usable answer; busy: not asked, callbacks.concurrent_max.",
             ["kind", "result"],
             registry=self.registry,
         )
@@ -187,7 +187,7 @@ class EdgeMetrics:
             buckets=_LATENCY_BUCKETS,
             registry=self.registry,
         )
-        for kind in ("push", "login"):
+        for kind in ("push", "login", "rename"):
             self.callback_seconds.labels(kind)
             for result in ("yes", "no", "failed", "busy"):
                 self.callbacks.labels(kind, result)

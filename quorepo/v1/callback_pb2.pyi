@@ -31,6 +31,7 @@ class Callback(_message.Message):
     FAIL_OPEN_FIELD_NUMBER: _builtins.int
     AUTHENTICATES_FIELD_NUMBER: _builtins.int
     REMEMBER_S_FIELD_NUMBER: _builtins.int
+    RENAMES_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     url: _builtins.str
     """without a user, a password or a query"""
@@ -42,6 +43,8 @@ class Callback(_message.Message):
     """also asked about unknown tokens and SSH keys; needs a path with a slash at its end"""
     remember_s: _builtins.float
     """how long a node remembers the answer about a token or a key; 0: 5 s; at most 60 s"""
+    renames: _builtins.bool
+    """also asked about every rename from, to or within its path; needs all nodes at level 7"""
     def __init__(
         self,
         *,
@@ -51,10 +54,11 @@ class Callback(_message.Message):
         fail_open: _builtins.bool = ...,
         authenticates: _builtins.bool = ...,
         remember_s: _builtins.float = ...,
+        renames: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authenticates", b"authenticates", "fail_open", b"fail_open", "path", b"path", "remember_s", b"remember_s", "timeout_s", b"timeout_s", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authenticates", b"authenticates", "fail_open", b"fail_open", "path", b"path", "remember_s", b"remember_s", "renames", b"renames", "timeout_s", b"timeout_s", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

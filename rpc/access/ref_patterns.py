@@ -6,10 +6,18 @@ import fnmatch
 import functools
 import re
 
+from quorepo.rpc.access.foreign_patterns import translated
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.refnames import check_ref_name
 
-__all__ = ["checked_pattern", "compile_patterns"]
+__all__ = [
+    "advice_on",
+    "checked_pattern",
+    "compile_patterns",
+    "is_literal",
+    "meant_by",
+    "starts_of",
+]
 
 _PATTERN_BYTES_MAX = 255
 _WILDCARD = re.compile(rb"[*?]|\[!?[\w.-]+\]")
@@ -25,14 +33,41 @@ def compile_patterns(*patterns: str, with_tags: bool) -> re.Pattern[bytes]:
 
 def checked_pattern(pattern: str) -> str:
     """Raises InvalidArgument for a pattern that no ref can match."""
-    example = b"refs/heads/" + _WILDCARD.sub(b"x", pattern.encode())
-    if check_ref_name(example) is not None or len(pattern.encode()) > _PATTERN_BYTES_MAX:
+    if not _is_valid(pattern):
         raise InvalidArgument(
             f"{pattern[:80]!r} is no ref pattern",
-            next_step=f"write up to {_PATTERN_BYTES_MAX} bytes, such as main, 'release/*', "
+            next_step=advice_on(pattern)
+            or f"write up to {_PATTERN_BYTES_MAX} bytes, such as main, 'release/*', "
             "'refs/tags/*' or '*'",
         )
     return pattern
+
+
+def meant_by(pattern: str) -> list[str]:
+    """The patterns that together mean one in another tool's syntax; else empty."""
+    meant = translated(pattern) if len(pattern) <= _PATTERN_BYTES_MAX else []
+    return meant if all(map(_is_valid, meant)) else []
+
+
+def advice_on(pattern: str) -> str:
+    """`meant_by` in words."""
+    meant = " and ".join(map(repr, meant_by(pattern)))
+    return meant and f"if that is another tool's syntax, use {meant}"
+
+
+def is_literal(pattern: str) -> bool:
+    """Whether the pattern has no wildcard."""
+    return not _WILDCARD.search(pattern.encode())
+
+
+def starts_of(pattern: str) -> list[bytes]:
+    """Every full name that a rule's pattern matches begins with one of these."""
+    return [_WILDCARD.split(glob.encode())[0] for glob in _in_full(pattern, with_tags=True)]
+
+
+def _is_valid(pattern: str) -> bool:
+    example = b"refs/heads/" + _WILDCARD.sub(b"x", pattern.encode())
+    return check_ref_name(example) is None and len(pattern.encode()) <= _PATTERN_BYTES_MAX
 
 
 def _in_full(pattern: str, with_tags: bool) -> list[str]:

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 
 from quorepo.cluster.state import access_lookups
 from quorepo.rpc.access.guard import Guard
-from quorepo.rpc.access.ref_patterns import compile_patterns
+from quorepo.rpc.access.ref_patterns import compile_patterns, is_literal, starts_of
 from quorepo.rpc.access.rights import Identity, Place
 from quorepo.v1 import rule_pb2
 
@@ -27,6 +27,7 @@ class RefRule:
     name: str  # for refusals
     refs: re.Pattern[bytes]
     scope: str = ""  # empty: it comes from the caller's token
+    pattern: str = ""  # empty for an inverted rule
     is_inverted: bool = False  # it holds for the refs that do not match
     has_pushers: bool = False
     may_push: bool = True
@@ -40,6 +41,25 @@ class RefRule:
         """Whether the rule holds for this full ref name."""
         return (self.refs.match(ref) is None) == self.is_inverted
 
+    @property
+    def protects(self) -> bool:
+        """Whether the rule limits more than sizes."""
+        return self.no_force or self.no_delete or self.has_pushers or not self.may_push
+
+    @property
+    def is_literal(self) -> bool:
+        """Whether the rule names its ref without a wildcard."""
+        return bool(self.pattern) and is_literal(self.pattern)
+
+    @property
+    def is_for_history(self) -> bool:
+        """Whether the pattern can match a branch or a tag."""
+        return bool(self.pattern) and any(
+            start.startswith(kind) or kind.startswith(start)
+            for start in starts_of(self.pattern)
+            for kind in (b"refs/heads/", b"refs/tags/")
+        )
+
 
 def rules_for(guard: Guard, identity: Identity, place: Place) -> tuple[RefRule, ...]:
     """The rules by what this node knows now."""
@@ -48,7 +68,9 @@ def rules_for(guard: Guard, identity: Identity, place: Place) -> tuple[RefRule, 
     names = guard.subjects(identity.account)
     maker = identity.minted_by or identity.user
     if not identity.account and ":" in maker:
-        names = (maker, maker.partition(":")[0] + ":*")
+        # A callback's user is PATH/:NAME, and a path may hold a colon.
+        source, colon, _sub = maker.partition("/:" if identity.voucher else ":")
+        names = (maker, f"{source}{colon}*")
     return (*guard.directory.remembered(_stored, guard, names, place), *_of_token(identity))
 
 
@@ -62,6 +84,7 @@ def _stored(guard: Guard, names: tuple[str, ...], place: Place) -> list[RefRule]
                 f"rule {row.name!r} on {path!r}",
                 compile_patterns(row.name, with_tags=True),
                 row.scope,
+                row.name,
                 has_pushers=bool(rule.pushers),
                 may_push=not rule.pushers or not set(rule.pushers).isdisjoint(names),
                 no_force=rule.no_force,
@@ -85,4 +108,4 @@ def _of_token(identity: Identity) -> Iterator[RefRule]:
             if no_force or no_delete:
                 refs = compile_patterns(pattern, with_tags=True)
                 name = f"the token's rule {pattern!r}"
-                yield RefRule(name, refs, no_force=no_force, no_delete=no_delete)
+                yield RefRule(name, refs, pattern=pattern, no_force=no_force, no_delete=no_delete)

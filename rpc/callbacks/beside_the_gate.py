@@ -6,14 +6,20 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.rights import Place
 from quorepo.rpc.callbacks.previews import Preview
 from quorepo.rpc.callbacks.records import Callback, callbacks_on
-from quorepo.rpc.callbacks.ref_changes import RefQuestion, refusal_by
+from quorepo.rpc.callbacks.ref_changes import RefQuestion, first_refusal, refusal_by, verdict_of
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.rule_checks import RefsRefused
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import PermissionDenied, Unavailable
 
-__all__ = ["ask_about_arrival", "ask_about_head", "callbacks_at_arrival"]
+__all__ = [
+    "ask_about_arrival",
+    "ask_about_head",
+    "ask_about_rename",
+    "callbacks_at_arrival",
+    "callbacks_at_rename",
+]
 
 
 async def ask_about_head(
@@ -67,6 +73,22 @@ async def ask_about_arrival(
     question = RefQuestion(origin, None, preview, refs, source=view.path)
     if reason := await refusal_by(edge, callbacks, question):
         raise RefsRefused({b"refs/*": reason})
+
+
+def callbacks_at_rename(edge: EdgeContext, source: Place, new_path: str) -> list[Callback]:
+    """The callbacks over either path that want to be asked about all renames."""
+    scopes = tuple(dict.fromkeys((*source.scopes, *Place(new_path).scopes)))
+    return [callback for callback in callbacks_on(edge.guard.directory, scopes) if callback.renames]
+
+
+async def ask_about_rename(
+    edge: EdgeContext, callbacks: list[Callback], origin: Origin, source: Place, new_path: str
+) -> None:
+    """Raises PermissionDenied, Unavailable."""
+    told = {"repository_id": source.repository_id, "source": source.path}
+    verdicts = (verdict_of(edge, each, "rename", origin, new_path, told) for each in callbacks)
+    if reason := await first_refusal(verdicts):
+        raise PermissionDenied(f"the rename of {source.path!r} was {reason}; nothing was changed")
 
 
 def _value(branch: bytes, detached: bytes) -> str:

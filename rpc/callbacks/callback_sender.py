@@ -85,7 +85,7 @@ class Sender:
     async def ask(
         self,
         callback: Callback,
-        kind: Literal["push", "login"],
+        kind: Literal["push", "login", "rename"],
         repository: str,
         question: Mapping[str, object],
         expected: type[_Answer],

@@ -24,6 +24,7 @@ class Callback:
     fail_open: bool
     authenticates: bool
     remember_s: float
+    renames: bool
     secret: str = dataclasses.field(repr=False)
 
     @classmethod
@@ -38,6 +39,7 @@ class Callback:
             given.fail_open,
             given.authenticates,
             given.remember_s,
+            given.renames,
             stored.secret,
         )
 

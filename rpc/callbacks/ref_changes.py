@@ -1,4 +1,4 @@
-"""Asks callbacks whether refs may change, and words their refusal.
+"""Asks callbacks whether a change may be made, and words their refusal.
 
 The caller must make apply compare the old values that were asked about.
 """
@@ -9,7 +9,8 @@ import asyncio
 import contextlib
 import dataclasses
 import uuid
-from collections.abc import Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from typing import Literal
 
 from quorepo.rpc.callbacks.callback_sender import Answer, CallbackFailed
 from quorepo.rpc.callbacks.previews import Preview
@@ -18,7 +19,7 @@ from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.writes.origin import Origin
 
-__all__ = ["RefQuestion", "refusal_by"]
+__all__ = ["RefQuestion", "first_refusal", "refusal_by", "verdict_of"]
 
 _REASON_CHARACTERS_MAX = 300  # each refused ref repeats it
 
@@ -44,8 +45,12 @@ async def refusal_by(
         Unavailable: no callback said no, and a callback could not tell.
     """
     with contextlib.closing(question.preview):
-        asking = [_ask(edge, callback, question) for callback in callbacks]
-        results = await asyncio.gather(*asking, return_exceptions=True)
+        return await first_refusal(_ask(edge, callback, question) for callback in callbacks)
+
+
+async def first_refusal(verdicts: Iterable[Awaitable[str]]) -> str:
+    """Awaits all at once. A no counts before an error."""
+    results = await asyncio.gather(*verdicts, return_exceptions=True)
     for result in results:
         if result and isinstance(result, str):
             return result
@@ -72,23 +77,37 @@ async def _ask(edge: EdgeContext, callback: Callback, question: RefQuestion) -> 
             "repository_id": question.repository_id,
             "creates": preview.creates or bool(question.source),
             "source": question.source,
-            "user": origin.actor,
             "refs": refs,
             "push_options": list(question.push_options),
-            "request_id": str(uuid.UUID(bytes=origin.asked_as or origin.request_id)),
             "token": token,
             "endpoint": edge.config.advertise.grpc_address,
         }
-        try:
-            answer = await edge.callbacks.ask(callback, "push", preview.path, told, Answer)
-        except CallbackFailed as error:
-            if not callback.fail_open:
-                raise
-            answer = Answer(allow=True, message=f"warning: {error.message}; going on without it")
+        return await verdict_of(edge, callback, "push", origin, preview.path, told)
+
+
+async def verdict_of(
+    edge: EdgeContext,
+    callback: Callback,
+    kind: Literal["push", "rename"],
+    origin: Origin,
+    repository: str,
+    told: Mapping[str, object],
+) -> str:
+    """Asks one callback. Returns its no in words; empty: it agrees. Raises Unavailable."""
+    request_id = str(uuid.UUID(bytes=origin.asked_as or origin.request_id))
+    told = {**told, "user": origin.actor, "request_id": request_id}
+    try:
+        answer = await edge.callbacks.ask(callback, kind, repository, told, Answer)
+    except CallbackFailed as error:
+        if not callback.fail_open:
+            raise
+        answer = Answer(allow=True, message=f"warning: {error.message}; going on without it")
     message, visit = answer.message or "", origin.visit
     if message and visit is not None and message not in visit.messages:
         visit.messages += (message,)
     if answer.allow:
         return ""
     why = " ".join(message.split())[:_REASON_CHARACTERS_MAX]
-    return f"declined by the callback of {path!r}" + (f": {why}" if why else "")
+    return f"declined by the callback of {callback.path(repository)!r}" + (
+        f": {why}" if why else ""
+    )

@@ -48,7 +48,7 @@ from quorepo.rpc.reads.forks import unusable
 from quorepo.rpc.reads.history import HistoryReads, commit_named, head_of, resolve
 from quorepo.rpc.reads.objects import parse_oid
 from quorepo.rpc.reads.repository_view import RepositoryView
-from quorepo.rpc.writes.push_checks import Change
+from quorepo.rpc.writes.push_checks import Change, require_usable_name
 from quorepo.rpc.writes.ref_parts import Room
 from quorepo.rpc.writes.repository_rules import check_head
 from quorepo.rpc.writes.rule_checks import RefsRefused
@@ -405,6 +405,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             limits = self._edge.config.limits
             command.branch = branch_name(request.branch, limits)
             check_not_hidden(self._edge, caller(), [command.branch])
+            require_usable_name(command.branch, view.refs)
         else:
             oid = command.detached_oid = parse_oid(view, request.oid, "oid")
             withheld = await unusable(self._edge, view, [oid])

@@ -6,6 +6,7 @@ rules or the callback of a path above it. All functions judge the current visit.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterable
 
 from quorepo.cluster.state import access_lookups
@@ -14,7 +15,12 @@ from quorepo.rpc.access.ref_rules import RULE, RefRule, rules_for
 from quorepo.rpc.access.rights import Place
 from quorepo.rpc.access.visible_refs import shown_to
 from quorepo.rpc.access.visits import Visit, current_visit
-from quorepo.rpc.callbacks.beside_the_gate import ask_about_arrival, callbacks_at_arrival
+from quorepo.rpc.callbacks.beside_the_gate import (
+    ask_about_arrival,
+    ask_about_rename,
+    callbacks_at_arrival,
+    callbacks_at_rename,
+)
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.origin import Origin
@@ -26,6 +32,7 @@ __all__ = ["check_deletion", "check_fork", "check_head", "check_rename", "check_
 
 _HEAD = b"HEAD"
 _ROUNDS_MAX = 5
+_RESTORING = re.compile(r"(^|/)\.restoring-[0-9a-f]{12}-[0-9a-f]{12}$")
 
 
 def check_head(edge: EdgeContext, view: RepositoryView, command: log_pb2.SetHead) -> None:
@@ -53,9 +60,7 @@ def check_head(edge: EdgeContext, view: RepositoryView, command: log_pb2.SetHead
 
 def check_deletion(edge: EdgeContext, view: RepositoryView) -> None:
     """Raises PermissionDenied if the deletion would take refs that a rule from above protects."""
-    for rule in rules_for(edge.guard, _visit().identity, Place(view.path)):
-        if rule.scope and (rule.no_force or rule.no_delete or rule.has_pushers):
-            _require_admin(edge, rule.scope, rule.name, f"delete {view.path!r}")
+    _check_vacating(edge, view.path, f"delete {view.path!r}")
 
 
 def check_undeletion(edge: EdgeContext, path: str, new_path: str) -> None:
@@ -64,19 +69,30 @@ def check_undeletion(edge: EdgeContext, path: str, new_path: str) -> None:
     Raises: PermissionDenied.
     """
     crossed = set(Place(path).scopes) ^ set(Place(new_path).scopes)
-    _check_crossing(edge, crossed, f"restore {path!r} as {new_path!r}")
+    what = f"restore {path!r} as {new_path!r}"
+    _check_crossing(edge, crossed, what)
+    if path != new_path:  # after a deletion, this would be a rename that nobody was asked about
+        for callback in callbacks_at_rename(edge, Place(path), new_path):
+            _require_admin(edge, callback.scope, f"the callback on {callback.scope!r}", what)
 
 
 async def check_rename(
     edge: EdgeContext, origin: Origin, view: RepositoryView, new_path: str
 ) -> None:
     """Raises PermissionDenied, and what `Visit.require` and workers raise."""
+    if view.path == new_path:  # a repeat, or there is nothing to rename: apply tells which
+        return
+    source = Place(view.path, view.repository_id)
+    _check_move(edge, source, new_path)
+    callbacks = callbacks_at_rename(edge, source, new_path)
+    await ask_about_rename(edge, callbacks, origin, source, new_path)
     await _check_arrival(edge, origin, view, new_path, is_fork=False)
-    left = set(Place(view.path).scopes) - set(Place(new_path).scopes)
-    _check_crossing(edge, left, f"move {view.path!r} out of it")
-    old, new = (edge.guard.role("", Place(at, view.repository_id)) for at in (view.path, new_path))
-    what = f"move {view.path!r} to {new_path!r}"
-    edge.guard.require_no_more_public(_visit().identity, old, new, what)
+    _check_move(edge, source, new_path)  # rights and rules may have changed
+    if callbacks_at_rename(edge, source, new_path) != callbacks:
+        raise Unavailable(
+            f"the callbacks of {view.path!r} changed meanwhile; it was not renamed",
+            next_step="try again",
+        )
 
 
 async def check_fork(
@@ -145,13 +161,37 @@ async def _examine(
     edge: EdgeContext, rules: list[RefRule], view: RepositoryView, is_fork: bool
 ) -> None:
     def begin() -> RuleChecks:
-        checks = RuleChecks(edge, rules, [Change(*ref, None) for ref in view.refs.items()])
+        changes = [Change(*ref, None) for ref in view.refs.items()]
+        checks = RuleChecks(edge, rules, changes)
         checks.without_objects(repository_bytes=0 if is_fork else own_bytes(view))
+        checks.by_names(changes, {}, view.head, is_new=True)
         return checks
 
     checks = await edge.reads.in_thread(begin)
     if checks.refused or await checks.with_objects(view, view.object_format, is_new=True):
         raise RefsRefused(checks.refused)
+
+
+def _check_move(edge: EdgeContext, source: Place, new_path: str) -> None:
+    """The checks of a rename that wait for nothing."""
+    _visit().require("admin", source)
+    _visit().require("create", Place(new_path))
+    if not _RESTORING.search(source.path):  # nobody relies on the refs at such a path
+        _check_vacating(edge, source.path, f"rename {source.path!r}")
+    left = set(Place(source.path).scopes) - set(Place(new_path).scopes)
+    _check_crossing(edge, left, f"move {source.path!r} out of it")
+    old, new = (
+        edge.guard.role("", Place(at, source.repository_id)) for at in (source.path, new_path)
+    )
+    what = f"move {source.path!r} to {new_path!r}"
+    edge.guard.require_no_more_public(_visit().identity, old, new, what)
+
+
+def _check_vacating(edge: EdgeContext, path: str, what: str) -> None:
+    """A free path can get another repository, whose protected refs have another history."""
+    for rule in rules_for(edge.guard, _visit().identity, Place(path)):
+        if rule.scope and rule.protects:
+            _require_admin(edge, rule.scope, rule.name, what)
 
 
 def _check_crossing(edge: EdgeContext, scopes: Iterable[str], what: str) -> None:

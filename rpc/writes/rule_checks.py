@@ -10,9 +10,11 @@ from typing import TypeVar
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.ref_rules import RefRule
+from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.writes.ambiguous_names import ambiguous
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
@@ -21,12 +23,13 @@ from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.verify.rule_jobs import FindForced, FindLargeFiles, NewPack
 from quorepo.storage.workers.jobs import Job
 
-__all__ = ["RefsRefused", "RuleChecks", "own_bytes"]
+__all__ = ["RefsRefused", "RuleChecks", "is_judged_by_name", "own_bytes"]
 
 _T = TypeVar("_T")
 
 _NON_FAST_FORWARD = "non-fast-forward"  # git's words, receive-pack.c update()
 _DELETION = "deletion"  # git says "deletion prohibited"
+_REPLACEMENTS = b"refs/replace/"
 
 
 class RefsRefused(PermissionDenied):
@@ -42,6 +45,11 @@ class RefsRefused(PermissionDenied):
 def own_bytes(view: RepositoryView | None) -> int:
     """The size of a repository's packs. A fork got the packs of revision 0 from its source."""
     return sum(p.pack_bytes for p in view.pack_rows if p.added_counter) if view else 0
+
+
+def is_judged_by_name(change: Change) -> bool:
+    """Whether a rule that does not match the ref may refuse this change, in `by_names`."""
+    return _may_create(change) or change.name.startswith(_REPLACEMENTS)
 
 
 class RuleChecks:
@@ -73,6 +81,34 @@ class RuleChecks:
                     what = _over("repository", repository_bytes, rule.max_repository_bytes)
                     self._refuse(change, rule, "repository_bytes", what)
         return self.refused
+
+    def by_names(
+        self, changes: Sequence[Change], refs: Mapping[bytes, bytes], head: bytes, *, is_new: bool
+    ) -> None:
+        """Checks what these changes would do to protected refs of other names.
+
+        `is_new`: the request brings the repository's first history, so it rewrites none.
+        """
+        rules = [rule for rule, _changes in self._matched if rule.protects]
+        if not rules:
+            return
+        replacements = [change for change in changes if change.name.startswith(_REPLACEMENTS)]
+        if replacements and (rule := _against_replacements(rules, is_new)):
+            for change in replacements:
+                self._refuse(change, rule, "replace", "replacing objects")
+        created = {
+            change.name: change
+            for change in changes
+            if _may_create(change) and change.name not in refs and change.name not in self.refused
+        }
+        hidden = self._edge.config.git.hidden_prefixes
+
+        def exists(name: bytes) -> bool:  # a refusal must not betray a hidden ref
+            return name in refs and not is_hidden(name, hidden)
+
+        for name, rival, rule in ambiguous(created, exists, head, rules):
+            what = f"a name that is ambiguous with {_shown(rival)}"
+            self._refuse(created[name], rule, "ambiguous", what)
 
     async def with_objects(
         self,
@@ -145,6 +181,27 @@ class RuleChecks:
         if change.name not in self.refused:
             self.refused[change.name] = f"{what} prohibited by {rule.name}"
             self._edge.metrics.rule_refusals.labels(check).inc()
+
+
+def _against_replacements(rules: Sequence[RefRule], is_new: bool) -> RefRule | None:
+    """The replaced object does not matter, because a protected branch may gain any object later.
+
+    `no_force` spares only the pushers of its own path: a creator can set rules below that path.
+    """
+    spared = {
+        rule.scope
+        for rule in rules
+        if rule.has_pushers and (rule.is_for_history or rule.matches(_REPLACEMENTS))
+    }
+    for rule in rules:
+        rewrites = rule.no_force and not is_new and rule.scope not in spared
+        if rule.is_for_history and (rewrites or not rule.may_push):
+            return rule
+    return None
+
+
+def _may_create(change: Change) -> bool:
+    return change.new is not None and (change.any_old or change.expected is None)
 
 
 def _moves(change: Change) -> bool:

@@ -26,7 +26,7 @@ from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.reservations import Reservation
-from quorepo.rpc.writes.rule_checks import RefsRefused, RuleChecks, own_bytes
+from quorepo.rpc.writes.rule_checks import RefsRefused, RuleChecks, is_judged_by_name, own_bytes
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
 
 if TYPE_CHECKING:
@@ -61,8 +61,14 @@ class Terms:
     callbacks: Sequence[Callback]
 
     def concern(self, name: bytes) -> bool:
-        """Whether a change of this ref must be examined."""
+        """Whether a verdict on this ref depends on its values."""
         return bool(self.callbacks) or any(rule.matches(name) for rule in self.rules)
+
+    def may_refuse(self, changes: Sequence[Change]) -> bool:
+        """Whether the changes must be examined."""
+        if any(rule.protects for rule in self.rules) and any(map(is_judged_by_name, changes)):
+            return True
+        return bool(self.rules or self.callbacks) and any(self.concern(c.name) for c in changes)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -94,9 +100,7 @@ class Gate:
             return Verdict(changes, {})
         terms = await self._terms(visit, proposal)
         for _round in range(_ROUNDS_MAX):
-            if not (terms.rules or terms.callbacks) or not any(
-                terms.concern(c.name) for c in changes
-            ):
+            if not terms.may_refuse(changes):
                 return Verdict(changes, {})
             # The view comes first, so that a request is never judged against its own effect.
             view = await self._view(proposal, terms)
@@ -174,6 +178,14 @@ class Gate:
             push_bytes=sum(pack.thin_bytes + target.object_format.hash_bytes for pack in packs),
             repository_bytes=added and added + own_bytes(view),
         )
+        if by_name := [change for change in proposal.changes if is_judged_by_name(change)]:
+            refs, head = (view.refs, view.head) if view else ({}, b"")
+            is_new = not (target.view and target.view.refs)
+            await self._edge.reads.in_thread(
+                lambda: checks.by_names(by_name, refs, head, is_new=is_new)
+            )
+        if not changes:
+            return checks.refused
         async with self._walks:
             return await checks.with_objects(view, target.object_format, new)
 

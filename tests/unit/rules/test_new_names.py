@@ -23,6 +23,8 @@ def test_no_call_makes_such_a_name(api, admin, team, app, work, tmp_path, name):
         lambda: admin.operations.create_branch(app, f"refs/heads/{name}", "main"),
         lambda: admin.operations.create_tag(app, name, "main"),
         lambda: admin.refs.update(app, [RefUpdate(f"refs/tags/{name}", head, None)]),
+        lambda: admin.refs.set_default_branch(app, name),
+        lambda: admin.refs.set_head(app, branch=name),
         lambda: admin.repositories.create(f"{team}new", default_branch=name),
         lambda: admin.imports.from_bundle(f"{team}new", tmp_path / "bundle"),
     ):

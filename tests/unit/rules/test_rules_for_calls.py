@@ -19,6 +19,7 @@ from quorepo.rpc.writes.origin import Origin
 from quorepo.types import FileAction, RefTransaction, RefUpdate
 
 MAIN, OTHER = "refs/heads/main", "refs/heads/other"
+RESTORING = f".restoring-{'a' * 12}-{'b' * 12}"
 
 
 def denied(words):
@@ -154,6 +155,7 @@ def test_an_import_is_judged_by_its_final_path(api, admin, writer, team, work, t
     work.git("push", ".", *(f"main:b{n}" for n in range(branches)), "main:z")
     work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
     admin.rules.set(f"{team}strict/", "z", max_file_bytes=1000)
+    admin.rules.set(team, "main", no_force=True)
     with denied("over 1000"):
         writer.imports.from_bundle(f"{team}strict/app", tmp_path / "bundle")
     bare_clone(work.path, tmp_path / "served/app.git")
@@ -182,8 +184,10 @@ def test_a_creator_cannot_shed_rules_from_above(admin, writer, user, team):
     strict = f"{team}strict/"
     admin.rules.set(strict, "main", no_force=True)
     writer.repositories.create(f"{strict}a")
-    writer.repositories.rename(f"{strict}a", f"{strict}b")
+    admin.repositories.rename(f"{strict}a", f"{strict}b")
     for change in (
+        lambda: writer.repositories.rename(f"{strict}b", f"{strict}aside"),
+        lambda: writer.repositories.rename(f"{strict}b", strict + RESTORING),
         lambda: writer.rules.remove(strict, "main"),
         lambda: writer.repositories.rename(f"{strict}b", f"{team}b"),
         lambda: writer.repositories.delete(f"{strict}b"),
@@ -195,6 +199,16 @@ def test_a_creator_cannot_shed_rules_from_above(admin, writer, user, team):
     admin.rules.set(team, "*", max_file_bytes=1)
     writer.rules.set(f"{team}b", "*", no_delete=True)
     writer.repositories.delete(f"{team}b")
+
+
+def test_a_restore_renames_its_temporary_path_but_not_out_of_a_rule(admin, writer, team):
+    strict, request_id = f"{team}strict/", str(uuid.uuid4())
+    admin.rules.set(strict, "main", no_force=True)
+    writer.repositories.create(strict + RESTORING)
+    with denied(strict):
+        writer.repositories.rename(strict + RESTORING, f"{team}a")
+    for _repeat in range(2):
+        writer.repositories.rename(strict + RESTORING, f"{strict}a", request_id=request_id)
 
 
 def test_a_callback_cannot_be_left_either(api, admin, writer, user, team):

@@ -1,0 +1,122 @@
+"""A ref of another name cannot hide a protected ref, or change what it shows."""
+
+import pytest
+from support.git import refs_of
+from support.issuers import Platform
+
+from quorepo.errors import PermissionDenied
+from quorepo.types import RefUpdate
+
+RIVALS_OF_MAIN = """tags/main tags/heads/main tags/refs/heads/main heads/heads/main
+    heads/refs/heads/main refs/heads/main remotes/main remotes/main/HEAD remotes/heads/main
+    remotes/refs/heads/main tags/origin/main tags/remotes/origin/main tags/origin
+    tags/refs/remotes/origin/main heads/HEAD tags/HEAD remotes/HEAD""".split()  # noqa: SIM905
+RIVALS_OF_V1 = ["heads/v1", "heads/tags/v1", "heads/refs/tags/v1", "tags/tags/v1", "remotes/v1"]
+HARMLESS = ["heads/x/main", "heads/v2", "tags/v3", "remotes/origin/main", "notes/main"]
+OTHER = "refs/heads/other"
+
+
+@pytest.fixture
+def create(api, app, work, user):
+    """Pushes HEAD to names below refs/, and gives the names that were made."""
+
+    def create(*names, token=user.token, path=app):
+        url = api.under_test.url(path, token)
+        work.git("push", url, *(f"{work.head()}:refs/{name}" for name in names), check=False)
+        refs = refs_of(url)
+        return [name for name in names if f"refs/{name}" in refs]
+
+    return create
+
+
+def ambiguous_with(name):
+    return pytest.raises(PermissionDenied, match=f"ambiguous with '{name}' prohibited by rule")
+
+
+def test_no_new_ref_shares_a_name_with_a_protected_ref(admin, writer, team, app, work, create):
+    admin.rules.set(team, "heads/main", pushers="admin")
+    admin.rules.set(team, "tags/v*", no_force=True)
+    for name in RIVALS_OF_MAIN + RIVALS_OF_V1:  # one by one: some are each other's rivals
+        assert create(name) == []
+    assert create(*HARMLESS) == HARMLESS
+    with ambiguous_with("refs/heads/main"):
+        admin.operations.create_tag(app, "main", "other")
+    with ambiguous_with("refs/tags/v1"):
+        writer.refs.update(app, [RefUpdate("refs/heads/v1", work.head(), None)])
+
+
+def test_a_rule_for_all_refs_leaves_ordinary_names_free(admin, app, create):
+    admin.rules.set(app, "*", no_force=True)
+    assert create(*HARMLESS, "tags/other") == HARMLESS
+
+
+def test_a_name_cannot_be_taken_before_its_protected_ref(admin, app, create):
+    admin.rules.set(app, "heads/develop", no_force=True)
+    admin.rules.set(app, "heads/release/*", no_force=True)
+    admin.rules.set(app, "stable", no_force=True)
+    free = ["tags/release/1", "tags/stable"]
+    assert create("tags/develop", "tags/refs/heads/release/2", *free) == free
+    with ambiguous_with("refs/tags/release/1"):
+        admin.operations.create_branch(app, "release/1", "main")
+    both = ("tags/release/3", "heads/release/3", "heads/develop")
+    assert create(*both) == ["heads/release/3", "heads/develop"]
+
+
+def test_rivals_that_exist_or_that_no_rule_protects_stay_usable(admin, app, create):
+    admin.rules.set(app, "*", max_file_bytes=1000)
+    assert create("tags/main", "heads/v1") == ["tags/main", "heads/v1"]
+    admin.rules.set(app, "heads/main", no_force=True)
+    admin.refs.update(app, [RefUpdate("refs/tags/main", admin.refs.get(app, OTHER).oid, None)])
+    admin.operations.delete_tag(app, "main")
+
+
+def test_a_token_cannot_hide_a_ref_that_it_may_not_change(api, team, create):
+    refs = [{"pattern": "refs/tags/*"}]
+    token = Platform(api, team.rstrip("/")).token(operations=["write"], refs=refs)
+    assert create("tags/other", "tags/refs/heads/main", "tags/v2", token=token) == ["tags/v2"]
+
+
+@pytest.mark.parametrize("branches", [0, 25], ids=["at once", "in parts"])
+def test_a_repository_brings_no_rival_with_it(admin, team, app, work, create, tmp_path, branches):
+    admin.rules.set(f"{team}strict/", "main", no_force=True)
+    names = ["refs/tags/main", *(f"refs/heads/b{n}" for n in range(branches))]
+    work.git("push", ".", *(f"refs/heads/other:{name}" for name in names))
+    work.git("bundle", "create", str(tmp_path / "bundle"), "--all")
+    create("tags/main")
+    for arrive in (
+        lambda path: admin.imports.from_bundle(path, tmp_path / "bundle"),
+        lambda path: admin.repositories.fork(app, path),
+        lambda path: admin.repositories.rename(app, path),
+    ):
+        with pytest.raises(PermissionDenied, match="ambiguous"):
+            arrive(f"{team}strict/app")
+
+
+@pytest.mark.parametrize("kind", ["", "^{tree}", ":other"], ids=["commit", "tree", "blob"])
+def test_only_pushers_replace_objects(admin, writer, team, app, work, push, user, kind):
+    oid = work.git("rev-parse", f"other{kind}").stdout.strip()  # main may gain it later
+    name, why = f"refs/replace/{oid}", f"replacing objects prohibited by rule 'main' on {team!r}"
+    admin.rules.set(team, "main", no_force=True, pushers="admin")
+    admin.rules.set(team, "tags/*", no_force=True)
+    assert push(f"main:{name}", token=user.token) == {oid: why}
+    assert push(f"main:{name}") == {}
+    assert push(f"+v1:{name}", token=user.token) == push(f":{name}", token=user.token) == {oid: why}
+    with pytest.raises(PermissionDenied, match="replacing objects"):
+        writer.refs.delete(app, [name])
+    assert push(f":{name}") == {}
+
+
+def test_a_replacement_counts_as_a_force(admin, team, app, work, user, create):
+    name = f"replace/{'1' * 40}"
+    admin.rules.set(team, "main", no_force=True)
+    admin.rules.set(app, "refs/replace/*", pushers=user.user)  # as the creator could
+    assert create(name) == []
+    assert create("heads/main", name, path=f"{team}new") == ["heads/main", name]
+    admin.rules.set(team, "refs/replace/*", pushers=user.user)
+    assert create(name) == [name]
+
+
+def test_other_rules_leave_replacements_free(admin, team, create):
+    admin.rules.set(team, "*", no_delete=True, max_file_bytes=1000)
+    admin.rules.set(team, "refs/notes/*", no_force=True, pushers="admin")
+    assert create(f"replace/{'1' * 40}")
