@@ -1,8 +1,9 @@
 """What the commands of a program print with `-o json`, as one JSON document on standard output.
 
-Run as a script by a released program and by ours: `outputs.py CONFIG FOLDER PREFIX`, with the
-cluster in the environment. All commands run in one process: each alone would begin with half a
-second of imports. What is made in the cluster lies below PREFIX, and FOLDER is for files.
+Run as a script by a released program and by ours: `outputs.py CONFIG FOLDER PREFIX LEVEL`, with
+the cluster in the environment. All commands run in one process: each alone would begin with half a
+second of imports. What is made in the cluster lies below PREFIX, and FOLDER is for files. LEVEL is
+the release's.
 """
 
 from __future__ import annotations
@@ -10,10 +11,13 @@ from __future__ import annotations
 import json
 import shlex
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 from click.testing import CliRunner
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 # In this order: later ones need what earlier ones made. Words in braces are arguments of `run`.
 COMMANDS = """
@@ -74,17 +78,83 @@ repo import {prefix}/e http://127.0.0.1:1/e.git
 repo imports
 repo cancel-import operations/none
 """
+# For a cluster with a backup.
+SINCE_LEVEL_6 = """
+node wait n1
+repo default-branch {prefix}/a
+ref log {prefix}/a
+ref restore {prefix}/a --at {now} --dry-run
+user add {prefix}
+user disable {prefix}
+user enable {prefix}
+user group add @{prefix} {prefix}
+user group list
+user key add {prefix} {folder}/key.pub
+user key list {prefix}
+user token create {prefix} --ttl 1h
+user token list {prefix}
+user list
+user show {prefix}
+access grant {prefix} write {prefix}/
+access check {prefix} {prefix}/a
+access list {prefix}/
+access revoke {prefix} {prefix}/
+user key remove {prefix} {key}
+user token revoke {prefix} {token}
+user group remove @{prefix} {prefix}
+user remove {prefix} --yes
+access rule set {prefix}/ main --no-force --max-file-bytes 1048576
+access rule list {prefix}/
+access rule remove {prefix}/ main
+access callback set {prefix}/ https://127.0.0.1:1/hook --secret-file {folder}/secret
+access callback list {prefix}/
+access callback remove {prefix}/
+access issuer add {prefix}-ci --key {folder}/key.pem --below {prefix}/
+access issuer list
+access issuer revoke {prefix}-ci
+access issuer remove {prefix}-ci
+access token {prefix}/a
+access rotate-key --yes
+audit --path {prefix}/
+repo delete {prefix}/c --yes
+repo purge {prefix}/c --yes
+cluster cut-history --before '30d ago' --yes
+backup now
+backup status
+backup list
+backup verify
+backup expire --keep 30d --dry-run
+backup purge {prefix}/c --dry-run
+restore --from {archive} --repository {prefix}/a --as {prefix}/f --yes
+"""
 
 
-def run(config: str, folder: str, prefix: str) -> dict[str, Any]:
+def commands_of(level: int) -> str:
+    return COMMANDS + (SINCE_LEVEL_6.lstrip() if level >= 6 else "")
+
+
+def write_secrets(folder: Path) -> None:
+    key = Ed25519PrivateKey.generate().public_key()
+    (folder / "key.pub").write_bytes(key.public_bytes(Encoding.OpenSSH, PublicFormat.OpenSSH))
+    (folder / "key.pem").write_bytes(
+        key.public_bytes(Encoding.PEM, PublicFormat.SubjectPublicKeyInfo)
+    )
+    (folder / "secret").touch(mode=0o600)
+    (folder / "secret").write_text("s" * 40)
+
+
+def run(config: str, folder: str, prefix: str, level: str) -> dict[str, Any]:
     """Each command with its exit code and its document."""
     from quorepo.rpc.cli.main import root
 
     Path(folder, "README").write_text("hello\n")
+    write_secrets(Path(folder))
     told: dict[str, Any] = {}
     words = {"config": config, "folder": folder, "prefix": prefix, "oid": ""}
     words["ada"] = "'Ada <ada@example.org>'"
-    for line in COMMANDS.strip().splitlines():
+    words["archive"] = Path(folder).with_name("archive").as_uri()
+    for line in commands_of(int(level)).strip().splitlines():
+        words["now"] = datetime.now(UTC).isoformat()
         result = CliRunner().invoke(root, [*shlex.split(line.format(**words)), "-o", "json"])
         try:
             document = json.loads(result.stdout)
@@ -93,7 +163,9 @@ def run(config: str, folder: str, prefix: str) -> dict[str, Any]:
         told[line] = {"code": result.exit_code, "document": document, "text": result.output}
         if line.startswith("ref get"):
             words["oid"] = document["oid"]
-        if line == "node token list":
+        if line.startswith("user key list"):
+            words["key"] = document[0]["id"]
+        if line.startswith(("node token list", "user token list")):
             words["token"] = document[0]["id"]
     return told
 

@@ -45,6 +45,13 @@ class Stored:
         paths = (SMALL, LARGE, FORK, SHA256, ASKED, BACK)
         self.refs = {path: refs_of(demo.url("n2", path)) for path in paths}
 
+    def add_access(self) -> None:
+        """A user who may write to one repository, under a rule. It needs level 5."""
+        with self._demo.client("n1") as client:
+            self.user_token = client.users.add("ada").token
+            client.access.grant("ada", "write", SMALL)
+            client.rules.set(SMALL, "b0", no_delete=True)
+
     def _push_small(self, client: quorepo.Client) -> None:
         """Packs that travelled in the log: merged ones, and one that came later."""
         work = WorkTree(self._folder / "small")

@@ -52,6 +52,11 @@ ssh.host_key_file = "/srv/secrets/host-key"
 git.hidden_refs = ["refs/internal"]
 git.fsck = { "old/app" = { missingSpaceBeforeDate = "ignore" } }
 imports.ca_file = "/srv/tls/sources.pem"
+callbacks.ca_file = "/srv/tls/forge.pem"
+log.level = "debug"
+log.format = "json"
+backup.url = "s3://bucket/git?region=eu-west-1"
+backup.key_file = "/srv/secrets/backup.key"
 """
 LISTENERS = ("http", "grpc", "metrics")
 OWN_CERTIFICATE = """

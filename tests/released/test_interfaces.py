@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from released.comparison import lost
-from released.outputs import COMMANDS
-from released.program import OURS, Program
+from released.outputs import commands_of
+from released.program import OURS, Program, Release
 
 pytestmark = pytest.mark.first
 
@@ -29,10 +29,11 @@ def test_everything_that_was_offered_still_is(released: Program) -> None:
     assert lost(was, surface(OURS)) == []
 
 
-def test_the_documents_of_all_commands_are_compared(released: Program) -> None:
+def test_the_documents_of_all_commands_are_compared(released: Program, release: Release) -> None:
     """By test_stored_data.py, on a cluster."""
     elsewhere = {
         "cluster recover",  # needs a cluster that lost its majority: system/test_recover.py
+        "cluster promote",  # needs a second site: system/test_second_site.py
         "config schema",  # test_configuration.py has a value for each key of it
     }
     printing = {
@@ -40,7 +41,8 @@ def test_the_documents_of_all_commands_are_compared(released: Program) -> None:
         for name, known in surface(released)["commands"].items()
         if "--output" in known["options"] and name != "quorepo"
     }
-    assert {name for name in printing if f"\n{name}" not in COMMANDS} == elsewhere
+    compared = commands_of(release.level)
+    assert {name for name in printing if f"\n{name}" not in compared} == elsewhere & printing
 
 
 def test_a_loss_is_noticed() -> None:

@@ -10,19 +10,25 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_in, refs_of
 from support.pusher import RepeatingPusher
 from support.ssh import make_key, needs_openssh, with_key
 
+import quorepo
+from quorepo import errors
+from quorepo.cluster.state.levels import LEVEL
 from quorepo.types import Event, NodeStatus
 from released.comparison import lost, shape
 from released.mixed import MixedDemo
-from released.program import OURS, ROOT, Program
-from released.stored import ASKED, GONE, SMALL, Stored, asked_again, events_of
+from released.program import OURS, ROOT, Program, Release
+from released.stored import ASKED, GONE, LARGE, SMALL, Stored, asked_again, events_of
 
 pytestmark = pytest.mark.system
 
 PUSHED = "team/pushed"
+# These commands apply the archived log themselves, so an older program refuses them as a node does.
+APPLY_THE_LOG = ("backup verify", "backup purge", "restore")
 HERE = Path(__file__).parent
 
 
@@ -31,6 +37,7 @@ class Upgraded:
     """A cluster whose nodes all ran the release, were killed, and run our program now."""
 
     demo: MixedDemo
+    release: Release
     stored: Stored
     outputs: dict[str, Any]  # of the released commands at the released nodes
     metrics: set[str]  # names that the released nodes had
@@ -40,12 +47,20 @@ class Upgraded:
 
 
 @pytest.fixture(scope="module")
-def upgraded(released: Program, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Upgraded]:
+def upgraded(
+    released: Program, release: Release, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Upgraded]:
     folder = tmp_path_factory.mktemp("stored")
     make_key(folder / "key")
-    with MixedDemo(folder / "demo", released, "--ssh-key", str(folder / "key.pub")) as demo:
+    options = ["--ssh-key", str(folder / "key.pub")]
+    if release.level >= 6:
+        (folder / "archive").mkdir()
+        options += ["--set", f"backup.url={(folder / 'archive').as_uri()}"]
+    with MixedDemo(folder / "demo", released, *options) as demo:
         stored = Stored(demo, folder)
-        outputs = outputs_of(released, demo, folder / "before")
+        if release.level >= 6:
+            stored.add_access()
+        outputs = outputs_of(released, release, demo, "before")
         metrics = names_of_metrics(demo)
         demo.cli("node", "drain", "n3", node="n1")
         pusher = RepeatingPusher(demo.url("n1", PUSHED), WorkTree(folder / "pushes"), "p")
@@ -62,15 +77,16 @@ def upgraded(released: Program, tmp_path_factory: pytest.TempPathFactory) -> Ite
         demo.cli("node", "undrain", "n3", node="n1")
         demo.wait_ready("n3")
         ssh = with_key(folder / "key")
-        yield Upgraded(demo, stored, outputs, metrics, pusher.acknowledged, nodes, ssh)
+        yield Upgraded(demo, release, stored, outputs, metrics, pusher.acknowledged, nodes, ssh)
 
 
-def outputs_of(program: Program, demo: MixedDemo, folder: Path) -> dict[str, Any]:
+def outputs_of(program: Program, release: Release, demo: MixedDemo, name: str) -> dict[str, Any]:
     """What its commands print, by the command."""
+    folder = demo.directory.with_name(name)
     folder.mkdir()
     process = program.run(
         *(str(HERE / "outputs.py"), str(demo.directory / "config/n1.toml"), str(folder)),
-        folder.name,
+        name, str(release.level),
         QUOREPO_ENDPOINT=demo.nodes["n1"].grpc, QUOREPO_TOKEN=demo.token,
         cwd=folder, XDG_CONFIG_HOME=str(folder), **demo.settings,
     )  # fmt: skip
@@ -92,6 +108,29 @@ def test_every_ref_and_object_is_there(upgraded: Upgraded, tmp_path: Path) -> No
             assert refs_of(demo.url(name, path)) == refs
         copy = clone(demo.url(f"n{number % 3 + 1}", f"{path}.git"), tmp_path / path, "--mirror")
         assert refs_in(copy).items() <= refs.items()
+
+
+def check_access(demo: Demo, stored: Stored) -> None:
+    with quorepo.Client(demo.nodes["n1"].grpc, token=stored.user_token) as client:
+        assert client.refs.exists(SMALL, "refs/heads/main")
+        assert not client.repositories.exists(LARGE)
+        with pytest.raises(errors.PermissionDenied, match="rule"):
+            client.operations.delete_branch(SMALL, "b0")
+
+
+def test_users_and_the_archive_are_there(upgraded: Upgraded, tmp_path: Path) -> None:
+    """The release began the archive, and our nodes continued it."""
+    demo = upgraded.demo
+    demo.cli("cluster", "verify")
+    if upgraded.release.level >= 6:
+        check_access(demo, upgraded.stored)
+        demo.cli("backup", "now")
+        archive = demo.directory.with_name("archive").as_uri()
+        with Demo(tmp_path / "restored", "--restore-from", archive, nodes=1) as restored:
+            check_access(restored, upgraded.stored)
+            for number, (path, refs) in enumerate(upgraded.stored.refs.items()):
+                assert refs_of(restored.url("n1", path)) == refs
+                clone(restored.url("n1", path), tmp_path / str(number), "--mirror")
 
 
 def test_what_was_acknowledged_before_the_kill_is_there(upgraded: Upgraded, tmp_path: Path) -> None:
@@ -157,15 +196,24 @@ def test_the_examples_of_the_released_client_run(
     with demo.client("n1") as client:  # the examples begin with an empty cluster
         for path in ("docs/app", "docs/copy"):
             client.repositories.delete(path)
+        if upgraded.release.level >= 6:
+            client.repositories.delete("docs/task")
+            client.users.remove("grace")
 
 
 @pytest.mark.parametrize("ours", [False, True], ids=["released command", "our command"])
 def test_commands_print_what_the_released_ones_did(
-    upgraded: Upgraded, released: Program, tmp_path: Path, ours: bool
+    upgraded: Upgraded, released: Program, ours: bool
 ) -> None:
-    outputs = outputs_of(OURS if ours else released, upgraded.demo, tmp_path / f"after{ours:d}")
-    assert lost(shape(upgraded.outputs), shape(outputs)) == []
-    codes = {command: told["code"] for command, told in upgraded.outputs.items()}
+    program = OURS if ours else released
+    outputs = outputs_of(program, upgraded.release, upgraded.demo, f"after{ours:d}")
+    expected = dict(upgraded.outputs)
+    if not ours and upgraded.release.level < LEVEL:
+        for command in [one for one in expected if one.startswith(APPLY_THE_LOG)]:
+            assert f"has level {LEVEL}" in outputs.pop(command)["text"]
+            del expected[command]
+    assert lost(shape(expected), shape(outputs)) == []
+    codes = {command: told["code"] for command, told in expected.items()}
     assert {command: told["code"] for command, told in outputs.items()} == codes
 
 
