@@ -33,6 +33,7 @@ from quorepo.storage.disk.layout import (
     retire_packs,
     retire_repository,
 )
+from quorepo.storage.disk.links import CopyFailed
 from quorepo.storage.disk.unsynced_packs import spare_file, store_pack, sync_packs
 from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
@@ -43,6 +44,8 @@ log = logging.getLogger(__name__)
 
 # Entries per SQLite transaction: enough to share its cost, few enough to answer early.
 _BATCH_ENTRIES_MAX = 256
+# A batch's rows are in memory, and then twice on disk, before the disk reserve sees any of them.
+_BATCH_BYTES_MAX = 4 * 1024 * 1024
 _SPARE_FILES = 2  # a pack and its index
 _PLACES_MAX = 1000  # packs, in each group
 
@@ -106,7 +109,7 @@ class DiskActions:
         near = itertools.chain(() if known is None else (known,), holders)
         try:
             promote_pack(self._layout, repository_id, digest, near)
-        except PackNowhere:
+        except (PackNowhere, CopyFailed):
             if not self._on_lost(digest):
                 raise
             if not self._came_meanwhile(repository_id, digest):
@@ -121,15 +124,18 @@ class DiskActions:
         that was fetched in between; a later fetch adds the pack to `HeldPacks` itself.
 
         Returns False if the entry has to be applied without the pack. The gate let the entry pass,
-        so this disk had the pack and lost it. The entry is committed, and exiting would only stop
-        every later start at the same entry. The state now names the pack, so `PackRepair` fetches
-        it, also after a restart. Until then, readers on this node get DAMAGED_PACK.
+        so this disk had the pack, and lost it or cannot copy it. The entry is committed, and
+        exiting would only stop every later start at the same entry. The state now names the pack,
+        so `PackRepair` brings it, also after a restart. Until then, readers on this node get
+        DAMAGED_PACK.
         """
         try:
             promote_pack(self._layout, repository_id, digest)
-        except PackNowhere as error:
+        except (PackNowhere, CopyFailed) as error:
+            cause = "cannot copy" if isinstance(error, CopyFailed) else "lost"
             log.error(
-                "this disk lost a pack that the log names: applied without it, to be fetched again",
+                f"this disk {cause} a pack that the log names: applied without it, "
+                "to be fetched again",
                 extra=fields(
                     repository=repository_id,
                     pack=digest.hex(),
@@ -332,7 +338,7 @@ class ApplyThread:
         with self._wake:
             if not queue or group in self._paused:
                 return
-            batch = [queue.popleft() for _ in range(min(len(queue), _BATCH_ENTRIES_MAX))]
+            batch = _take_batch(queue)
             self._in_hand = group
         try:
             self._apply(group, batch)
@@ -357,6 +363,15 @@ class ApplyThread:
         by_index = {entry.index: result for entry, result in zip(batch, results, strict=True)}
         with contextlib.suppress(RuntimeError):  # the engine was stopped meanwhile
             self._on_applied(group, batch[-1].index, by_index)
+
+
+def _take_batch(queue: collections.deque[Entry]) -> list[Entry]:
+    batch: list[Entry] = []
+    size = 0
+    while queue and len(batch) < _BATCH_ENTRIES_MAX and size < _BATCH_BYTES_MAX:
+        batch.append(queue.popleft())
+        size += len(batch[-1].data)
+    return batch
 
 
 def _request_adding(digest: bytes, batch: Sequence[Entry]) -> str:

@@ -236,6 +236,8 @@ class FatalError(BaseException):
         """What ends a process whose file operation failed: EXIT_IO_ERROR, or EXIT_NO_ROOM. What was
         not written may be written after a restart, which trusts no page that a failed fsync left.
         """
+        if error.errno in (errno.EMFILE, errno.ENFILE):  # the disk is fine, and a restart helps
+            return cls(message)
         code = cls.EXIT_NO_ROOM if error.errno in NO_ROOM else cls.EXIT_IO_ERROR
         return cls(message, exit_code=code)
 

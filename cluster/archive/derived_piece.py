@@ -9,13 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import logging
-import os
 from pathlib import Path
 
 from quorepo.cluster.archive.faults import ArchiveDamaged
 from quorepo.cluster.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.disk.layout import DERIVED_KINDS, derived_path
+from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.logs import fields
 
 __all__ = ["fetch_derived", "link_derived", "upload_derived"]
@@ -50,11 +50,12 @@ def fetch_derived(archive: Archive, name: str, folder: Path, digest: bytes) -> N
             _fetched_path(folder, digest, kind).write_bytes(derived.files[kind])
 
 
-def link_derived(folder: Path, pack_path: Path, digest: bytes) -> None:
+def link_derived(folder: Path, pack_path: Path, digest: bytes, copies: Path) -> None:
     """Puts the files that were fetched into `folder` where readers of the pack look for them."""
     for kind in DERIVED_KINDS:
-        with contextlib.suppress(FileNotFoundError, FileExistsError):
-            os.link(_fetched_path(folder, digest, kind), derived_path(pack_path, digest, kind))
+        with contextlib.suppress(FileNotFoundError, FileExistsError, CopyFailed):
+            target = derived_path(pack_path, digest, kind)
+            share(_fetched_path(folder, digest, kind), target, copies)
 
 
 def _fetched_path(folder: Path, digest: bytes, kind: str) -> Path:

@@ -27,7 +27,9 @@ from quorepo.cluster.state.pack_table import PackPlace, count_live_packs, live_p
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack, retire_packs
-from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.disk.links import CopyFailed
+from quorepo.storage.disk.suspects import suspect
+from quorepo.storage.errors import NO_ROOM, QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -171,8 +173,8 @@ class PackRepair:
         return outcome == "restored"
 
     def _put_in_place(self, group: int, place: PackPlace) -> bool:
-        """From quarantine, or from another repository of the group; False when it is nowhere, or
-        the repository is just being deleted or taken back."""
+        """From quarantine, or from another repository of the group; False when it is nowhere or
+        damaged, or the repository is just being deleted or taken back."""
         failpoint("repair.before_promote")
         layout = self._layouts[group]
         deleted = place.repository_id in self._readers[group].read(_deleted)
@@ -181,6 +183,12 @@ class PackRepair:
             promote_pack(layout, place.repository_id, place.digest, deleted=deleted)
         except FileNotFoundError:
             return False
+        except CopyFailed as error:
+            if error.errno in NO_ROOM:
+                raise
+            suspect(layout, place.digest)
+            return False
+        self._held.add(group, place.digest)
         return True
 
     def _take_back_if_gone(self, group: int, place: PackPlace) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import hashlib
 import itertools
 import logging
@@ -34,8 +35,9 @@ from quorepo.cluster.state.pack_table import PackPlace, live_packs
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
+from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.disk.suspects import take_suspects
-from quorepo.storage.errors import QuorepoError
+from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -85,6 +87,8 @@ class Scrubber:
         self._asked = asyncio.Event()
         self._suspects_looked_s = 0.0  # all of the monotonic clock
         self._suspected_s: dict[bytes, float] = {}
+        # By inode and time of change. A pass reads a file that forks share only once.
+        self._shared_digests: dict[tuple[int, int], bytes] = {}
         self._report = core_pb2.CoreNodeVerification(node=node)
 
     async def verify(self, request: core_pb2.CoreVerifyRequest) -> core_pb2.CoreNodeVerification:
@@ -133,6 +137,7 @@ class Scrubber:
 
     async def _pass(self) -> None:
         report = self._report
+        self._shared_digests.clear()
         work: list[tuple[int, PackPlace]] = []
         for group in sorted(self._layouts):
             try:
@@ -173,6 +178,7 @@ class Scrubber:
             if not due:
                 continue
             last_s.update(dict.fromkeys(due, now_s))
+            self._shared_digests.clear()
             try:
                 places = await self._in_thread(self._places, group)
             except QuorepoError as error:
@@ -204,14 +210,9 @@ class Scrubber:
         self, group: int, place: PackPlace, report: core_pb2.CoreNodeVerification
     ) -> None:
         paths = _paths(self._layouts[group], place.repository_id, place.digest)
-        kind = ""
-        for path, digest in zip(paths, (place.digest, place.index_digest), strict=True):
-            found = await self._digest(path)
-            if found != digest:
-                kind = "missing" if found is None else "damaged"
-                break
+        kind = await self._fault_of(paths, place)
         self._metrics.scrubbed_bytes.inc(place.pack_bytes + place.index_bytes)
-        if not kind or place not in await self._in_thread(self._places, group):
+        if not kind or place not in await self._in_thread(self._places, group, place.repository_id):
             return  # it is right, or a transaction took it out meanwhile
         self._metrics.scrub_faults.labels(group, kind).inc()
         log.error(
@@ -238,6 +239,14 @@ class Scrubber:
         elif len(known) < _FAULTS_MAX:
             report.faults.append(fault)
 
+    async def _fault_of(self, paths: tuple[Path, Path], place: PackPlace) -> str:
+        """The kind of the fault; empty if both files are right."""
+        for path, digest in zip(paths, (place.digest, place.index_digest), strict=True):
+            found = await self._digest(path)
+            if found != digest:
+                return "missing" if found is None else "damaged"
+        return ""
+
     async def _digest(self, path: Path) -> bytes | None:
         """The SHA-256 of a file; None when it is not there, empty when it can't be read."""
         hasher = hashlib.sha256()
@@ -249,6 +258,9 @@ class Scrubber:
             log.error("a pack can't be read", extra=fields(path=str(path), error=str(error)))
             return b""
         try:
+            status = os.fstat(descriptor)
+            if known := self._shared_digests.get(key := (status.st_ino, status.st_mtime_ns)):
+                return known
             # What is cached says nothing about the disk.
             os.posix_fadvise(descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
             while block := await self._in_thread(_hash_block, descriptor, hasher):
@@ -258,27 +270,34 @@ class Scrubber:
             return b""
         finally:
             os.close(descriptor)
+        if status.st_nlink > 1:
+            self._shared_digests[key] = hasher.digest()
         return hasher.digest()
 
     # ---- a good copy in the place of a damaged one
 
     async def _heal(self, group: int, place: PackPlace) -> None:
         """Raises Unavailable, StorageFull, FatalError; the damaged files stay in place then."""
-        # This node no longer vouches for it: on the Raft thread, so that no entry that names the
-        # pack is written to the journal in between.
-        await asyncio.wrap_future(
-            self._host.run_on(group, lambda _: self._held.discard(group, place.digest))
-        )
-        header = pack_header(group, place)
-        await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
-        await self._packs.write_file(_replace, self._layouts[group], place)
+        layout = self._layouts[group]
+        # Forks share the damage. One fetch serves them all, or each would get a file of its own.
+        if await self._fault_of(layout.quarantine_paths(place.digest), place):
+            # This node no longer vouches for it: on the Raft thread, so that no entry that names
+            # the pack is written to the journal in between.
+            await asyncio.wrap_future(
+                self._host.run_on(group, lambda _: self._held.discard(group, place.digest))
+            )
+            header = pack_header(group, place)
+            await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
+            for path in layout.pack_paths(place.repository_id, place.digest):
+                (layout.copies / path.name).unlink(missing_ok=True)  # it may be the damaged file
+        await self._packs.write_file(_replace, layout, place)
         log.warning(
             "a damaged pack was replaced by another node's copy",
             extra=fields(group=group, repository=place.repository_id, pack=place.digest.hex()),
         )
 
-    def _places(self, group: int) -> list[PackPlace]:
-        return self._readers[group].read(lambda connection: list(live_packs(connection)))
+    def _places(self, group: int, only: str = "") -> list[PackPlace]:
+        return self._readers[group].read(lambda connection: list(live_packs(connection, only=only)))
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(None, function, *arguments)
@@ -313,17 +332,32 @@ def _replace(layout: GroupLayout, place: PackPlace) -> None:
     for source, target in zip(layout.quarantine_paths(place.digest), targets, strict=True):
         aside = layout.damaged / f"{place.repository_id}-{target.name}"
         aside.unlink(missing_ok=True)
-        with contextlib.suppress(FileNotFoundError):  # removed by a transaction meanwhile
-            os.link(target, aside)
+        healed = target.with_name(target.name + _HEALED)
+        healed.unlink(missing_ok=True)
+        try:
             # A link and a rename: another repository of the group may need the staged copy too.
-            healed = target.with_name(target.name + _HEALED)
-            healed.unlink(missing_ok=True)
-            os.link(source, healed)
+            share(source, healed, layout.copies, target.name)
+            _set_aside(target, aside)
             failpoint("scrub.heal.before_rename")
             os.rename(healed, target)
+        except FileNotFoundError:
+            continue  # removed by a transaction meanwhile
+        except CopyFailed as error:
+            raise Unavailable(str(error)) from error
+        finally:
+            healed.unlink(missing_ok=True)  # a rename between two links of one file does nothing
     # A process that has the damaged files open checks this timestamp (storage/packs/pack_set.py).
     os.utime(layout.damaged)
     fsync_dir(layout.damaged)
     failpoint("scrub.heal.before_dir_fsync")
     if targets[0].parent.is_dir():
         fsync_dir(targets[0].parent)
+
+
+def _set_aside(damaged: Path, aside: Path) -> None:
+    try:
+        os.link(damaged, aside)
+    except OSError as error:
+        if error.errno != errno.EMLINK:
+            raise
+        os.rename(damaged, aside)  # the pack is missing for a moment, and a repair finds that

@@ -4,6 +4,7 @@
     quarantine/<digest>    packs whose transaction never came, was refused, or was applied twice;
                            halves of packs too
     retired/               deleted repositories and packs that consolidation or a prune removed
+    copies/                copies of files without free links, once no repository uses them
 
 It never removes a pack that the pack table names, that an entry in this node's journal names
 (replaying or sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a snapshot on its
@@ -47,6 +48,7 @@ from quorepo.cluster.state.recovery_schema import retention_horizon_ms
 from quorepo.cluster.state.store import StateStore
 from quorepo.storage.disk.inventory import repository_packs, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, fsync_dir
+from quorepo.storage.disk.links import sweep_copies
 from quorepo.storage.logs import fields
 
 __all__ = ["Retention", "Sweeper", "sweep_uploads"]
@@ -152,7 +154,8 @@ class Sweeper:
     # ---- what there is; on a thread
 
     def _sweep_uploads(self, layout: GroupLayout, group: int) -> int:
-        return sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN, self._clock())
+        uploads = sweep_uploads(layout, group, _UPLOAD_AGE_S_MIN, self._clock())
+        return uploads + sweep_copies(layout.copies)
 
     def _find(self, group: int, first_index: int) -> list[_Found]:
         layout, store = self._layouts[group], self._stores[group]
@@ -239,7 +242,7 @@ class Sweeper:
         for folder in (layout.quarantine, layout.retired, layout.retired_pack_folder):
             if folder.is_dir():
                 fsync_dir(folder)
-        return removed
+        return removed + sweep_copies(layout.copies)
 
 
 def _staying(layout: GroupLayout, found: Iterable[_Found]) -> set[bytes]:

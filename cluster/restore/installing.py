@@ -7,7 +7,6 @@ that stops a node from starting until all groups are installed. Both steps can b
 from __future__ import annotations
 
 import contextlib
-import os
 from collections.abc import Container
 from pathlib import Path
 from sqlite3 import Connection
@@ -28,6 +27,7 @@ from quorepo.storage.disk.layout import (
     fsync_dir,
     promote_packs,
 )
+from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.failpoints import failpoint
 
@@ -53,7 +53,7 @@ def install_packs(
 
     `fetched` is the folder of `fetch_packs`, on the same file system. It must not be the
     quarantine, where a node trusts every file. It keeps its files, for a second run. A pack that is
-    not there must be somewhere in the group. Raises PackNowhere.
+    not there must be somewhere in the group. Raises PackNowhere, CopyFailed.
     """
     layout = GroupLayout(data_dir, rebuilt.position.group)
     layout.create()
@@ -69,12 +69,12 @@ def install_packs(
         for source, target in zip(fetched_paths(fetched, place.digest), targets, strict=True):
             failpoint("restore.install.before_link")
             try:
-                os.link(source, target)
+                share(source, target, layout.copies)
             except (FileNotFoundError, FileExistsError):
                 if not target.exists():
                     held.append((place.repository_id, place.digest))
         if place.digest.hex() in with_derived:
-            link_derived(fetched, targets[0], place.digest)
+            link_derived(fetched, targets[0], place.digest, layout.copies)
     promote_packs(layout, held)
     sync_file_system(layout.state_dir)
 

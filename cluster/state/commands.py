@@ -161,6 +161,10 @@ def check_command(data: bytes, group: int) -> log_pb2.Command:
         raise InvalidArgument(str(error)) from error
     if (problem := malformed(command, group)) is not None:
         raise InvalidArgument(problem)
+    if command.reserve_path.tombstone >> 63:
+        raise InvalidArgument("the tombstone's revision is above SQLite's largest integer")
+    if command.HasField("change_access") and not command.change_access.WhichOneof("kind"):
+        raise InvalidArgument("the change of access has no known kind")
     return command
 
 

@@ -13,6 +13,7 @@ Pure, see machine.py.
 from __future__ import annotations
 
 import dataclasses
+import sqlite3
 
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
@@ -21,6 +22,8 @@ from quorepo.cluster.state.machine_repositories import Repository
 from quorepo.internal.v1 import log_pb2
 
 __all__ = ["fork", "undelete"]
+
+_REFS_AT_ONCE = 10_000
 
 
 def undelete(context: Context, command: log_pb2.UndeleteRepository) -> Applied:
@@ -84,11 +87,7 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
         made, checksum=next_checksum(made.checksum, [b"fork", made.head, source.checksum])
     )
     repositories.insert(connection, made)
-    connection.execute(
-        "INSERT INTO refs (repository_id, name, oid)"
-        " SELECT ?, name, oid FROM refs WHERE repository_id = ?",
-        (fork_id, source.repository_id),
-    )
+    _copy_refs(connection, source.repository_id, fork_id)
     connection.execute(
         "INSERT INTO packs (repository_id, digest, index_digest, pack_bytes, index_bytes,"
         " object_count, thin_bytes, thin_object_count, added_counter, arrived_ms)"
@@ -100,6 +99,19 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
     result = repositories.repository_result(made)
     result.repository.source_revision.CopyFrom(repositories.revision_of(source))
     return dataclasses.replace(_with_packs(context, made, result), source=source.repository_id)
+
+
+def _copy_refs(connection: sqlite3.Connection, source_id: str, fork_id: str) -> None:
+    """In pieces, because SQLite holds all rows in memory that a table copies from itself."""
+    copied = _REFS_AT_ONCE
+    while copied == _REFS_AT_ONCE:
+        copied = connection.execute(
+            "INSERT INTO refs (repository_id, name, oid) SELECT ?1, name, oid FROM refs"
+            " WHERE repository_id = ?2"
+            " AND name > coalesce((SELECT max(name) FROM refs WHERE repository_id = ?1), x'')"
+            " ORDER BY name LIMIT ?3",
+            (fork_id, source_id, _REFS_AT_ONCE),
+        ).rowcount
 
 
 def _with_packs(context: Context, repository: Repository, result: log_pb2.Result) -> Applied:

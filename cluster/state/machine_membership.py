@@ -59,10 +59,10 @@ def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Ap
                 f" {running[1].hex()}",
             )
         )
-    context.connection.execute(
-        "INSERT INTO membership_changes (change_id, kind, node, replica_id, former_replica_id,"
-        " peer_address, keep_learner, forced, actor, state, begun_index, started_ms, ended_ms)"
-        " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, 0)",
+    is_new = context.connection.execute(
+        "INSERT OR IGNORE INTO membership_changes (change_id, kind, node, replica_id,"
+        " former_replica_id, peer_address, keep_learner, forced, actor, state, begun_index,"
+        " started_ms, ended_ms) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?, 0)",
         (
             context.request_id,
             command.kind,
@@ -77,7 +77,9 @@ def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Ap
             context.log_index,
             context.time_ms,
         ),
-    )
+    ).rowcount
+    if not is_new:  # the change is remembered for longer than its answer
+        return _invalid("an earlier change of the members had this request id")
     if command.kind == log_pb2.MEMBERSHIP_KIND_PROMOTE:
         _keep_learner(context, command.node, "")
     elif command.keep_learner:

@@ -31,17 +31,19 @@ _KEPT = "r.purge_ms > (SELECT log_time_ms FROM position)"  # tombstones that can
 
 
 def live_packs(
-    connection: sqlite3.Connection, deleted_after_ms: int | None = None
+    connection: sqlite3.Connection, deleted_after_ms: int | None = None, *, only: str = ""
 ) -> Iterator[PackPlace]:
     """The packs of all repositories that are not deleted or can be undeleted, by repository; with
-    `deleted_after_ms` also of those that were deleted after that log time."""
+    `deleted_after_ms` also of those that were deleted after that log time. `only` names one
+    repository."""
     horizon = (1 << 62) if deleted_after_ms is None else deleted_after_ms
     rows = connection.execute(
         "SELECT p.repository_id, r.object_format, p.digest, p.index_digest, p.pack_bytes,"  # noqa: S608
         " p.index_bytes FROM packs AS p JOIN repositories AS r USING (repository_id)"
-        f" WHERE r.deleted_ms IS NULL OR r.deleted_ms > ? OR {_KEPT}"
+        f" WHERE (r.deleted_ms IS NULL OR r.deleted_ms > :horizon OR {_KEPT})"
+        f" {'AND repository_id = :only' if only else ''}"
         " ORDER BY p.repository_id, p.added_counter, p.digest",
-        (horizon,),
+        {"horizon": horizon, "only": only},
     )
     for repository_id, number, digest, index_digest, pack_bytes, index_bytes in rows:
         yield PackPlace(

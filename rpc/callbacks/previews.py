@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
-import os
 import secrets
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
@@ -25,6 +24,7 @@ from quorepo.rpc.access.tokens import TOKEN_PREFIX, token_digest
 from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path, new_repository_id
+from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import RepositoryNotFound, Unauthenticated, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -136,11 +136,12 @@ class Preview:
             for part, file in enumerate(files):
                 if digest in inline:
                     file.write_bytes(inline[digest][part])
-                elif not _link([place[part] for place in places], file):
+                elif not _link([place[part] for place in places], file, real.copies):
                     raise Unavailable(f"pack {digest.hex()} is no longer on this node")
             for kind in DERIVED_KINDS:  # a reader derives what is missing
                 known = [derived_path(home[0], digest, kind), real.quarantine_derived(digest, kind)]
-                _link(known, derived_path(files[0], digest, kind))
+                with contextlib.suppress(Unavailable):
+                    _link(known, derived_path(files[0], digest, kind), real.copies)
         return list(packs.values())
 
 
@@ -171,10 +172,14 @@ class PreviewReader:
         return await self.preview.view()
 
 
-def _link(sources: list[Path], target: Path) -> bool:
+def _link(sources: list[Path], target: Path, copies: Path) -> bool:
     """Links the first source that exists. A hard link outlasts a consolidation."""
     for source in sources:
-        with contextlib.suppress(FileNotFoundError):
-            os.link(source, target)
-            return True
+        try:
+            share(source, target, copies)
+        except FileNotFoundError:
+            continue
+        except CopyFailed as error:
+            raise Unavailable(f"no preview can be made: {error.strerror}") from error
+        return True
     return False

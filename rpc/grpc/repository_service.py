@@ -51,6 +51,7 @@ from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.upkeep.consolidation import Upkeep
 from quorepo.rpc.upkeep.pack_switch import Outcome
 from quorepo.rpc.writes import repository_rules
+from quorepo.rpc.writes.fork_room import ForkRoom
 from quorepo.rpc.writes.origin import Origin
 from quorepo.rpc.writes.reservations import Reservation
 from quorepo.storage.errors import (
@@ -90,6 +91,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self._history = history
         self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
         self._upkeep = Upkeep(edge)
+        self._fork_room = ForkRoom(edge)
 
     def close(self) -> None:
         """Closes the connections to the state."""
@@ -246,9 +248,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 return command
 
             try:
-                result = await self._edge.repositories.reservations.make(
-                    new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
-                )
+                async with self._fork_room.taken(view, new_path):
+                    result = await self._edge.repositories.reservations.make(
+                        new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
+                    )
             except Reverify:
                 raise Unavailable(
                     f"{view.path!r} changed after it was checked; no fork was made",

@@ -30,6 +30,8 @@ _NETWORK = frozenset((
 ))  # fmt: skip
 _IN_MEMORY = frozenset(("tmpfs", "ramfs"))
 
+_FEW_FOLDERS = frozenset(("ext2", "ext3"))
+
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Unfitness:
@@ -75,6 +77,14 @@ def unfitness(data_dir: Path) -> Iterator[Unfitness]:
             f"the data directory {data_dir} is in memory ({kind}): it is lost with the next "
             "restart of the machine",
             "set node.data_dir to a folder on a disk, unless this node is a trial",
+            prevents=False,
+        )
+
+    elif kind in _FEW_FOLDERS:
+        yield Unfitness(
+            f"the data directory {data_dir} is on {kind}, whose folders hold too few folders: the "
+            "node stops at 32,000 to 65,000 repositories",
+            "move the data directory of the stopped node to ext4 or XFS",
             prevents=False,
         )
 

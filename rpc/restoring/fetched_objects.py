@@ -35,7 +35,8 @@ def fetch_objects(plan: Plan, folder: Path, on_bytes: Callable[[int], None]) -> 
         on_bytes(pack.pack_bytes + pack.index_bytes)
         if fetched.fault:
             lost.append(fetched)
-        link_derived(layout.quarantine, layout.quarantine_paths(pack.digest)[0], pack.digest)
+        staged = layout.quarantine_paths(pack.digest)[0]
+        link_derived(layout.quarantine, staged, pack.digest, layout.copies)
     if lost:
         raise _damage(plan.former, lost)
 

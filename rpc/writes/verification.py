@@ -7,7 +7,6 @@ protocol; what is checked is decided in `quorepo.storage.verify.ingest`.
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
@@ -17,6 +16,7 @@ from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.transactions import Target, Verified
 from quorepo.storage.disk.layout import new_repository_id
+from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.verify.ingest import IngestResult, check_tips
@@ -91,10 +91,12 @@ class Verifier:
             if ingested.pack:
                 await asyncio.to_thread(upload.write_bytes, ingested.pack)
             else:
-                os.link(staged, upload)
+                await asyncio.to_thread(share, staged, upload, layout.copies, f"pack-{staged.name}")
             return await self.verify_upload(target, upload)
         except FileNotFoundError as error:  # the same pack, pushed elsewhere, took it along
             raise Unavailable("the pack is not staged any more", next_step="push again") from error
+        except CopyFailed as error:
+            raise Unavailable(str(error), next_step="push again") from error
         finally:
             upload.unlink(missing_ok=True)
 

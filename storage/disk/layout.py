@@ -10,6 +10,7 @@
       quarantine/spare-<uuid>.tmp              empty, for the next small pack (unsynced_packs.py)
       retired/<id>.git/                        deleted repositories
       retired/packs/pack-<sha256>.pack, .idx   packs that consolidation or a prune removed
+      copies/pack-<sha256>.pack, .idx          of files that have no free links (links.py)
       damaged/                                 what the disk made of packs (cluster/packs/scrub.py)
       damaged/suspects/<sha256>                packs that could not be read (suspects.py)
 
@@ -28,6 +29,7 @@ import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
@@ -79,6 +81,7 @@ class GroupLayout:
     """Where the files of one group lie on this node."""
 
     __slots__ = (
+        "copies",
         "damaged",
         "data_dir",
         "group",
@@ -98,6 +101,7 @@ class GroupLayout:
         self.state_name = self.state_dir / "CURRENT"  # looked at before every read of the state
         self.quarantine = self.state_dir / "quarantine"
         self.retired = self.state_dir / "retired"
+        self.copies = self.state_dir / "copies"  # made with the first one
         self.damaged = self.state_dir / "damaged"  # made when there is something
         self.suspects = self.damaged / "suspects"
         self.retired_pack_folder = self.retired / "packs"
@@ -271,7 +275,7 @@ def promote_pack(
     Already there is fine. When another repository of the group took the staged file (the same
     pack was pushed to both), its file is linked. `holders`: ids of repositories that should have
     it, taken one by one and only then; without the right one all of the group are searched.
-    `deleted`: the repository is, and its folder in retired/. Raises PackNowhere.
+    `deleted`: the repository is, and its folder in retired/. Raises PackNowhere, CopyFailed.
     """
     targets = (layout.deleted_pack_paths if deleted else layout.pack_paths)(repository_id, digest)
     _move_pack(layout, digest, targets, holders)
@@ -283,7 +287,7 @@ def promote_pack(
 def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> None:
     """`promote_pack` for many (repository id, digest), with one sync of each folder at the end.
 
-    All packs that `store_pack` wrote must be synced before. Raises PackNowhere.
+    All packs that `store_pack` wrote must be synced before. Raises PackNowhere, CopyFailed.
     """
     folders: dict[Path, None] = {}
     holders: dict[bytes, str] = {}
@@ -299,8 +303,8 @@ def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> No
         sources = layout.pack_paths(holder, digest)
         for source, target in zip(sources, targets, strict=True):
             if not target.exists():
-                os.link(source, target)
-        _link_derived(sources[0].parent, targets[0], digest)
+                share(source, target, layout.copies)
+        _link_derived(layout, sources[0].parent, targets[0], digest)
     failpoint("layout.promote.before_dir_fsync")
     for folder in (*folders, layout.quarantine):
         fsync_dir(folder)
@@ -321,7 +325,7 @@ def _move_pack(
         except FileNotFoundError:
             found = _link_from_elsewhere(layout, target, likely)
             likely = itertools.chain([found], likely)  # the index lies beside its pack
-            _link_derived(found, target, digest)
+            _link_derived(layout, found, target, digest)
     for kind in DERIVED_KINDS:
         if (staged := layout.quarantine_derived(digest, kind)).exists():
             with contextlib.suppress(OSError):  # a missing one is derived again
@@ -433,19 +437,19 @@ def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Pat
     )
 
 
-def _link_derived(folder: Path, target: Path, digest: bytes) -> None:
+def _link_derived(layout: GroupLayout, folder: Path, target: Path, digest: bytes) -> None:
     """Derived files are never changed in place, so repositories that share a pack share them."""
     for kind in DERIVED_KINDS:
         if (known := derived_path(folder / target.name, digest, kind)).exists():
             with contextlib.suppress(OSError):  # a missing one is derived again
-                os.link(known, derived_path(target, digest, kind))
+                share(known, derived_path(target, digest, kind), layout.copies)
 
 
 def _link_durably(layout: GroupLayout, source: Path, target: Path) -> None:
     """A second name for a file, which gets it once its bytes are durable: `store_pack` may have
     written it a moment ago, and what stands under its final name is not looked at again."""
     temporary = layout.quarantine / f"stage-{uuid.uuid4().hex}.tmp"
-    os.link(source, temporary)
+    share(source, temporary, layout.copies, target.name)
     try:
         fsync_file(temporary)
         temporary.rename(target)

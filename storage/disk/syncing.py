@@ -81,7 +81,10 @@ def sync_file_system(folder: Path) -> None:
 
 
 def fsync_dirs(*folders: Path) -> None:
-    """Makes the entries of several folders durable."""
+    """Makes the entries of any number of folders durable."""
+    if len(folders) > _THREADS_MAX:
+        fsync_paths(folders)
+        return
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
     descriptors: list[int] = []
     try:

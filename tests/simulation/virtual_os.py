@@ -17,7 +17,7 @@ from concurrent.futures import Future
 from typing import Any
 
 from quorepo.cluster.raft import durable, journal, recovery
-from quorepo.storage.disk import inventory, layout, syncing, unsynced_packs
+from quorepo.storage.disk import inventory, layout, links, syncing, unsynced_packs
 from simulation.disk import Inode, VirtualDisk, VirtualPath
 
 __all__ = ["VirtualOs", "install"]
@@ -196,7 +196,7 @@ def install(seed: int) -> None:
     _os.forget_all()
     _secrets.rng.seed(seed)
     files = (layout, unsynced_packs)
-    for module in (durable, journal, syncing, inventory, *files):
+    for module in (durable, journal, syncing, inventory, links, *files):
         vars(module)["os"] = _os
     for module in files:
         vars(module)["open"] = _os.file

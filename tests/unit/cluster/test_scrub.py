@@ -15,9 +15,11 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 from support.edge import edge_config
+from support.links import limit_links
 from support.state_log import REPOSITORY, Log, RecordingFiles, transaction, update
 
 from quorepo.cluster import core
+from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.core_settings import CoreSettings
 from quorepo.cluster.packs import scrub
@@ -40,6 +42,12 @@ from quorepo.storage.packs.pack_set import PackCache
 
 GROUP = 1
 CONTENTS = [b"the first pack" * 1000, b"the second pack" * 2000]
+
+
+def index_of(content: bytes) -> bytes:
+    """As long as the pack; it ends with its own hash, as an index does."""
+    start = content[:19:-1]
+    return start + hashlib.sha1(start).digest()
 
 
 class Others:
@@ -107,7 +115,7 @@ class Node:
         )  # fmt: skip
 
     def _addition(self, content: bytes) -> log_pb2.PackAddition:
-        index = content[::-1]
+        index = index_of(content)
         return log_pb2.PackAddition(
             digest=hashlib.sha256(content).digest(), index_digest=hashlib.sha256(index).digest(),
             pack_bytes=len(content), index_bytes=len(index), object_count=1,
@@ -117,7 +125,7 @@ class Node:
     def _store(self, content: bytes) -> bytes:
         digest = hashlib.sha256(content).digest()
         ensure_repository(self.layout, REPOSITORY, ObjectFormat.SHA1)
-        for path, data in zip(self.paths(digest), (content, content[::-1]), strict=True):
+        for path, data in zip(self.paths(digest), (content, index_of(content)), strict=True):
             path.write_bytes(data)
         self.held.add(GROUP, digest)
         return digest
@@ -292,11 +300,14 @@ def test_a_damaged_pack_is_put_aside_and_replaced_by_another_nodes_copy(
     node: Node, part: int
 ) -> None:
     digest = node.digests[1]
-    node.others.copies[digest] = (CONTENTS[1], CONTENTS[1][::-1])
+    node.others.copies[digest] = (CONTENTS[1], index_of(CONTENTS[1]))
     damaged = flip(node.paths(digest)[part])
     report = asyncio.run(one_pass(node.scrubber))
     assert [(f.digest, f.kind, f.healed) for f in report.faults] == [(digest, "damaged", True)]
-    assert [path.read_bytes() for path in node.paths(digest)] == [CONTENTS[1], CONTENTS[1][::-1]]
+    assert [path.read_bytes() for path in node.paths(digest)] == [
+        CONTENTS[1],
+        index_of(CONTENTS[1]),
+    ]
     assert damaged in [path.read_bytes() for path in node.layout.damaged.iterdir()]
     assert node.metric("quorepo_scrub_faults_total", group="1", kind="damaged") == 1
     assert node.metric("quorepo_scrub_faults_left") == 0
@@ -312,7 +323,7 @@ def test_damage_that_nobody_can_heal_stays_and_is_taken_up_after_a_restart(node:
     assert node.paths(digest)[0].read_bytes() == damaged
     assert node.metric("quorepo_scrub_faults_left") == 1
     assert not node.held.has(GROUP, digest), "this node does not vouch for it"
-    node.others.copies[digest] = (CONTENTS[0], CONTENTS[0][::-1])
+    node.others.copies[digest] = (CONTENTS[0], index_of(CONTENTS[0]))
     started = node.another_start(ClusterMetrics(CollectorRegistry()))
     report = asyncio.run(one_pass(started, asked=False))
     assert [f.healed for f in report.faults] == [True]
@@ -323,7 +334,7 @@ async def test_what_a_reader_found_damaged_is_healed_without_a_pass(node: Node) 
     """Whoever needed it failed on this node until the next pass, a week later."""
     good, damaged = node.digests
     for digest, content in zip(node.digests, CONTENTS, strict=True):
-        node.others.copies[digest] = (content, content[::-1])
+        node.others.copies[digest] = (content, index_of(content))
     flip(node.paths(damaged)[1])
     for digest in node.digests:  # neither index is one: a reader can blame the wrong pack
         (pack,) = PackCache().open(node.layout, REPOSITORY, [digest], ObjectFormat.SHA1).packs
@@ -364,7 +375,7 @@ def test_packs_that_are_missing_are_counted_until_they_are_back(node: Node) -> N
     assert (status.packs_total, status.packs_missing) == (2, 1)
     assert status.missing_bytes == 2 * len(CONTENTS[0])
     assert list(status.missing_digests) == [digest]
-    node.others.copies[digest] = (CONTENTS[0], CONTENTS[0][::-1])
+    node.others.copies[digest] = (CONTENTS[0], index_of(CONTENTS[0]))
     asyncio.run(node.repair.look(GROUP))
     assert node.metric("quorepo_packs_missing", group="1") == 0
     assert node.metric("quorepo_packs_repaired_total", group="1", outcome="restored") == 1
@@ -374,7 +385,7 @@ def test_packs_that_are_missing_are_counted_until_they_are_back(node: Node) -> N
 def test_a_pass_finds_a_missing_pack_too(node: Node) -> None:
     digest = node.digests[0]
     node.paths(digest)[0].unlink()
-    node.others.copies[digest] = (CONTENTS[0], CONTENTS[0][::-1])
+    node.others.copies[digest] = (CONTENTS[0], index_of(CONTENTS[0]))
     report = asyncio.run(one_pass(node.scrubber))
     assert [(f.kind, f.healed) for f in report.faults] == [("missing", True)]
 
@@ -390,8 +401,30 @@ def test_packs_of_a_deleted_repository_are_verified_where_it_is_kept(node: Node)
     store.close()
     retire_repository(node.layout, REPOSITORY)
     kept = node.layout.deleted_pack_paths(REPOSITORY, node.digests[0])
-    node.others.copies[node.digests[0]] = (CONTENTS[0], CONTENTS[0][::-1])
+    node.others.copies[node.digests[0]] = (CONTENTS[0], index_of(CONTENTS[0]))
     flip(kept[0])
     report = asyncio.run(one_pass(node.scrubber))
     assert [(f.kind, f.healed) for f in report.faults] == [("damaged", True)]
     assert kept[0].read_bytes() == CONTENTS[0]
+
+
+def test_forks_that_share_damage_share_the_good_copy(node: Node, monkeypatch) -> None:
+    """With more forks than a file has links."""
+    limit_links(monkeypatch, 4)
+    digest, forks = node.digests[0], [f"fork{number}" for number in range(3)]
+    log = Log()
+    log.noop()
+    for name in forks:
+        log.command(log_pb2.ForkRepository(repository_id=name, source_id=REPOSITORY))
+    store = StateStore.open(node.layout)
+    store.apply_batch(log.entries, DiskActions(node.layout))
+    store.close()
+    node.others.copies[digest] = (CONTENTS[0], index_of(CONTENTS[0]))
+    damaged = flip(node.paths(digest)[0])
+    report = asyncio.run(one_pass(node.scrubber))
+    assert [fault.healed for fault in report.faults] == [True] * 4
+    assert node.others.fetched == [digest]
+    packs = [node.layout.pack_paths(name, digest)[0] for name in (REPOSITORY, *forks)]
+    assert {pack.read_bytes() for pack in packs} == {CONTENTS[0]}
+    assert len({pack.stat().st_ino for pack in packs}) == 2
+    assert {path.read_bytes() for path in node.layout.damaged.glob("*.pack")} == {damaged}

@@ -86,6 +86,12 @@ def test_a_data_directory_in_memory_is_warned_of(
     assert fitness.refuse_unfit(tmp_path / "a folder beside") == []
 
 
+def test_a_file_system_for_few_repositories_is_warned_of(tmp_path, monkeypatch) -> None:
+    on("ext3", tmp_path, monkeypatch)
+    (warning,) = fitness.refuse_unfit(tmp_path / "data")
+    assert "on ext3" in warning.what
+
+
 @pytest.mark.skipif(not can_mount(), reason="no mount namespaces here")
 def test_the_doctor_examines_a_disk_that_became_read_only(tmp_path: Path) -> None:
     demo = prepare(tmp_path / "demo", 3, free_base_port(3))

@@ -1,0 +1,136 @@
+"""Gives a file one more name, also when its file system allows no more (ext4: 65,000).
+
+A file without free links is copied once, into a folder of copies. Later names link to that copy, in
+every process and after a restart, until the copy has no free links either. Must not know why files
+are shared. OSError passes through.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import hashlib
+import io
+import logging
+import os
+import shutil
+import time
+import uuid
+from pathlib import Path
+
+from quorepo.storage.errors import NO_ROOM
+from quorepo.storage.logs import fields
+
+__all__ = ["CopyFailed", "needs_copy", "share", "sweep_copies"]
+
+log = logging.getLogger(__name__)
+
+_BLOCK_BYTES = 1024 * 1024
+_LEFT_FREE_BYTES = 4 * 1024 * 1024  # for the journal and the state, whose failed writes are fatal
+_ABANDONED_S = 3600.0
+
+
+class CopyFailed(OSError):
+    """The copy does not fit on the disk, or its source is damaged. Nothing is left of it."""
+
+
+def share(source: Path, target: Path, copies: Path, name: str = "") -> None:
+    """Links `target` to `source`, or to a copy of it. The caller syncs the target's folder.
+
+    `name` is the file's name in a repository, if the target has another one. Raises CopyFailed.
+    """
+    kept = copies / (name or target.name)
+    if _linked(source, target):
+        return
+    with contextlib.suppress(FileNotFoundError):  # there is no copy yet
+        if _linked(kept, target):
+            return
+    copies.mkdir(mode=0o700, exist_ok=True)
+    temporary = copies / f"{uuid.uuid4().hex}.tmp"
+    try:
+        _copy(source, temporary, kept)
+        os.link(temporary, target)  # first, because the sweep takes a copy that has only one name
+        temporary.rename(kept)
+    finally:
+        temporary.unlink(missing_ok=True)
+    log.info("a file without free links was copied", extra=fields(file=kept.name))
+
+
+def needs_copy(source: Path, copies: Path) -> bool:
+    """Whether `share` would copy a repository's file now. It tries, because pathconf(3) knows the
+    limits of only a few file systems."""
+    copies.mkdir(mode=0o700, exist_ok=True)
+    probe = copies / f"{uuid.uuid4().hex}.tmp"
+    try:
+        if _linked(source, probe):
+            return False
+        with contextlib.suppress(FileNotFoundError):
+            return not _linked(copies / source.name, probe)
+        return True
+    except FileNotFoundError:
+        return False  # a consolidation has replaced the pack
+    finally:
+        probe.unlink(missing_ok=True)
+
+
+def sweep_copies(copies: Path) -> int:
+    """Removes the copies that no repository uses, and those whose writer died. Returns how many."""
+    removed = 0
+    for path in sorted(copies.glob("*")):
+        with contextlib.suppress(FileNotFoundError):
+            status = path.stat()
+            is_abandoned = status.st_ctime < time.time() - _ABANDONED_S
+            if is_abandoned if path.suffix == ".tmp" else status.st_nlink == 1:
+                path.unlink()
+                removed += 1
+    return removed
+
+
+def _linked(source: Path, target: Path) -> bool:
+    """False if the source has no free link."""
+    try:
+        os.link(source, target)
+    except OSError as error:
+        if error.errno != errno.EMLINK:
+            raise
+        return False
+    return True
+
+
+def _copy(source: Path, temporary: Path, kept: Path) -> None:
+    size = source.stat().st_size
+    no_room = CopyFailed(errno.ENOSPC, f"no room for a copy of {kept.name} ({size} bytes)")
+    if shutil.disk_usage(kept.parent).free < size + _LEFT_FREE_BYTES:
+        raise no_room
+    try:
+        temporary.touch(0o600)
+        shutil.copyfile(source, temporary)
+        with temporary.open("rb") as copy:
+            os.fsync(copy.fileno())
+            is_whole = _is_whole(copy, size, kept)
+    except OSError as error:
+        if error.errno in NO_ROOM:
+            raise no_room from error
+        raise
+    if not is_whole:
+        raise CopyFailed(errno.EBADMSG, f"{source} is damaged, and was not copied")
+
+
+def _is_whole(copy: io.BufferedReader, size: int, kept: Path) -> bool:
+    """A pack's name is its digest, and an index ends with its own. Every reader of a derived file
+    checks that file's checksum."""
+    if kept.suffix == ".pack":
+        return kept.stem == f"pack-{hashlib.file_digest(copy, 'sha256').hexdigest()}"
+    if kept.suffix == ".idx":
+        return any(_ends_with_its_hash(copy, size, name) for name in ("sha1", "sha256"))
+    return os.fstat(copy.fileno()).st_size == size
+
+
+def _ends_with_its_hash(file: io.BufferedReader, size: int, algorithm: str) -> bool:
+    hasher = hashlib.new(algorithm)
+    file.seek(0)
+    left = size - hasher.digest_size
+    while left > 0 and (block := file.read(min(left, _BLOCK_BYTES))):
+        hasher.update(block)
+        left -= len(block)
+    return file.read() == hasher.digest()
