@@ -5,6 +5,7 @@ from __future__ import annotations
 import click
 
 from quorepo.rpc.cli.groups import CommandGroup
+from quorepo.rpc.cli.node_export import export
 from quorepo.rpc.cli.node_members import NODE_COMMANDS
 from quorepo.rpc.cli.node_token import token
 from quorepo.rpc.cli.node_wait import wait
@@ -22,6 +23,7 @@ def command() -> None:
     """
 
 
+command.add_command(export)
 command.add_command(token)
 command.add_command(wait)
 for _command in NODE_COMMANDS:

@@ -1,0 +1,222 @@
+"""Writes the repositories of a stopped node as plain bare repositories, and checks them.
+
+    <target>/<path>.git                  a repository
+    <target>/deleted/<id>/<path>.git     a deleted repository whose packs are still there
+    <target>/unnamed/<id>.git            a repository whose path is unknown or fits no folder
+
+Needs no cluster. Repositories that shared a pack share its exported file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import errno
+import hashlib
+import itertools
+import shutil
+import sqlite3
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from dulwich.repo import Repo
+
+from quorepo.cluster.disk.stopped_disk import StoppedDisk, kept_stopped
+from quorepo.cluster.state import machine_repositories
+from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.machine_repositories import Repository
+from quorepo.storage.disk.layout import GroupLayout, pack_copies
+from quorepo.storage.disk.links import share
+from quorepo.storage.disk.syncing import sync_file_system
+from quorepo.storage.errors import NO_ROOM, FatalError, Rejected
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.verify.bare_check import first_fault
+
+__all__ = ["Export", "Exported", "export_node"]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Exported:
+    """One repository. `fault` is empty if it is whole."""
+
+    path: str
+    repository_id: str
+    deleted: bool
+    folder: str
+    refs: int
+    fault: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Export:
+    """`faults` are those of the disk as a whole."""
+
+    repositories: list[Exported]
+    faults: list[str]
+
+
+def export_node(
+    data_dir: Path,
+    groups: Sequence[int],
+    target: Path,
+    below: str = "",
+    on_progress: Callable[[int, int], None] = lambda done, total: None,
+) -> Export:
+    """The export is durable on return. `below` is a normalized path; empty: everything.
+
+    Raises Rejected before it writes anything, and FatalError, sqlite3.Error or OSError later.
+    """
+    _refuse_folders(data_dir, target)
+    with kept_stopped(data_dir), contextlib.ExitStack() as stack:
+        target.mkdir(mode=0o700, parents=True, exist_ok=True)
+        # No part of a repository's path ends in ".lock".
+        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(".lock", dir=target)))
+        disk = StoppedDisk(data_dir, scratch, stack)
+        exported: list[Exported] = []
+        paths = _paths(disk)
+        for group in (group for group in groups if group != DIRECTORY_GROUP):
+            if (state := disk.state(group)) is None:
+                disk.faults.append(f"the disk has no state of group {group}")
+                continue
+            writer = _Writer(disk, GroupLayout(data_dir, group), state, target, scratch)
+            chosen = list(_chosen(state, paths, below))
+            for done, (repository, path) in enumerate(chosen, 1):
+                exported += filter(None, [writer.write(repository, path)])
+                on_progress(done, len(chosen))
+    sync_file_system(target)
+    return Export(exported, disk.faults)
+
+
+def _refuse_folders(data_dir: Path, target: Path) -> None:
+    if not (data_dir / "node.json").exists() and not (data_dir / "groups").exists():
+        raise Rejected(
+            f"{data_dir} holds no data of a node; nothing was written",
+            next_step="check node.data_dir, and that its disk is mounted",
+        )
+    if target.resolve().is_relative_to(data_dir.resolve()):
+        raise Rejected(
+            f"{target} lies in the data directory, and would be lost with it; nothing was written",
+            next_step="choose a folder outside it",
+        )
+    if target.exists() and any(entry.name != "lost+found" for entry in target.iterdir()):
+        raise Rejected(f"{target} is not empty; nothing was written", next_step="name a new folder")
+
+
+def _paths(disk: StoppedDisk) -> dict[str, str]:
+    """By repository id."""
+    try:
+        if directory := disk.state(DIRECTORY_GROUP):
+            return dict(directory.execute("SELECT repository_id, path FROM paths"))
+    except (FatalError, sqlite3.Error, FileNotFoundError) as error:
+        disk.faults.append(f"the paths cannot be read: {str(error).partition(';')[0]}")
+    return {}
+
+
+def _chosen(
+    state: sqlite3.Connection, paths: dict[str, str], below: str
+) -> Iterator[tuple[Repository, str]]:
+    """A repository without a path may lie below any path, so it is always chosen."""
+    for (repository_id,) in state.execute("SELECT repository_id FROM repositories").fetchall():
+        repository = machine_repositories.load(state, repository_id)
+        assert repository is not None
+        path = repository.deleted_path or paths.get(repository_id, "")
+        if not below or not path or f"{path}/".startswith(f"{below}/"):
+            yield repository, path
+
+
+@dataclasses.dataclass(slots=True)
+class _Writer:
+    """Writes the repositories of one group."""
+
+    disk: StoppedDisk
+    layout: GroupLayout
+    state: sqlite3.Connection
+    target: Path
+    scratch: Path
+    written: dict[bytes, Path] = dataclasses.field(default_factory=dict)  # whole files, by digest
+    verdicts: dict[bytes, str] = dataclasses.field(default_factory=dict)  # forks repeat them
+
+    def write(self, repository: Repository, path: str) -> Exported | None:
+        """None for a deleted repository of which nothing has to be left."""
+        key, is_deleted = (repository.repository_id,), repository.deleted_ms is not None
+        query = "SELECT name, oid FROM refs WHERE repository_id = ? ORDER BY name"
+        refs = self.state.execute(query, key).fetchall()
+        query = "SELECT digest, index_digest FROM packs WHERE repository_id = ? ORDER BY digest"
+        packs = self.state.execute(query, key).fetchall()
+        if is_deleted and (not packs or self._was_swept(repository)):
+            return None
+        object_format = ObjectFormat.from_number(repository.object_format)
+        folder = self._new_folder(repository, path)
+        Repo.init_bare(folder, object_format=object_format.value).close()
+        lacking = [
+            digests[0].hex()
+            for digests in packs
+            if not self._write_pack(repository.repository_id, digests, folder / "objects/pack")
+        ]
+        detached = repository.detached_head
+        head = detached.hex().encode() if detached else b"ref: " + repository.head
+        lines = b"".join(b"%s %s\n" % (oid.hex().encode(), name) for name, oid in refs)
+        (folder / "packed-refs").write_bytes(lines)
+        (folder / "HEAD").write_bytes(head + b"\n")
+        (folder / "description").write_text(f"{repository.description}\n", encoding="utf-8")
+        content = hashlib.sha256(repr((head, lines, packs, lacking)).encode()).digest()
+        if content not in self.verdicts:
+            tips = [*refs, (b"HEAD", detached)] if detached else refs
+            self.verdicts[content] = first_fault(folder, tips, object_format)
+        faults = [self.verdicts[content], lacking and f"pack {lacking[0]} is missing or damaged"]
+        fault = "; ".join(str(one) for one in faults if one)
+        return Exported(path, *key, is_deleted, str(folder), len(refs), fault)
+
+    def _was_swept(self, deleted: Repository) -> bool:
+        if (deleted.purge_ms or 0) > load_position(self.state).log_time_ms:
+            return False
+        folder = self.layout.repository(deleted.repository_id)
+        return not folder.exists() and not (self.layout.retired / folder.name).exists()
+
+    def _new_folder(self, repository: Repository, path: str) -> Path:
+        parent = self.target
+        if repository.deleted_ms is not None:
+            parent = self.target / "deleted" / repository.repository_id
+        if path:
+            try:
+                (folder := parent / f"{path}.git").mkdir(parents=True)
+                return folder
+            except OSError as error:  # a file system may ignore case
+                if error.errno not in (errno.ENAMETOOLONG, errno.EEXIST):
+                    raise
+        (folder := self.target / "unnamed" / f"{repository.repository_id}.git").mkdir(parents=True)
+        return folder
+
+    def _write_pack(self, repository_id: str, digests: tuple[bytes, bytes], folder: Path) -> bool:
+        """Whether pack and index are whole. A damaged file stays: most of it may be good."""
+        own, is_whole = self.layout.pack_paths(repository_id, digests[0]), True
+        for part, digest in enumerate(digests):
+            target = folder / own[part].name
+            if digest in self.written:
+                share(self.written[digest], target, self.scratch / "copies")
+                continue
+            if inline := self.disk.inline_pack(digests[0]):
+                target.write_bytes(inline[part])
+            else:
+                places = itertools.chain(
+                    [own, *self.layout.pack_paths_elsewhere(repository_id, digests[0])],
+                    pack_copies(self.layout, digests[0]),
+                )
+                if not any(_copied_whole(place[part], target, digest) for place in places):
+                    is_whole = False
+                    continue
+            self.written[digest] = target
+        return is_whole
+
+
+def _copied_whole(source: Path, target: Path, digest: bytes) -> bool:
+    try:
+        shutil.copyfile(source, target)
+    except OSError as error:
+        if error.errno in NO_ROOM or error.errno == errno.EACCES:
+            raise
+        return False  # the next place may have the file
+    with target.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest() == digest

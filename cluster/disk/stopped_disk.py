@@ -1,0 +1,121 @@
+"""Reads the data directory of a stopped node, and changes nothing there.
+
+Opening a state or a journal repairs it, so both are copied into a scratch folder first. All entries
+of the journal are applied to the copy, because an acknowledged push may stand only there. A lone
+disk cannot know which of its last entries were committed.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from pathlib import Path
+
+from quorepo.cluster.packs.gate import packs_inside
+from quorepo.cluster.raft.entries import decode_entry
+from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.state.commands import decode_command
+from quorepo.cluster.state.database import check_format, connect_writer
+from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.machine import apply_entries, load_position
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import FatalError, Rejected
+
+__all__ = ["StoppedDisk", "kept_stopped"]
+
+_READ_BYTES = 4 * 1024 * 1024
+
+
+@contextlib.contextmanager
+def kept_stopped(data_dir: Path) -> Iterator[None]:
+    """No node starts on the directory meanwhile. Raises Rejected if one runs there."""
+    with contextlib.ExitStack() as stack:
+        try:
+            lock = stack.enter_context((data_dir / "lock").open("rb"))
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except FileNotFoundError:
+            pass  # no node has run here since the directory was restored or copied
+        except BlockingIOError:
+            raise Rejected(
+                f"a node runs on {data_dir}; nothing was written", next_step="stop the node first"
+            ) from None
+        yield
+
+
+class StoppedDisk:
+    """`faults` says what could not be read. `stack` closes the copies."""
+
+    def __init__(self, data_dir: Path, scratch: Path, stack: contextlib.ExitStack) -> None:
+        self._data_dir, self._scratch, self._stack = data_dir, scratch, stack
+        self._journal: Journal | None = None
+        self._inline: dict[bytes, tuple[int, int]] = {}  # a pack's digest: group and index
+        self.faults: list[str] = []
+        try:
+            shutil.copytree(
+                data_dir / "journal", scratch / "journal", copy_function=shutil.copyfile
+            )
+            self._journal = stack.enter_context(Journal.open(scratch / "journal"))
+        except (FatalError, FileNotFoundError) as error:
+            self._lacks_entries("the journal cannot be read", error)
+
+    def state(self, group: int) -> sqlite3.Connection | None:
+        """A copy of the group's state after its last entry; None if the disk has no such state.
+
+        Raises FatalError, sqlite3.Error, OSError.
+        """
+        layout = GroupLayout(self._data_dir, group)
+        if (generation := current_generation(layout)) is None:
+            return None
+        source, copy = state_path(layout, generation), self._scratch / f"state-{group}.sqlite3"
+        shutil.copyfile(source, copy)
+        with contextlib.suppress(FileNotFoundError):  # a clean stop leaves no write-ahead log
+            shutil.copyfile(f"{source}-wal", f"{copy}-wal")
+        state = self._stack.enter_context(contextlib.closing(connect_writer(copy)))
+        check_format(state, source, group)
+        try:
+            self._replay(state, group)
+        except FatalError as error:
+            if error.exit_code == FatalError.EXIT_CONFIG:
+                raise
+            self._lacks_entries(f"the log of group {group} cannot be applied", error)
+        return state
+
+    def inline_pack(self, digest: bytes) -> tuple[bytes, bytes] | None:
+        """A pack and its index from the journal. After a power cut, their files may be torn."""
+        if digest not in self._inline:
+            return None
+        group, index = self._inline[digest]
+        (entry,) = self._read(group, index, index + 1)
+        pack = next(p for p in packs_inside(decode_command(entry.data)) if p.digest == digest)
+        return pack.pack, pack.index
+
+    def _replay(self, state: sqlite3.Connection, group: int) -> None:
+        if (journal := self._journal) is None:
+            return
+        position = load_position(state)
+        if journal.term_at(group, position.applied_index) not in (None, position.applied_term):
+            return  # the state is a snapshot's, and the node stopped before it dropped its old log
+        index, stop = max(1, journal.first_index(group)), journal.last_index(group) + 1
+        while entries := self._read(group, index, stop):
+            for entry in entries:
+                if entry.kind == "command":
+                    for pack in packs_inside(decode_command(entry.data)):
+                        self._inline[pack.digest] = group, entry.index
+            with state:
+                state.execute("BEGIN")
+                apply_entries(state, entries)
+            index = entries[-1].index + 1
+
+    def _read(self, group: int, start: int, stop: int) -> list[Entry]:
+        assert self._journal is not None
+        records = self._journal.read(group, start, stop, _READ_BYTES)
+        return [decode_entry(group, index, term, data) for data, index, term in records]
+
+    def _lacks_entries(self, what: str, error: BaseException) -> None:
+        cause = str(error).partition(";")[0]  # the rest is advice for a node that cannot start
+        cause = cause.replace(str(self._scratch), str(self._data_dir))
+        self.faults.append(f"{what}, so the latest pushes may be missing: {cause}")
