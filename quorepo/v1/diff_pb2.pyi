@@ -119,6 +119,7 @@ class DiffOptions(_message.Message):
     RENAME_SIMILARITY_FIELD_NUMBER: _builtins.int
     CONTEXT_LINES_FIELD_NUMBER: _builtins.int
     FIND_COPIES_FIELD_NUMBER: _builtins.int
+    APPLY_ATTRIBUTES_FIELD_NUMBER: _builtins.int
     no_renames: _builtins.bool
     rename_similarity: _builtins.int
     """percent, 1 to 100; 0: 50, as git"""
@@ -126,6 +127,10 @@ class DiffOptions(_message.Message):
     """default 3, at most 100"""
     find_copies: _builtins.bool
     """from files that changed, as `git diff -C`"""
+    apply_attributes: _builtins.bool
+    """The head's .gitattributes says which files are binary (`binary`, `-diff`) or text (`diff`).
+    Otherwise the content alone decides. See `attributes_applied` in the answer.
+    """
     @_builtins.property
     def paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """only files at or below these"""
@@ -138,10 +143,11 @@ class DiffOptions(_message.Message):
         rename_similarity: _builtins.int = ...,
         context_lines: _builtins.int | None = ...,
         find_copies: _builtins.bool = ...,
+        apply_attributes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_context_lines", b"_context_lines", "context_lines", b"context_lines"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_context_lines", b"_context_lines", "context_lines", b"context_lines", "find_copies", b"find_copies", "no_renames", b"no_renames", "paths", b"paths", "rename_similarity", b"rename_similarity"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_context_lines", b"_context_lines", "apply_attributes", b"apply_attributes", "context_lines", b"context_lines", "find_copies", b"find_copies", "no_renames", b"no_renames", "paths", b"paths", "rename_similarity", b"rename_similarity"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__context_lines: _TypeAlias = _typing.Literal["context_lines"]  # noqa: Y015
     _WhichOneofArgType__context_lines: _TypeAlias = _typing.Literal["_context_lines", b"_context_lines"]  # noqa: Y015
@@ -264,11 +270,14 @@ class DiffResponse(_message.Message):
         BASE_TREE_OID_FIELD_NUMBER: _builtins.int
         HEAD_TREE_OID_FIELD_NUMBER: _builtins.int
         REVISION_FIELD_NUMBER: _builtins.int
+        ATTRIBUTES_APPLIED_FIELD_NUMBER: _builtins.int
         base_oid: _builtins.str
         """the commit compared with; empty: nothing"""
         head_oid: _builtins.str
         base_tree_oid: _builtins.str
         head_tree_oid: _builtins.str
+        attributes_applied: _builtins.bool
+        """Answers apply_attributes. False: a callback's preview. Not set: the node is too old for it."""
         @_builtins.property
         def revision(self) -> _common_pb2.Revision: ...
         def __init__(
@@ -279,12 +288,15 @@ class DiffResponse(_message.Message):
             base_tree_oid: _builtins.str = ...,
             head_tree_oid: _builtins.str = ...,
             revision: _common_pb2.Revision | None = ...,
+            attributes_applied: _builtins.bool | None = ...,
         ) -> None: ...
-        _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+        _HasFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "attributes_applied", b"attributes_applied", "revision", b"revision"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["base_oid", b"base_oid", "base_tree_oid", b"base_tree_oid", "head_oid", b"head_oid", "head_tree_oid", b"head_tree_oid", "revision", b"revision"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "attributes_applied", b"attributes_applied", "base_oid", b"base_oid", "base_tree_oid", b"base_tree_oid", "head_oid", b"head_oid", "head_tree_oid", b"head_tree_oid", "revision", b"revision"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-        def WhichOneof(self, oneof_group: _Never) -> None: ...
+        _WhichOneofReturnType__attributes_applied: _TypeAlias = _typing.Literal["attributes_applied"]  # noqa: Y015
+        _WhichOneofArgType__attributes_applied: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied"]  # noqa: Y015
+        def WhichOneof(self, oneof_group: _WhichOneofArgType__attributes_applied) -> _WhichOneofReturnType__attributes_applied | None: ...
 
     @_typing.final
     class Trailer(_message.Message):
@@ -499,6 +511,7 @@ class GetDiffStatsResponse(_message.Message):
     DELETIONS_FIELD_NUMBER: _builtins.int
     TRUNCATED_BY_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    ATTRIBUTES_APPLIED_FIELD_NUMBER: _builtins.int
     base_oid: _builtins.str
     head_oid: _builtins.str
     files: _builtins.int
@@ -506,6 +519,8 @@ class GetDiffStatsResponse(_message.Message):
     deletions: _builtins.int
     truncated_by: _builtins.str
     """the configuration key of a limit; then the figures are lower bounds"""
+    attributes_applied: _builtins.bool
+    """as in DiffResponse.Header"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
     def __init__(
@@ -518,11 +533,14 @@ class GetDiffStatsResponse(_message.Message):
         deletions: _builtins.int = ...,
         truncated_by: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
+        attributes_applied: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "attributes_applied", b"attributes_applied", "revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["additions", b"additions", "base_oid", b"base_oid", "deletions", b"deletions", "files", b"files", "head_oid", b"head_oid", "revision", b"revision", "truncated_by", b"truncated_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied", "additions", b"additions", "attributes_applied", b"attributes_applied", "base_oid", b"base_oid", "deletions", b"deletions", "files", b"files", "head_oid", b"head_oid", "revision", b"revision", "truncated_by", b"truncated_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__attributes_applied: _TypeAlias = _typing.Literal["attributes_applied"]  # noqa: Y015
+    _WhichOneofArgType__attributes_applied: _TypeAlias = _typing.Literal["_attributes_applied", b"_attributes_applied"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__attributes_applied) -> _WhichOneofReturnType__attributes_applied | None: ...
 
 Global___GetDiffStatsResponse: _TypeAlias = GetDiffStatsResponse  # noqa: Y015

@@ -170,7 +170,7 @@ class CommitFilesRequest(_message.Message):
         """of a move"""
         mode: _builtins.int
         """0100644, 0100755 or 0120000 (its content is the target). 0: 0100644 for a new file, else
-        unchanged.
+        unchanged; content for a symbolic link is refused without a mode.
         """
         content: _builtins.bytes
         """the content, or its beginning if chunks follow"""
@@ -195,10 +195,33 @@ class CommitFilesRequest(_message.Message):
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 
+    @_typing.final
+    class Options(_message.Message):
+        """These are a message of their own, because a node that does not know them must refuse the commit."""
+
+        DESCRIPTOR: _descriptor.Descriptor
+
+        APPLY_ATTRIBUTES_FIELD_NUMBER: _builtins.int
+        apply_attributes: _builtins.bool
+        """Stores the contents as `git add` does: text, eol, ident and working-tree-encoding of the new
+        commit's .gitattributes hold. Otherwise the bytes are stored exactly.
+        """
+        def __init__(
+            self,
+            *,
+            apply_attributes: _builtins.bool = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_attributes", b"apply_attributes"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     HEADER_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
     CHUNK_FIELD_NUMBER: _builtins.int
     SHA256_FIELD_NUMBER: _builtins.int
+    OPTIONS_FIELD_NUMBER: _builtins.int
     chunk: _builtins.bytes
     """at most 256 KiB of the content of the last action"""
     sha256: _builtins.bytes
@@ -211,6 +234,10 @@ class CommitFilesRequest(_message.Message):
     def action(self) -> Global___CommitFilesRequest.Action:
         """applied in their order"""
 
+    @_builtins.property
+    def options(self) -> Global___CommitFilesRequest.Options:
+        """optional, before the actions; not after a header that has the actions"""
+
     def __init__(
         self,
         *,
@@ -218,12 +245,13 @@ class CommitFilesRequest(_message.Message):
         action: Global___CommitFilesRequest.Action | None = ...,
         chunk: _builtins.bytes = ...,
         sha256: _builtins.bytes = ...,
+        options: Global___CommitFilesRequest.Options | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "chunk", b"chunk", "header", b"header", "part", b"part", "sha256", b"sha256"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "chunk", b"chunk", "header", b"header", "options", b"options", "part", b"part", "sha256", b"sha256"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "chunk", b"chunk", "header", b"header", "part", b"part", "sha256", b"sha256"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "chunk", b"chunk", "header", b"header", "options", b"options", "part", b"part", "sha256", b"sha256"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_part: _TypeAlias = _typing.Literal["header", "action", "chunk", "sha256"]  # noqa: Y015
+    _WhichOneofReturnType_part: _TypeAlias = _typing.Literal["header", "action", "chunk", "sha256", "options"]  # noqa: Y015
     _WhichOneofArgType_part: _TypeAlias = _typing.Literal["part", b"part"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_part) -> _WhichOneofReturnType_part | None: ...
 
@@ -237,11 +265,16 @@ class CommitFilesResponse(_message.Message):
     TREE_OID_FIELD_NUMBER: _builtins.int
     BRANCH_CREATED_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     commit_oid: _builtins.str
     tree_oid: _builtins.str
     branch_created: _builtins.bool
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """about files that fresh clones will show as modified"""
+
     def __init__(
         self,
         *,
@@ -249,10 +282,11 @@ class CommitFilesResponse(_message.Message):
         tree_oid: _builtins.str = ...,
         branch_created: _builtins.bool = ...,
         revision: _common_pb2.Revision | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_created", b"branch_created", "commit_oid", b"commit_oid", "revision", b"revision", "tree_oid", b"tree_oid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["branch_created", b"branch_created", "commit_oid", b"commit_oid", "revision", b"revision", "tree_oid", b"tree_oid", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -530,6 +564,7 @@ class MergeRequest(_message.Message):
     MESSAGE_FIELD_NUMBER: _builtins.int
     AUTHOR_FIELD_NUMBER: _builtins.int
     COMMITTER_FIELD_NUMBER: _builtins.int
+    ALLOW_UNRELATED_HISTORIES_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
@@ -540,6 +575,8 @@ class MergeRequest(_message.Message):
     mode: Global___MergeRequest.Mode.ValueType
     message: _builtins.bytes
     """empty: "Merge SOURCE into BRANCH" """
+    allow_unrelated_histories: _builtins.bool
+    """merges commits without a common ancestor; else FAILED_PRECONDITION"""
     @_builtins.property
     def expected(self) -> Global___BranchExpectation: ...
     @_builtins.property
@@ -562,10 +599,11 @@ class MergeRequest(_message.Message):
         message: _builtins.bytes = ...,
         author: _commit_pb2.Signature | None = ...,
         committer: _commit_pb2.Signature | None = ...,
+        allow_unrelated_histories: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "committer", b"committer", "expected", b"expected"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "branch", b"branch", "committer", b"committer", "expected", b"expected", "message", b"message", "mode", b"mode", "repository", b"repository", "request_id", b"request_id", "source", b"source"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "author", b"author", "branch", b"branch", "committer", b"committer", "expected", b"expected", "message", b"message", "mode", b"mode", "repository", b"repository", "request_id", b"request_id", "source", b"source"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -597,21 +635,27 @@ class MergeResponse(_message.Message):
     OUTCOME_FIELD_NUMBER: _builtins.int
     COMMIT_OID_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     outcome: Global___MergeResponse.Outcome.ValueType
     commit_oid: _builtins.str
     """the branch's commit after the call"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in CommitFilesResponse"""
+
     def __init__(
         self,
         *,
         outcome: Global___MergeResponse.Outcome.ValueType = ...,
         commit_oid: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "outcome", b"outcome", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "outcome", b"outcome", "revision", b"revision", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -625,11 +669,13 @@ class MergeCheckRequest(_message.Message):
     TARGET_FIELD_NUMBER: _builtins.int
     SOURCE_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    ALLOW_UNRELATED_HISTORIES_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     target: _builtins.bytes
-    """a revision: the side that would be changed"""
+    """the side that would be changed: a branch as in Merge, else a revision"""
     source: _builtins.bytes
     """a revision"""
+    allow_unrelated_histories: _builtins.bool
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
     def __init__(
@@ -639,10 +685,11 @@ class MergeCheckRequest(_message.Message):
         target: _builtins.bytes = ...,
         source: _builtins.bytes = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        allow_unrelated_histories: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "repository", b"repository", "source", b"source", "target", b"target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_unrelated_histories", b"allow_unrelated_histories", "consistency", b"consistency", "repository", b"repository", "source", b"source", "target", b"target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -660,12 +707,18 @@ class MergeCheckResponse(_message.Message):
     CONFLICTS_FIELD_NUMBER: _builtins.int
     CONFLICT_COUNT_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     clean: _builtins.bool
+    """if not, there are conflicts or a refusal"""
     up_to_date: _builtins.bool
     fast_forward: _builtins.bool
+    """never together with up_to_date"""
     tree_oid: _builtins.str
     """of a clean merge"""
     conflict_count: _builtins.int
+    refusal: _builtins.str
+    """why Merge would be refused without a conflict, such as unrelated histories"""
     @_builtins.property
     def merge_base_oids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     @_builtins.property
@@ -674,6 +727,10 @@ class MergeCheckResponse(_message.Message):
 
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """that Merge would give"""
+
     def __init__(
         self,
         *,
@@ -685,10 +742,12 @@ class MergeCheckResponse(_message.Message):
         conflicts: _abc.Iterable[_errors_pb2.MergeConflict.Conflict] | None = ...,
         conflict_count: _builtins.int = ...,
         revision: _common_pb2.Revision | None = ...,
+        refusal: _builtins.str = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clean", b"clean", "conflict_count", b"conflict_count", "conflicts", b"conflicts", "fast_forward", b"fast_forward", "merge_base_oids", b"merge_base_oids", "revision", b"revision", "tree_oid", b"tree_oid", "up_to_date", b"up_to_date"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clean", b"clean", "conflict_count", b"conflict_count", "conflicts", b"conflicts", "fast_forward", b"fast_forward", "merge_base_oids", b"merge_base_oids", "refusal", b"refusal", "revision", b"revision", "tree_oid", b"tree_oid", "up_to_date", b"up_to_date", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -754,20 +813,26 @@ class CherryPickResponse(_message.Message):
     COMMIT_OID_FIELD_NUMBER: _builtins.int
     TREE_OID_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     commit_oid: _builtins.str
     tree_oid: _builtins.str
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in CommitFilesResponse"""
+
     def __init__(
         self,
         *,
         commit_oid: _builtins.str = ...,
         tree_oid: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "revision", b"revision", "tree_oid", b"tree_oid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "revision", b"revision", "tree_oid", b"tree_oid", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -839,20 +904,26 @@ class RevertResponse(_message.Message):
     COMMIT_OID_FIELD_NUMBER: _builtins.int
     TREE_OID_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     commit_oid: _builtins.str
     tree_oid: _builtins.str
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in CommitFilesResponse"""
+
     def __init__(
         self,
         *,
         commit_oid: _builtins.str = ...,
         tree_oid: _builtins.str = ...,
         revision: _common_pb2.Revision | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "revision", b"revision", "tree_oid", b"tree_oid"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "revision", b"revision", "tree_oid", b"tree_oid", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -911,6 +982,7 @@ class RebaseResponse(_message.Message):
     COMMITS_REPLAYED_FIELD_NUMBER: _builtins.int
     COMMITS_DROPPED_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
     commit_oid: _builtins.str
     """the branch's commit after the call"""
     commits_replayed: _builtins.int
@@ -918,6 +990,10 @@ class RebaseResponse(_message.Message):
     """commits that change nothing on the new base"""
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """as in CommitFilesResponse"""
+
     def __init__(
         self,
         *,
@@ -925,10 +1001,11 @@ class RebaseResponse(_message.Message):
         commits_replayed: _builtins.int = ...,
         commits_dropped: _builtins.int = ...,
         revision: _common_pb2.Revision | None = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "commits_dropped", b"commits_dropped", "commits_replayed", b"commits_replayed", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "commits_dropped", b"commits_dropped", "commits_replayed", b"commits_replayed", "revision", b"revision", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -135,7 +135,8 @@ class OperationServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def MergeCheck(self, request, context):
-        """Reports what Merge would find, and writes nothing.
+        """Does what Merge does with the commits, and writes nothing. It does not look at rights, rules
+        and callbacks, which judge the caller of Merge.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

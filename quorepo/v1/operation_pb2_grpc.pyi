@@ -54,7 +54,9 @@ class OperationServiceStub:
     MergeConflict.
     """
     MergeCheck: _grpc.UnaryUnaryMultiCallable[_operation_pb2.MergeCheckRequest, _operation_pb2.MergeCheckResponse]
-    """Reports what Merge would find, and writes nothing."""
+    """Does what Merge does with the commits, and writes nothing. It does not look at rights, rules
+    and callbacks, which judge the caller of Merge.
+    """
     CherryPick: _grpc.UnaryUnaryMultiCallable[_operation_pb2.CherryPickRequest, _operation_pb2.CherryPickResponse]
     """Applies the changes of a commit to a branch."""
     Revert: _grpc.UnaryUnaryMultiCallable[_operation_pb2.RevertRequest, _operation_pb2.RevertResponse]
@@ -85,7 +87,9 @@ class OperationServiceAsyncStub(OperationServiceStub):
     MergeConflict.
     """
     MergeCheck: _aio.UnaryUnaryMultiCallable[_operation_pb2.MergeCheckRequest, _operation_pb2.MergeCheckResponse]  # type: ignore[assignment]
-    """Reports what Merge would find, and writes nothing."""
+    """Does what Merge does with the commits, and writes nothing. It does not look at rights, rules
+    and callbacks, which judge the caller of Merge.
+    """
     CherryPick: _aio.UnaryUnaryMultiCallable[_operation_pb2.CherryPickRequest, _operation_pb2.CherryPickResponse]  # type: ignore[assignment]
     """Applies the changes of a commit to a branch."""
     Revert: _aio.UnaryUnaryMultiCallable[_operation_pb2.RevertRequest, _operation_pb2.RevertResponse]  # type: ignore[assignment]
@@ -155,7 +159,9 @@ class OperationServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _operation_pb2.MergeCheckRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_operation_pb2.MergeCheckResponse, _abc.Awaitable[_operation_pb2.MergeCheckResponse]]:
-        """Reports what Merge would find, and writes nothing."""
+        """Does what Merge does with the commits, and writes nothing. It does not look at rights, rules
+        and callbacks, which judge the caller of Merge.
+        """
 
     @_abc_1.abstractmethod
     def CherryPick(

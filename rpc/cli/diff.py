@@ -22,6 +22,9 @@ __all__ = ["command"]
     "--merge-base", is_flag=True, help="Compare with the merge base, as git diff BASE...HEAD."
 )
 @click.option("--name-status", is_flag=True, help="Print only the paths and their status.")
+@click.option(
+    "--apply-attributes", is_flag=True, help="Let HEAD's .gitattributes say which files are binary."
+)
 @common_options
 def command(
     repository: str,
@@ -30,6 +33,7 @@ def command(
     paths: tuple[str, ...],
     merge_base: bool,
     name_status: bool,
+    apply_attributes: bool,
     settings: Settings,
 ) -> None:
     """Prints a patch as git diff does. JSON and YAML list the changed files and line counts.
@@ -44,12 +48,14 @@ def command(
     from quorepo.rpc.cli.api import api_client
     from quorepo.rpc.cli.failures import EXIT_FAILED, Failure
     from quorepo.rpc.cli.output import emit, print_table
+    from quorepo.types import DiffOptions
 
     as_patch = settings.output == "table" and not name_status
+    options = DiffOptions(apply_attributes=apply_attributes)
     found: list[dict[str, Any]] = []
     with api_client(settings) as client:
         for file in client.diffs.patches(
-            repository, base, head, paths=paths, from_merge_base=merge_base
+            repository, base, head, paths=paths, options=options, from_merge_base=merge_base
         ):
             if as_patch:
                 sys.stdout.buffer.write(file.patch)

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
 
 __all__ = ["command"]
 
+_MODES = {"file": 0o100644, "executable": 0o100755, "link": 0o120000}
+
 
 @click.group("file", cls=CommandGroup)
 def command() -> None:
@@ -76,6 +78,16 @@ def get(repository: str, path: str, revision: str, settings: Settings) -> None:
     help="Commit author; or QUOREPO_AUTHOR.",
 )
 @click.option("--executable", is_flag=True, help="Give the file mode 0755.")
+@click.option(
+    "--mode",
+    type=click.Choice(list(_MODES)),
+    help="What PATH becomes; the content of a link is its target. Needed if PATH is a link now.",
+)
+@click.option(
+    "--apply-attributes",
+    is_flag=True,
+    help="Convert line ends and encoding by .gitattributes, as git add does.",
+)
 @click.option("--expect", metavar="OID", help="The commit that the branch has to be at.")
 @click.option(
     "--request-id",
@@ -91,6 +103,8 @@ def put(
     message: str | None,
     author: Signature,
     executable: bool,
+    mode: str | None,
+    apply_attributes: bool,
     expect: str | None,
     request_id: uuid.UUID | None,
     settings: Settings,
@@ -102,22 +116,29 @@ def put(
       quorepo file put team/app README.md ./README.md --author "Ada <ada@example.org>"
     """
     from quorepo.rpc.cli.api import api_client
-    from quorepo.rpc.cli.output import emit_done
+    from quorepo.rpc.cli.output import emit_done, note
     from quorepo.types import FileAction
 
-    mode = 0o100755 if executable else 0
+    if executable and mode not in (None, "executable"):
+        raise click.UsageError(f"--executable contradicts --mode {mode}")
+    number = _MODES.get("executable" if executable else mode or "", 0)
+    # `echo` ends a target with a newline.
+    content = source.read().removesuffix(b"\n" if mode == "link" else b"")
     with api_client(settings) as client:
         name = _default_branch(client, repository) if branch is None else branch
         result = client.operations.commit_files(
             repository,
             name,
-            [FileAction("write", path, source.read(), mode=mode)],
+            [FileAction("write", path, content, mode=number)],
             message=message or f"Write {path}\n",
             author=author,
             expected_oid=expect,
+            apply_attributes=apply_attributes,
             request_id=str(request_id) if request_id else None,
         )
     branch = text(name).removeprefix("refs/heads/") if branch is None else branch
+    for warning in result.warnings:
+        note(f"warning: {warning}")
     emit_done(
         {
             "commit_oid": result.commit_oid,

@@ -6,6 +6,7 @@ import dataclasses
 from datetime import datetime
 from typing import Literal
 
+from quorepo.rpc.client.added_fields import with_added_fields
 from quorepo.rpc.client.literals import ChangeStatus, ObjectType
 
 __all__ = [
@@ -221,6 +222,7 @@ class BatchBlob:
         return not self.oid
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class DiffOptions:
     """How changes are found and shown.
@@ -230,12 +232,15 @@ class DiffOptions:
         rename_similarity: percent, 1 to 100; 0: 50, as git.
         context_lines: None: 3; at most 100.
         find_copies: from files that changed, as `git diff -C`.
+        apply_attributes: the head's `.gitattributes` says which files are binary; never in a
+            callback's preview.
     """
 
     renames: bool = True
     rename_similarity: int = 0
     context_lines: int | None = None
     find_copies: bool = False
+    apply_attributes: bool = False
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

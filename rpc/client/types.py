@@ -309,7 +309,8 @@ class FileAction:
     Attributes:
         kind: "create", "update", "write", "delete", "move" or "chmod".
         content: None: none (a move keeps what is there).
-        mode: 0: 0o100644 for a new file, else as it is.
+        mode: 0: 0o100644 for a new file, else as it is. Content for a symbolic link needs a mode:
+            0o120000 makes it the target, and 0o100644 replaces the link.
         expected_oid: of the blob at the path before; empty: any.
     """
 
@@ -321,6 +322,7 @@ class FileAction:
     expected_oid: str = ""
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class CommitResult:
     """The result of operations that make a commit; only `commit_files` sets `branch_created`."""
@@ -329,6 +331,7 @@ class CommitResult:
     tree_oid: str
     revision: Revision
     branch_created: bool = False
+    warnings: tuple[str, ...] = added(())  # about files that clones will show as modified
 
 
 @with_added_fields
@@ -340,6 +343,7 @@ class BranchResult:
     revision: Revision
     commits_replayed: int = added(0)  # by `rebase`
     commits_dropped: int = added(0)  # by `rebase`, because they change nothing any more
+    warnings: tuple[str, ...] = added(())  # of `rebase`, as in `CommitResult`
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -351,6 +355,7 @@ class TagResult:
     revision: Revision
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class MergeResult:
     """`outcome` is "up_to_date", "fast_forward" or "commit"; `commit_oid` where the branch is."""
@@ -358,12 +363,13 @@ class MergeResult:
     outcome: MergeOutcome
     commit_oid: str
     revision: Revision
+    warnings: tuple[str, ...] = added(())  # as in `CommitResult`
 
 
 @with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class MergeCheck:
-    """What a merge would meet."""
+    """What a merge would meet. If it is not `clean`, it has conflicts or a `refusal`."""
 
     clean: bool
     up_to_date: bool
@@ -372,6 +378,8 @@ class MergeCheck:
     conflict_paths: tuple[bytes, ...]
     conflict_count: int
     merge_base_oids: tuple[str, ...] = added(())
+    refusal: str = added("")
+    warnings: tuple[str, ...] = added(())
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

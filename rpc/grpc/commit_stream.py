@@ -43,6 +43,7 @@ class CommitStream:
         self._size = 0
         self._in_header: Sequence[Any] = ()
         self.actions: list[FileAction] = []
+        self.apply_attributes = False
 
     async def header(self) -> operation_pb2.CommitFilesRequest.Header:
         """The first message. Raises InvalidArgument: it is something else."""
@@ -82,6 +83,8 @@ class CommitStream:
                 piece = message.action.content
             elif part == "chunk":
                 piece = self._continue(message.chunk)
+            elif part == "options" and not self.actions:
+                self.apply_attributes, piece = message.options.apply_attributes, b""
             elif part == "sha256":
                 if message.sha256 != digest.digest():
                     raise InvalidArgument("sha256 is not that of the content that arrived")

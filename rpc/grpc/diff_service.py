@@ -70,7 +70,10 @@ def comparison_of(
         InvalidArgument, NotFound, LimitExceeded
     """
     ends = _ends(history, view, diff_range)
-    return ends, _comparison(ends.base_tree, ends.head_tree, api, options)
+    comparison = _comparison(ends.base_tree, ends.head_tree, api, options)
+    # In a preview, attributes would let a pusher hide a change from a callback.
+    comparison.applies_attributes = options.apply_attributes and not view.is_preview
+    return ends, comparison
 
 
 class DiffService(diff_pb2_grpc.DiffServiceServicer):
@@ -97,6 +100,8 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
             ends, comparison = comparison_of(history, view, api, diff_range, request.options)
             header.base_oid, header.head_oid = ends.base.hex(), ends.head.hex()
             header.base_tree_oid, header.head_tree_oid = ends.base_tree.hex(), ends.head_tree.hex()
+            if request.options.apply_attributes:
+                header.attributes_applied = comparison.applies_attributes
             return streams.Diff(
                 comparison,
                 format=kind,
@@ -160,6 +165,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         """The numbers alone."""
         await self._edge.guard.authorize("read", request.repository)
         view, ends, comparison = await self._start(context, request, request.range, request.options)
+        applied = comparison.applies_attributes if request.options.apply_attributes else None
 
         def finish(history: History, found: questions.DiffTotals) -> diff_pb2.GetDiffStatsResponse:
             return diff_pb2.GetDiffStatsResponse(
@@ -168,6 +174,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 files=found.files,
                 additions=found.additions,
                 deletions=found.deletions,
+                attributes_applied=applied,
                 truncated_by=found.truncated_by,
                 revision=revision_message(view),
             )

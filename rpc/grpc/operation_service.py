@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import functools
 import math
+import re
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
@@ -44,7 +45,7 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.names import normalize_path
 from quorepo.storage.operations import merging
-from quorepo.storage.operations.operation_jobs import CommitFiles, MakeTag, Operation
+from quorepo.storage.operations.operation_jobs import CommitFiles, MakeTag, Operation, Refused
 from quorepo.v1 import commit_pb2, common_pb2, errors_pb2, operation_pb2, operation_pb2_grpc
 
 __all__ = ["OperationService"]
@@ -147,6 +148,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
                             committer,
                             message,
                             header.allow_empty,
+                            stream.apply_attributes,
                         )
                         new, answer, packs = await self._make(view, branch, files)
                         answer["created"] = tip is None
@@ -162,6 +164,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             commit_oid=done.answer["commit"],
             tree_oid=done.answer["tree"],
             branch_created=done.answer["created"],
+            warnings=done.answer.get("warnings"),
             revision=revision_of(done.result.revision),
         )
 
@@ -259,7 +262,15 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         async def build(view: RepositoryView) -> Built:
             theirs = await self._commit(view, request.source)
             text = message if message.endswith(b"\n") else message + b"\n"
-            spec = merging.Merge(_tip(view, branch), theirs, mode, author, committer, text)
+            spec = merging.Merge(
+                _tip(view, branch),
+                theirs,
+                mode,
+                author,
+                committer,
+                text,
+                request.allow_unrelated_histories,
+            )
             return await self._build_on_tip(view, branch, spec, request.expected)
 
         try:
@@ -272,6 +283,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             )
         return PB.MergeResponse(
             outcome=_OUTCOMES[done.answer["outcome"]],
+            warnings=done.answer.get("warnings"),
             commit_oid=done.answer["commit"],
             revision=revision_of(done.result.revision),
         )
@@ -283,21 +295,29 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         """Tries a merge and writes nothing."""
         await self._edge.guard.authorize("read", request.repository)
         view = await open_view(self._edge, context, request.repository, request.consistency)
-        ours = await self._commit(view, request.target)
+        ours = await self._commit(
+            view, _as_branch(shown_to(self._edge, caller(), view), request.target)
+        )
         theirs = await self._commit(view, request.source)
         timeout_s = read_timeout_s(self._edge, context)
-        answer = await self._operations.check_merge(view, ours, theirs, timeout_s)
+        found = await self._operations.check_merge(
+            view, ours, theirs, timeout_s, allow_unrelated=request.allow_unrelated_histories
+        )
         response = PB.MergeCheckResponse(revision=revision_message(view))
-        if isinstance(answer, merging.Conflicts):
-            detail = _conflict_message(answer)
+        if isinstance(found, Refused):
+            response.refusal = found.message
+            return response
+        if isinstance(found, merging.Conflicts):
+            detail = _conflict_message(found)
             response.conflicts.extend(detail.conflicts[: fitting(detail.conflicts)])
             response.conflict_count = detail.conflict_count
             return response
         response.clean = True
-        response.up_to_date = theirs in answer.bases
-        response.fast_forward = ours in answer.bases
-        response.tree_oid = answer.tree.hex()
-        response.merge_base_oids.extend(base.hex() for base in answer.bases)
+        response.up_to_date = found.answer["outcome"] == "up_to_date"
+        response.fast_forward = found.answer["outcome"] == "fast_forward"
+        response.warnings.extend(found.answer.get("warnings", ()))
+        response.tree_oid = found.tree.hex()
+        response.merge_base_oids.extend(base.hex() for base in found.bases)
         return response
 
     @_counted
@@ -308,6 +328,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         committer = self._person(request.committer, "committer")
         done = await self._pick(request, context, b"", committer, revert=False)
         return PB.CherryPickResponse(
+            warnings=done.answer.get("warnings"),
             commit_oid=done.answer["commit"],
             tree_oid=done.answer["tree"],
             revision=revision_of(done.result.revision),
@@ -319,6 +340,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         author, committer = self._people(request.author, request.committer)
         done = await self._pick(request, context, author, committer, revert=True)
         return PB.RevertResponse(
+            warnings=done.answer.get("warnings"),
             commit_oid=done.answer["commit"],
             tree_oid=done.answer["tree"],
             revision=revision_of(done.result.revision),
@@ -345,6 +367,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
             commit_oid=done.answer["commit"],
             commits_replayed=done.answer["replayed"],
             commits_dropped=done.answer["dropped"],
+            warnings=done.answer.get("warnings"),
             revision=revision_of(done.result.revision),
         )
 
@@ -471,6 +494,14 @@ def _tip(view: RepositoryView, branch: bytes) -> bytes:
             f"branch {branch.decode(errors='backslashreplace')!r} does not exist", missing="ref"
         )
     return tip
+
+
+def _as_branch(view: RepositoryView, target: bytes) -> bytes:
+    """Merge reads a name as a branch, but a revision prefers a tag. A whole id stays an id."""
+    is_id = re.fullmatch(rb"[0-9a-fA-F]{%d}" % (2 * view.object_format.hash_bytes), target)
+    branch = b"refs/heads/" + target
+    is_short = not (is_id or target == b"HEAD" or target.startswith(b"refs/"))
+    return branch if is_short and branch in view.refs else target
 
 
 def _message(message: bytes) -> bytes:

@@ -82,6 +82,7 @@ class RepositoryView:
         self._refs_view: RefsView | None = None
         self._git_view: RefsView | None = None
         self._encoded: dict[str, bytes] = {}
+        self.is_preview = False  # of a change that a callback is asked about
         self.is_being_opened = False  # rpc/reads/opened.py's
         self.hides_refs = False  # from a caller of the API
         self.is_apart = False  # a preview, which the state does not have

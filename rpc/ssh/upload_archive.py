@@ -79,9 +79,16 @@ def _parse(arguments: Sequence[bytes], view: RepositoryView) -> Archive:
         raise InvalidArgument(f"the formats of archives are {', '.join(sorted(_KINDS))}")
     if not names:
         raise InvalidArgument("git archive needs a ref")
-    ref, _, folder = names[0].partition(b":")
+    ref, colon, folder = names[0].partition(b":")
     oid = next((found for place in _PLACES if (found := view.resolve(place + ref))), None)
     if oid is None:
         raise NotFound(f"no such ref: {ref[:200].decode('utf-8', 'backslashreplace')}")
     paths = [objects.normal_path(name) for name in names[1:] if name != b"--"]
-    return Archive(oid.hex().encode(), objects.normal_path(folder), kind, prefix, paths)
+    return Archive(
+        oid.hex().encode(),
+        objects.normal_path(folder),
+        kind,
+        prefix,
+        paths,
+        is_own_tree=bool(colon),
+    )

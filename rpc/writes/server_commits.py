@@ -39,6 +39,7 @@ from quorepo.storage.operations.operation_jobs import (
     MakeTag,
     Operate,
     Operation,
+    Refused,
     make_small,
 )
 from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
@@ -303,8 +304,14 @@ class Operations:
         )
 
     async def check_merge(
-        self, view: RepositoryView, ours: bytes, theirs: bytes, timeout_s: float
-    ) -> CleanMerge | Conflicts:
+        self,
+        view: RepositoryView,
+        ours: bytes,
+        theirs: bytes,
+        timeout_s: float,
+        *,
+        allow_unrelated: bool,
+    ) -> CleanMerge | Conflicts | Refused:
         """Tries a merge. This is a read, so it takes no slot of the writes.
 
         Raises:
@@ -313,7 +320,8 @@ class Operations:
         """
         try:
             async with self._edge.questions.one() as workers:
-                job = CheckMerge(ours, theirs, self._merge_folder())
+                fsck = self._edge.git.fsck_policy(view.path).overrides
+                job = CheckMerge(ours, theirs, self._merge_folder(), allow_unrelated, fsck)
                 return await workers.run(job, view.describe(), timeout_s)
         except LimitExceeded as error:
             if error.limit != "limits.worker_timeout_s":

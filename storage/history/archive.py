@@ -1,7 +1,7 @@
 """The files of a tree as tar, tar.gz or zip.
 
-Owns what an archive holds: names under a prefix, git's modes as `git archive` widens them, and the
-time of the commit. Attributes (export-ignore, export-subst) are not looked at.
+Owns the formats: names under a prefix, git's modes as `git archive` widens them, and the
+time of the commit. `storage/history/archive_files.py` chooses the files.
 """
 
 from __future__ import annotations
@@ -11,17 +11,15 @@ import io
 import tarfile
 import time
 import zipfile
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import IO
 
-from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.history.archive_files import ArchiveFiles, Export
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.trees import Listed, list_tree
 
 __all__ = ["FORMATS", "write_archive"]
 
 FORMATS = ("tar", "tar.gz", "zip")
-_LIMIT = "api.archive_bytes_max"
 _UTF8_NAME = 0x800  # the flag of the ZIP format for a name in UTF-8
 _DOS_FIRST_S, _DOS_LAST_S = 315_532_800, 4_354_819_199  # zip knows the years 1980 to 2107
 
@@ -37,50 +35,25 @@ def write_archive(
     comment: str,
     bytes_max: int,
     paths: Sequence[bytes] = (),
+    export: Export | None = None,
 ) -> None:
     """Writes the archive of everything below `tree` to `out`, which need not be seekable.
 
-    `moment` in seconds since 1970 for every entry. `comment` is the commit's id, or empty. Raises
-    LimitExceeded when the files have more than `bytes_max` bytes together. With `paths`: only what
-    is there or below, and the folders on the way.
+    `moment` in seconds since 1970 for every entry. `comment` is the commit's id, or empty.
+    `ArchiveFiles` explains the other arguments, and raises LimitExceeded.
     """
-    entries = _bounded(history, tree, bytes_max, paths)
+    entries = ArchiveFiles(history, tree, export, paths, bytes_max)
     if kind == "zip":
-        _write_zip(history, entries, out, prefix, moment, comment)
+        _write_zip(entries, out, prefix, moment, comment)
     elif kind == "tar":
-        _write_tar(history, entries, out, prefix, moment, comment)
+        _write_tar(entries, out, prefix, moment, comment)
     else:
         with gzip.GzipFile(fileobj=out, mode="wb", mtime=0, filename="", compresslevel=6) as packed:
-            _write_tar(history, entries, packed, prefix, moment, comment)
-
-
-def _bounded(
-    history: History, tree: bytes, bytes_max: int, paths: Sequence[bytes]
-) -> Iterator[Listed]:
-    left = bytes_max
-    for entry in list_tree(history, tree, recursive=True, with_folders=True):
-        if paths and not any(_is_on_the_way(entry, path) for path in paths):
-            continue
-        left -= 512 + (history.objects.object_size(entry.oid) if entry.is_blob else 0)
-        if left < 0:
-            raise LimitExceeded(
-                f"the files of this archive have more than {bytes_max} bytes",
-                limit=_LIMIT,
-                next_step="ask for one folder, or clone the repository",
-            )
-        yield entry
-
-
-def _is_on_the_way(entry: Listed, path: bytes) -> bool:
-    """Whether the entry is at `path`, below it, or a folder above it."""
-    if entry.path == path or not path or entry.path.startswith(path + b"/"):
-        return True
-    return not entry.is_blob and path.startswith(entry.path + b"/")
+            _write_tar(entries, packed, prefix, moment, comment)
 
 
 def _write_tar(
-    history: History,
-    entries: Iterator[Listed],
+    entries: ArchiveFiles,
     out: IO[bytes] | gzip.GzipFile,
     prefix: bytes,
     moment: int,
@@ -98,12 +71,11 @@ def _write_tar(
     ) as archive:
         for path, mode in _folders_of(prefix):
             archive.addfile(_tar_entry(path, mode, moment))
-        for entry in entries:
+        for entry, content in entries:
             info = _tar_entry(prefix + entry.path, entry.mode, moment)
             if not entry.is_blob:
                 archive.addfile(info)
                 continue
-            content = history.blob(entry.oid)
             if entry.mode == 0o120000:
                 info.linkname = content.decode("utf-8", "surrogateescape")
                 archive.addfile(info)
@@ -126,8 +98,7 @@ def _tar_entry(path: bytes, mode: int, moment: int) -> tarfile.TarInfo:
 
 
 def _write_zip(
-    history: History,
-    entries: Iterator[Listed],
+    entries: ArchiveFiles,
     out: IO[bytes],
     prefix: bytes,
     moment: int,
@@ -138,9 +109,9 @@ def _write_zip(
         archive.comment = comment.encode("ascii")
         for path, mode in _folders_of(prefix):
             archive.writestr(_zip_entry(path, mode, stamp), b"")
-        for entry in entries:
+        for entry, content in entries:
             info = _zip_entry(prefix + entry.path, entry.mode, stamp)
-            archive.writestr(info, history.blob(entry.oid) if entry.is_blob else b"")
+            archive.writestr(info, content)
 
 
 class _ZipEntry(zipfile.ZipInfo):

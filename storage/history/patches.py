@@ -10,6 +10,7 @@ from dataclasses import dataclass
 import pygit2
 from pygit2.enums import DiffOption
 
+from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, Side
 from quorepo.storage.history.history_source import History
 
@@ -33,11 +34,18 @@ class FilePatch:
 
 
 def file_patch(
-    history: History, change: Change, context_lines: int, bytes_max: int, *, with_text: bool
+    history: History,
+    change: Change,
+    context_lines: int,
+    bytes_max: int,
+    *,
+    with_text: bool,
+    attributes: Attributes | None = None,
 ) -> FilePatch:
     """The patch of one file, as `git diff --full-index` writes it.
 
     A file of more than `bytes_max` bytes is not read, and neither is a patch kept that is longer.
+    With `attributes`, `diff` and `-diff` go before the guess whether a file is binary.
     """
     for side in (change.old, change.new):
         if (
@@ -53,8 +61,8 @@ def file_patch(
     if old == new:
         return FilePatch(head + _index_line(change) if with_text else None)
     if change.status == "T":
-        return _type_change(change, old, new, context_lines, with_text)
-    if is_binary(old) or is_binary(new):
+        return _type_change(change, old, new, context_lines, with_text, attributes)
+    if _is_binary_pair(change, old, new, attributes):
         text = None
         if with_text:
             one, other = _names(change)
@@ -78,7 +86,12 @@ def file_patch(
 
 
 def _type_change(
-    change: Change, old: bytes, new: bytes, context_lines: int, with_text: bool
+    change: Change,
+    old: bytes,
+    new: bytes,
+    context_lines: int,
+    with_text: bool,
+    attributes: Attributes | None,
 ) -> FilePatch:
     """git writes a change of type as a deletion and an addition."""
     text = b""
@@ -88,7 +101,7 @@ def _type_change(
         (Change(change.old, None), old, b""),
         (Change(None, change.new), b"", new),
     ):
-        if is_binary(one) or is_binary(other):
+        if _is_binary_pair(half, one, other, attributes):
             binary = True
             body = b"Binary files %s and %s differ\n" % _names(half)
         else:
@@ -103,6 +116,16 @@ def _type_change(
                 body = b"--- %s\n+++ %s\n" % tuple(map(_tabbed, _names(half))) + body
         text += _head(half) + _index_line(half) + body
     return FilePatch(text if with_text else None, additions, deletions, binary)
+
+
+def _is_binary_pair(change: Change, old: bytes, new: bytes, attributes: Attributes | None) -> bool:
+    for side, content in ((change.old, old), (change.new, new)):
+        marked = None
+        if attributes and side and side.is_regular:
+            marked = attributes.of(side.path).get(b"diff")
+        if marked is False or (marked is not True and is_binary(content)):
+            return True
+    return False
 
 
 def is_binary(content: bytes) -> bool:

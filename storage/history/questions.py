@@ -15,6 +15,7 @@ from msgspec import Struct
 from quorepo.storage.errors import LimitExceeded
 from quorepo.storage.git.fork_reach import RefValues
 from quorepo.storage.history import log_walk, merge_base
+from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, PathFilter, changed_paths
 from quorepo.storage.history.checkup import Findings, check_everything
 from quorepo.storage.history.history_jobs import Question
@@ -213,6 +214,11 @@ class Comparison(Struct):
     copies: bool
     diff_files_max: int
     diff_file_bytes_max: int
+    applies_attributes: bool = False
+
+    def attributes(self, history: History) -> Attributes | None:
+        """Those of the new tree, if they were asked for."""
+        return Attributes(history, self.new) if self.applies_attributes else None
 
     def changes(self, history: History) -> tuple[list[Change], str]:
         """The changes, and the key of the limit that left some out."""
@@ -262,8 +268,11 @@ class Stats(Question[DiffTotals]):
         changes, truncated_by = self.comparison.changes(history)
         bytes_max = self.comparison.diff_file_bytes_max
         additions = deletions = 0
+        attributes = self.comparison.attributes(history)
         for change in changes:
-            patch = file_patch(history, change, 0, bytes_max, with_text=False)
+            patch = file_patch(
+                history, change, 0, bytes_max, with_text=False, attributes=attributes
+            )
             additions += patch.additions
             deletions += patch.deletions
             if patch.is_left_out:

@@ -16,6 +16,7 @@ from msgspec import Struct
 
 from quorepo.storage.errors import LimitExceeded, StorageFull
 from quorepo.storage.history.archive import write_archive
+from quorepo.storage.history.archive_files import Export
 from quorepo.storage.history.blame import BlamedLines, BlameState, blame, count_lines
 from quorepo.storage.history.bundle import write_bundle
 from quorepo.storage.history.changed_paths import Change
@@ -173,7 +174,7 @@ class Diff(Struct, tag=True):
     def write(self, history: History, out: PartWriter | PartList) -> None:
         changes, truncated_by = self.comparison.changes(history)
         additions = deletions = files = 0
-        left = self.diff_bytes_max
+        left, attributes = self.diff_bytes_max, self.comparison.attributes(history)
         for change in changes:
             patch = FilePatch(None)
             if self.format in ("numstat", "patch"):
@@ -183,6 +184,7 @@ class Diff(Struct, tag=True):
                     self.context_lines,
                     self.comparison.diff_file_bytes_max,
                     with_text=self.format == "patch",
+                    attributes=attributes,
                 )
             additions += patch.additions
             deletions += patch.deletions
@@ -258,6 +260,7 @@ class Archive(Struct, tag=True):
     comment: str
     archive_bytes_max: int
     paths: Sequence[bytes]
+    export: Export | None = None
 
     def write(self, history: History, out: PartWriter) -> None:
         write_archive(
@@ -270,6 +273,7 @@ class Archive(Struct, tag=True):
             comment=self.comment,
             bytes_max=self.archive_bytes_max,
             paths=self.paths,
+            export=self.export,
         )
 
 

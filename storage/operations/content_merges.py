@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 import pygit2
-from pygit2.enums import ConfigLevel, MergeFlag, ObjectType
+from pygit2.enums import ConfigLevel, MergeFavor, MergeFlag, ObjectType
 
 from quorepo.storage.operations.new_objects import encode_tree
 
@@ -20,7 +20,7 @@ _FILE = 0o100644
 
 
 class Contents:
-    """Merges line by line, without attributes and drivers."""
+    """Merges line by line."""
 
     def __init__(self, folder: Path) -> None:
         """`folder` is empty, and its owner removes it."""
@@ -28,14 +28,22 @@ class Contents:
         self._git: Any = pygit2.init_repository(str(folder), bare=True)
 
     def merge(
-        self, ancestor: bytes | None, ours: bytes, theirs: bytes, *, with_markers: bool
+        self,
+        ancestor: bytes | None,
+        ours: bytes,
+        theirs: bytes,
+        *,
+        with_markers: bool,
+        is_union: bool,
     ) -> bytes | None:
         """The merged content; None when there is a conflict. `with_markers` writes conflicts into
         the file, as git does for the merge of merge bases; only binary files have others then.
+        `is_union` keeps the lines of both sides in place of a conflict.
         """
         flags = MergeFlag.VIRTUAL_BASE if with_markers else MergeFlag(0)
         trees = [self._tree(content) for content in (ancestor, ours, theirs)]
-        index = self._git.merge_trees(*trees, flags=flags)
+        favor = MergeFavor.UNION if is_union else MergeFavor.NORMAL
+        index = self._git.merge_trees(*trees, favor=favor, flags=flags)
         if index.conflicts is not None:
             return None
         merged: bytes = self._git.get(index["file"].id).data

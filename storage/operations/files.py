@@ -7,15 +7,22 @@ became empty goes, as in git. Refusals name the path and change nothing.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Iterable
+from collections.abc import Sequence
 
 from quorepo.storage.errors import AlreadyExists, InvalidArgument, NotFound, Rejected
+from quorepo.storage.history.attributes import FILE_NAME, Attributes
+from quorepo.storage.history.conversion import Conversion
+from quorepo.storage.history.history_source import mode_number
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.history.trees import list_tree
+from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.new_objects import NewObjects, encode_tree
+from quorepo.storage.operations.rewriting import Entry, rewritten
 from quorepo.storage.packs.pack_set import BLOB, TREE
 
 __all__ = ["Action", "edit"]
 
-_FOLDER, _FILE, _GITLINK = 0o040000, 0o100644, 0o160000
+_FOLDER, _FILE, _LINK, _GITLINK = 0o040000, 0o100644, 0o120000, 0o160000
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -42,72 +49,146 @@ class _Folder:
             mode, oid = self.entries.get(name, (0, b""))
             if mode not in (0, _FOLDER):
                 if create:
-                    raise Rejected(f"path {_shown(path)}: a part of it is a file")
+                    raise Rejected(f"path {shown(path)}: a part of it is a file")
                 return None
             if not mode and not create:
                 return None
             self.folders[name] = _Folder(self._objects, oid or None)
         return self.folders[name]
 
+    def opened(self) -> list[_Folder]:
+        """This folder and those that were read below it, parents first; paths may be very deep."""
+        found = [self]
+        for folder in found:
+            found += folder.folders.values()
+        return found
+
     def write(self) -> bytes | None:
         """The id of the tree; None when it is empty."""
+        for folder in reversed(self.opened()):
+            folder._tree = folder._written()
+        return self._tree
+
+    def _written(self) -> bytes | None:
         for name, folder in self.folders.items():
-            oid = folder.write()
             self.entries.pop(name, None)
-            if oid is not None:
-                self.entries[name] = (_FOLDER, oid)
+            if folder._tree is not None:
+                self.entries[name] = (_FOLDER, folder._tree)
         if not self.entries:
             return None
         return self._objects.add(TREE, encode_tree(self.entries))
 
 
-def edit(objects: NewObjects, tree: bytes | None, actions: Iterable[Action]) -> bytes:
-    """The id of the tree after all actions, in their order.
+def edit(
+    objects: NewObjects, tree: bytes | None, actions: Sequence[Action], *, converts: bool
+) -> tuple[bytes, list[str]]:
+    """The id of the tree after all actions, in their order, and warnings about clones.
+
+    `converts` stores the contents as `git add` would, by the attributes of the new tree.
 
     Raises:
         AlreadyExists, NotFound: a path is there, or is not.
-        Rejected: a blob is not the expected one, or a part of a path is a file.
+        Rejected: a blob is not the expected one, a part of a path is a file, or a clone would fail.
+        InvalidArgument: a content is not in its working-tree-encoding.
     """
     root = _Folder(objects, tree)
-    for action in actions:
-        _apply(objects, root, action)
-    return root.write() or objects.add(TREE, b"")
+    given = {_apply(objects, root, action) for action in actions}
+    new = root.write() or objects.add(TREE, b"")
+    changed = _changed(objects, root, actions)
+    check_checkout(objects.history, changed)
+    meets_attributes = any(FILE_NAME in folder.entries for folder in root.opened())
+    if not meets_attributes and not any(path.endswith(FILE_NAME) for path in changed):
+        return new, []
+    if converts:
+        files = {path: entry for path, entry in changed.items() if entry and entry[1] in given}
+        converted = _converted(objects, tree, new, files)
+        new = rewritten(objects, new, converted)[0]
+        changed.update(converted)
+    return new, dirty_files(objects.history, new, changed)
 
 
-def _apply(objects: NewObjects, root: _Folder, action: Action) -> None:
+def _changed(
+    objects: NewObjects, root: _Folder, actions: Sequence[Action]
+) -> dict[bytes, Entry | None]:
+    """What lies now at the paths of the actions; for a folder, all its files."""
+    changed: dict[bytes, Entry | None] = {}
+    for path in dict.fromkeys(p for action in actions for p in (action.path, action.previous_path)):
+        found = _find(root, path)
+        if found is None:
+            changed[path] = None
+        elif found[0] == _FOLDER:
+            files = list_tree(objects.history, found[1], path, recursive=True)
+            changed.update((file.path, (file.mode, file.oid)) for file in files)
+        else:
+            changed[path] = mode_number(b"%o" % found[0]), found[1]
+    return changed
+
+
+def _converted(
+    objects: NewObjects, old: bytes | None, new: bytes, files: dict[bytes, Entry]
+) -> dict[bytes, Entry]:
+    history = objects.history
+    attributes, converted = Attributes(history, new), {}
+    for path, (mode, oid) in files.items():
+        conversion = Conversion.of(attributes.of(path))
+        if mode == _LINK or conversion == Conversion():
+            continue
+        was = history.entry(old, path.split(b"/")) if conversion.is_auto else None
+        is_file = was is not None and mode_number(was[0]) not in (_FOLDER, _GITLINK)
+        before = history.blob(was[1]) if was and is_file else b""
+        try:
+            content = conversion.to_repository(history.blob(oid), before)
+        except ValueError as error:
+            raise InvalidArgument(
+                f"path {shown(path)} can't be read in its working-tree-encoding "
+                f"{shown(conversion.encoding)}: {error}"
+            ) from None
+        converted[path] = mode, objects.add(BLOB, content)
+    return converted
+
+
+def _apply(objects: NewObjects, root: _Folder, action: Action) -> bytes | None:
+    """Returns the id of the action's content, if it has any."""
     source = action.previous_path if action.kind == "move" else action.path
     found = _find(root, source)
     _expect(action, source, found)
     if action.kind == "delete":
         _remove(root, source)
-        return
+        return None
     if action.kind == "move":
         assert found is not None
         if action.path == source or action.path.startswith(source + b"/"):
-            raise InvalidArgument(f"path {_shown(source)} can't be moved into itself")
+            raise InvalidArgument(f"path {shown(source)} can't be moved into itself")
         if _find(root, action.path) is not None:
-            raise AlreadyExists(f"path {_shown(action.path)} exists already")
+            raise AlreadyExists(f"path {shown(action.path)} exists already")
         _remove(root, source)
     mode, oid = found or (_FILE, b"")
     if mode == _FOLDER and (action.content is not None or action.mode):
-        raise Rejected(f"path {_shown(source)} is a folder")
+        raise Rejected(f"path {shown(source)} is a folder")
     if mode == _GITLINK and (action.content is not None or action.mode):
-        raise Rejected(f"path {_shown(source)} is a submodule")
+        raise Rejected(f"path {shown(source)} is a submodule")
+    if mode == _LINK and action.content is not None and not action.mode:
+        raise Rejected(
+            f"path {shown(source)} is a symbolic link, and the content would become its target",
+            next_step="write to the file that it points to, or give a mode: 100644 (--mode file) "
+            "replaces the link, and 120000 (--mode link) sets its target",
+        )
     if action.content is not None:
         oid = objects.add(BLOB, action.content)
     folder, name = _parent(root, action.path)
     folder.folders.pop(name, None)
     folder.entries[name] = (action.mode or mode, oid)
+    return None if action.content is None else oid
 
 
 def _expect(action: Action, source: bytes, found: tuple[int, bytes] | None) -> None:
     if found is None and action.kind in ("update", "delete", "move", "chmod"):
-        raise NotFound(f"path {_shown(source)} does not exist")
+        raise NotFound(f"path {shown(source)} does not exist")
     if found is not None and action.kind == "create":
-        raise AlreadyExists(f"path {_shown(source)} exists already")
+        raise AlreadyExists(f"path {shown(source)} exists already")
     if action.expected and (found is None or found[1] != action.expected):
         actual = "not there" if found is None else found[1].hex()
-        raise Rejected(f"path {_shown(source)} is {actual}, expected {action.expected.hex()}")
+        raise Rejected(f"path {shown(source)} is {actual}, expected {action.expected.hex()}")
 
 
 def _find(root: _Folder, path: bytes) -> tuple[int, bytes] | None:
@@ -139,7 +220,3 @@ def _remove(root: _Folder, path: bytes) -> None:
     folder, name = _parent(root, path)
     folder.folders.pop(name, None)
     folder.entries.pop(name, None)
-
-
-def _shown(path: bytes) -> str:
-    return repr(path[:200].decode("utf-8", "backslashreplace"))

@@ -6,7 +6,6 @@ This module chooses the commits to merge and writes the new commits.
 
 from __future__ import annotations
 
-import codecs
 import contextlib
 import shutil
 from collections.abc import Iterator
@@ -17,9 +16,12 @@ from msgspec import Struct
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, Rejected
 from quorepo.storage.failpoints import failpoint
+from quorepo.storage.history.changed_paths import changed_paths
+from quorepo.storage.history.encodings import in_utf8
 from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.history.log_walk import LogQuery, commits_of
 from quorepo.storage.history.merge_base import merge_bases
+from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.threeway import Conflict, ThreeWay
@@ -29,8 +31,7 @@ __all__ = ["Answer", "CleanMerge", "Conflicts", "Merge", "Pick", "Rebase", "chec
 
 _CONFLICTS_MAX = 1000
 _BASE_MERGES_MAX = 200  # where histories cross again and again
-# Codecs that no program writes commits in: they hide line ends, or take long.
-_REFUSED = {"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape", "utf-7"}
+_NOBODY = b"quorepo <check@quorepo.invalid> 0 +0000"  # makes the commit that a check discards
 
 
 class Answer(TypedDict, total=False):
@@ -47,6 +48,7 @@ class Answer(TypedDict, total=False):
     outcome: str
     replayed: int
     dropped: int
+    warnings: list[str]
 
 
 _Made = tuple[bytes, Answer]
@@ -61,6 +63,7 @@ class Merge(Struct, tag=True):
     author: bytes
     committer: bytes
     message: bytes
+    allow_unrelated: bool = False
 
 
 class Pick(Struct, tag=True):
@@ -95,10 +98,12 @@ class Conflicts(Struct, tag=True):
 
 
 class CleanMerge(Struct, tag=True):
-    """The merge bases and the tree of a merge without conflicts."""
+    """The merge bases, the new tip with its tree, and the answer of a merge that succeeds."""
 
     bases: list[bytes]
+    tip: bytes
     tree: bytes
+    answer: Answer
 
 
 class _Conflicted(Exception):
@@ -112,18 +117,22 @@ class _Merger:
         self.objects = objects
         self._history = History(objects.packs, Caches())
         self._trees = ThreeWay(objects, Contents(folder))
+        self._bases: dict[tuple[bytes, ...], list[bytes]] = {}
         self._base_merges_left = _BASE_MERGES_MAX
 
     def bases(self, one: bytes, *others: bytes) -> list[bytes]:
-        return merge_bases(self._history, one, others)
+        key = (one, *others)
+        if key not in self._bases:
+            self._bases[key] = merge_bases(self._history, one, others)
+        return self._bases[key]
 
     def merged(self, ours: bytes, theirs: bytes) -> bytes:
         """The tree of a merge of two commits. Raises _Conflicted."""
         tree_of = self.objects.tree_of
-        base = self._base_tree(self.bases(ours, theirs))
+        base = self._base_tree(self.bases(ours, theirs), tree_of(ours))
         return self.applied(base, tree_of(ours), tree_of(theirs), theirs)
 
-    def _base_tree(self, bases: list[bytes]) -> bytes:
+    def _base_tree(self, bases: list[bytes], work_tree: bytes) -> bytes:
         """Where histories cross there are several merge bases: git merges them, oldest first."""
         if not bases:
             return self.empty_tree()
@@ -136,8 +145,8 @@ class _Merger:
         *rest, first = bases
         tree, merged = self.objects.tree_of(first), [first]
         for commit in reversed(rest):
-            below = self._base_tree(self.bases(commit, *merged))
-            tree = self._trees.merge_bases(below, tree, self.objects.tree_of(commit))
+            below = self._base_tree(self.bases(commit, *merged), work_tree)
+            tree = self._trees.merge_bases(below, tree, self.objects.tree_of(commit), work_tree)
             merged.append(commit)
         return tree
 
@@ -177,10 +186,13 @@ def _merge(merger: _Merger, spec: Merge) -> _Made:
         return ours, {"outcome": "up_to_date", "commit": ours.hex()}
     if ours in bases and mode in ("any", "ff"):
         return theirs, {"outcome": "fast_forward", "commit": theirs.hex()}
+    if not bases and not spec.allow_unrelated:
+        raise Rejected(
+            "refusing to merge unrelated histories",
+            next_step="set allow_unrelated_histories to want that",
+        )
     if mode == "ff":
         raise Rejected("the branch can't be fast-forwarded", next_step="merge with a commit")
-    if not bases:
-        raise Rejected("refusing to merge unrelated histories")
     if not spec.author:
         raise InvalidArgument("author is required: a commit has to be made")
     tree = merger.merged(ours, theirs)
@@ -237,30 +249,47 @@ def _rebase(merger: _Merger, spec: Rebase) -> _Made:
 
 def combine(objects: NewObjects, spec: Merge | Pick | Rebase, folder: Path) -> _Made | Conflicts:
     """Adds the new commits to `objects`; returns the new tip and the answer."""
-    try:
-        with _merger(objects, folder) as merger:
-            match spec:
-                case Merge():
-                    tip, answer = _merge(merger, spec)
-                case Pick():
-                    tip, answer = _pick(merger, spec)
-                case Rebase():
-                    tip, answer = _rebase(merger, spec)
-    except _Conflicted as error:
-        return error.conflicts
-    objects.keep_only(tip)
-    return tip, answer
+    with _merger(objects, folder) as merger:
+        return _combine(merger, spec)
 
 
 def check_merge(
-    objects: NewObjects, ours: bytes, theirs: bytes, folder: Path
+    objects: NewObjects, ours: bytes, theirs: bytes, folder: Path, *, allow_unrelated: bool
 ) -> CleanMerge | Conflicts:
-    """Merges the trees of two commits without making a commit."""
+    """Does the merge that `combine` does, so that the two cannot disagree."""
+    spec = Merge(ours, theirs, "any", _NOBODY, _NOBODY, b"", allow_unrelated)
+    with _merger(objects, folder) as merger:
+        made = _combine(merger, spec)
+        if isinstance(made, Conflicts):
+            return made
+        tip, answer = made
+        return CleanMerge(merger.bases(ours, theirs), tip, objects.tree_of(tip), answer)
+
+
+def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
     try:
-        with _merger(objects, folder) as merger:
-            return CleanMerge(merger.bases(ours, theirs), merger.merged(ours, theirs))
+        match spec:
+            case Merge():
+                tip, answer = _merge(merger, spec)
+            case Pick():
+                tip, answer = _pick(merger, spec)
+            case Rebase():
+                tip, answer = _rebase(merger, spec)
     except _Conflicted as error:
         return error.conflicts
+    objects, history = merger.objects, merger.objects.history
+    if tip != spec.ours:
+        start = spec.onto if isinstance(spec, Rebase) else spec.ours
+        tree = objects.tree_of(tip)
+        changed = {
+            change.path: (change.new.mode, change.new.oid) if change.new else None
+            for change in changed_paths(history, objects.tree_of(start), tree)
+        }
+        check_checkout(history, changed)
+        if warnings := dirty_files(history, tree, changed):
+            answer["warnings"] = warnings
+    objects.keep_only(tip)
+    return tip, answer
 
 
 @contextlib.contextmanager
@@ -287,12 +316,7 @@ def _author_and_message(commit: bytes) -> tuple[bytes, bytes, bytes]:
     author, encoding = fields[b"author"], fields.get(b"encoding", b"")
     if not encoding:
         return author, message, b""
-    try:
-        codec = codecs.lookup(encoding.decode("ascii"))
-        if codec.name not in _REFUSED:
-            words = [part.decode(codec.name).encode() for part in (author, message)]
-            if b"\n" not in words[0] and not any(b"\0" in part for part in words):
-                return words[0], words[1], b""
-    except (LookupError, ValueError):
-        pass
+    words = in_utf8(encoding, author, message)
+    if words and b"\n" not in words[0] and not any(b"\0" in part for part in words):
+        return words[0], words[1], b""
     return author, message, encoding

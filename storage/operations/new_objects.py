@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import functools
+import weakref
 from collections.abc import Mapping
 from typing import IO
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.pack_entries import deflate, encode_header
 from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import COMMIT, TAG, TREE, TYPE_NAMES, PackSet
-from quorepo.storage.packs.patience import charge
+from quorepo.storage.packs.patience import charge, is_limited
 
 __all__ = ["NewObjects", "encode_tree"]
 
 _FOLDER = 0o040000
+_BUDGET_AT_ONCE = 150  # on the event loop, as for questions
 
 
 def encode_tree(entries: Mapping[bytes, tuple[int, bytes]]) -> bytes:
@@ -40,6 +44,11 @@ class NewObjects:
     def packs(self) -> PackSet:
         """What is stored."""
         return self._packs
+
+    @functools.cached_property
+    def history(self) -> History:
+        """Reads the trees and blobs, the new ones too."""
+        return _Sources(self)
 
     def keep_only(self, tip: bytes) -> None:
         """Forgets what was made on the way: all that a commit does not lead to."""
@@ -147,3 +156,17 @@ class NewObjects:
             hasher.update(entry)
         file.write(hasher.digest())
         return len(self._new)
+
+
+class _Sources(History):
+    def __init__(self, objects: NewObjects) -> None:
+        super().__init__(objects.packs, budget=_BUDGET_AT_ONCE if is_limited() else None)
+        # No cycle: the new objects must be freed with their owner, not by a later collection.
+        self._made = weakref.proxy(objects)
+
+    def read(self, oid: bytes) -> tuple[int, bytes]:
+        found: tuple[int, bytes] = self._made.get(oid)
+        return found
+
+    def size(self, oid: bytes) -> int:
+        return int(self._made.size(oid))

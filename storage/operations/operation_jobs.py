@@ -8,7 +8,7 @@ from pathlib import Path
 
 from msgspec import Struct
 
-from quorepo.storage.errors import Rejected
+from quorepo.storage.errors import CorruptPack, LimitExceeded, Rejected
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.files import Action, edit
 from quorepo.storage.operations.merging import (
@@ -41,6 +41,7 @@ __all__ = [
     "MakeTag",
     "Operate",
     "Operation",
+    "Refused",
     "make_small",
 ]
 
@@ -71,18 +72,25 @@ class CommitFiles(Struct, tag=True):
     committer: bytes
     message: bytes
     allow_empty: bool
+    apply_attributes: bool = False
 
     def make(self, objects: NewObjects) -> tuple[bytes, Answer]:
         old_tree = objects.tree_of(self.base) if self.base else None
         content = self.content_file.read_bytes() if self.content_file else self.small_content
-        tree = edit(objects, old_tree, [action.with_content(content) for action in self.actions])
+        actions = [action.with_content(content) for action in self.actions]
+        tree, warnings = edit(objects, old_tree, actions, converts=self.apply_attributes)
         if tree == old_tree and not self.allow_empty:
             raise Rejected(
                 "the commit would change nothing", next_step="set allow_empty to want that"
             )
         parents = [self.base] if self.base else []
         commit = objects.add_commit(tree, parents, self.author, self.committer, self.message)
-        return commit, {"commit": commit.hex(), "tree": tree.hex()}
+        if self.apply_attributes:
+            objects.keep_only(commit)
+        answer: Answer = {"commit": commit.hex(), "tree": tree.hex()}
+        if warnings:
+            answer["warnings"] = warnings
+        return commit, answer
 
 
 class MakeTag(Struct, tag=True):
@@ -138,17 +146,36 @@ class Operate(Job[Made | Conflicts]):
         return [self.upload, index_in_progress(self.upload), self.folder]
 
 
-class CheckMerge(Job[CleanMerge | Conflicts]):
-    """Tries a merge and stores nothing."""
+class Refused(Struct, tag=True):
+    """The error that a merge would give instead of conflicts."""
+
+    message: str
+
+
+class CheckMerge(Job[CleanMerge | Conflicts | Refused]):
+    """Merges and verifies as `Operate` does, and stores nothing."""
 
     name = "operate"
     ours: bytes
     theirs: bytes
     folder: Path
+    allow_unrelated: bool = False
+    fsck: Mapping[str, str] | None = None
 
-    def run(self, context: JobContext) -> CleanMerge | Conflicts:
-        objects = NewObjects(context.repository.open())
-        return check_merge(objects, self.ours, self.theirs, self.folder)
+    def run(self, context: JobContext) -> CleanMerge | Conflicts | Refused:
+        objects, file = NewObjects(context.repository.open()), io.BytesIO()
+        try:
+            found = check_merge(
+                objects, self.ours, self.theirs, self.folder, allow_unrelated=self.allow_unrelated
+            )
+            if isinstance(found, CleanMerge) and objects.write_pack(file):
+                tips, fsck = [(b"refs/heads/merged", found.tip)], FsckPolicy(self.fsck)
+                ingest_bytes(file.getvalue(), objects.packs, tips, context.limits, fsck)
+        except Rejected as error:
+            if type(error) not in (Rejected, CorruptPack, LimitExceeded):
+                raise  # it says something about this node, not about the merge
+            return Refused(str(error))
+        return found
 
     def abandoned_files(self) -> list[Path]:
         return [self.folder]

@@ -6,11 +6,12 @@ files, and `storage/operations/content_merges.py` merges lines. Only folders tha
 
 from __future__ import annotations
 
+import functools
 from dataclasses import dataclass
 from typing import TypeVar
 
+from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Side, changed_paths
-from quorepo.storage.history.history_source import History
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.moves import Effort, Move, find_moves
 from quorepo.storage.operations.new_objects import NewObjects
@@ -34,48 +35,37 @@ class Conflict:
     sides: tuple[bytes | None, ...]
 
 
-class _Sources(History):
-    """Reads objects in the making, too."""
-
-    def __init__(self, objects: NewObjects) -> None:
-        super().__init__(objects.packs)
-        self._made = objects
-
-    def read(self, oid: bytes) -> tuple[int, bytes]:
-        return self._made.get(oid)
-
-    def size(self, oid: bytes) -> int:
-        return self._made.size(oid)
-
-
 class ThreeWay:
     """All merges of one operation."""
 
     def __init__(self, objects: NewObjects, contents: Contents) -> None:
         self._objects = objects
         self._contents = contents
-        self._history = _Sources(objects)
         self._effort = Effort()
 
     def merge(self, ancestor: bytes, ours: bytes, theirs: bytes) -> bytes | list[Conflict]:
-        """The id of the merged tree, or what conflicts."""
-        merge = _Merge(self._history, self._objects, ours, is_base=False)
+        """The id of the merged tree, or what conflicts.
+
+        The attributes of `ours` hold, because git reads them from the work tree.
+        """
+        merge = _Merge(self._objects, ours, ours, is_base=False)
         tree = merge.run(ancestor, theirs, self._contents, self._effort)
         return list(merge.conflicts.values()) or tree
 
-    def merge_bases(self, ancestor: bytes, ours: bytes, theirs: bytes) -> bytes:
+    def merge_bases(self, ancestor: bytes, ours: bytes, theirs: bytes, work_tree: bytes) -> bytes:
         """A tree for the ancestor in another merge: it has something in place of each conflict that
-        neither side of that merge has, as git's has."""
-        merge = _Merge(self._history, self._objects, ours, is_base=True)
+        neither side of that merge has, as git's has. `work_tree` is ours of that merge."""
+        merge = _Merge(self._objects, ours, work_tree, is_base=True)
         return merge.run(ancestor, theirs, self._contents, self._effort)
 
 
 class _Merge:
     def __init__(
-        self, history: History, objects: NewObjects, ours: bytes, *, is_base: bool
+        self, objects: NewObjects, ours: bytes, work_tree: bytes, *, is_base: bool
     ) -> None:
         self.conflicts: dict[bytes, Conflict] = {}
-        self._history = history
+        self._history = objects.history
+        self._work_tree = work_tree
         self._objects = objects
         self._ours = ours
         self._is_base = is_base
@@ -161,26 +151,37 @@ class _Merge:
                 self._refuse(path, old)
             else:
                 is_file = old is not None and _kind(old) == _FILE
-                merged = self._merged(old if is_file else None, ours, theirs, contents)
+                merged = self._merged(path, old if is_file else None, ours, theirs, contents)
                 if merged is None:
                     self._refuse(path, old or self._unlike_all())
                 else:
                     self._results[path] = merged
 
+    @functools.cached_property
+    def _attributes(self) -> Attributes:
+        return Attributes(self._history, self._work_tree)
+
     def _merged(
-        self, old: Entry | None, ours: Entry, theirs: Entry, contents: Contents
+        self, path: bytes, old: Entry | None, ours: Entry, theirs: Entry, contents: Contents
     ) -> Entry | None:
         """One file of two; None where they disagree."""
         old_mode, old_oid = old or (0, b"")
         mode = _changed(old_mode, ours[0], theirs[0])
         oid = _changed(old_oid, ours[1], theirs[1])
-        if mode is None or (oid is None and old is None and not self._is_base):
+        if mode is None:
             return None
         if oid is not None:
             return mode, oid
+        # Any other name is that of a driver that is not configured, for which git merges text.
+        driver = self._attributes.of(path).get(b"merge")
+        is_union = driver == b"union"
+        if driver in (False, b"binary") or (old is None and not (is_union or self._is_base)):
+            return None
         read = self._history.blob
         before = None if old is None else read(old_oid)
-        content = contents.merge(before, read(ours[1]), read(theirs[1]), with_markers=self._is_base)
+        content = contents.merge(
+            before, read(ours[1]), read(theirs[1]), with_markers=self._is_base, is_union=is_union
+        )
         return None if content is None else (mode, self._objects.add(BLOB, content))
 
     def _refuse(self, path: bytes, instead: Entry | None) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 from collections.abc import Iterator, Sequence
 
@@ -55,10 +56,15 @@ class Operations:
         expected_oid: str | None = None,
         start: str | bytes = b"",
         allow_empty: bool = False,
+        apply_attributes: bool = False,
         timeout_s: float | None = None,
         request_id: str | None = None,
     ) -> CommitResult:
         """Commits files to a branch, which is made when it does not exist (from `start`).
+
+        Args:
+            apply_attributes: store the contents as `git add` does by `.gitattributes`; otherwise
+                their exact bytes are stored.
 
         Raises:
             ReferenceMismatch: the branch is not at `expected_oid`.
@@ -82,8 +88,8 @@ class Operations:
             pb.CommitFilesResponse,
             "OperationService/CommitFiles",
             header,
-            lambda: _messages(header, actions),
-            whole=_whole(header, actions, content_bytes),
+            lambda: _messages(header, actions, apply_attributes),
+            whole=None if apply_attributes else _whole(header, actions, content_bytes),
             timeout_s=timeout_s,
         )
         self._session.saw(repository, answer.revision)
@@ -92,6 +98,7 @@ class Operations:
             answer.tree_oid,
             codecs.revision(answer.revision),
             answer.branch_created,
+            tuple(answer.warnings),
         )
 
     async def create_branch(
@@ -207,6 +214,7 @@ class Operations:
         mode: MergeMode = "",
         message: str | bytes = b"",
         author: Signature | None = None,
+        allow_unrelated_histories: bool = False,
         expected_oid: str | None = None,
         request_id: str | None = None,
     ) -> MergeResult:
@@ -215,6 +223,7 @@ class Operations:
         Args:
             mode: "" (fast-forward or merge commit), "fast-forward-only", "merge-commit", "squash".
             author: required when a commit is made.
+            allow_unrelated_histories: merge although there is no common ancestor.
 
         Raises:
             MergeConflict: and nothing was changed.
@@ -226,12 +235,13 @@ class Operations:
             source=codecs.to_bytes(source),
             expected=codecs.expectation(expected_oid),
             mode=choice("mode", _MODES, mode),
+            allow_unrelated_histories=allow_unrelated_histories,
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
         )
         answer = await self._transport.unary(pb.MergeResponse, "OperationService/Merge", request)
         self._session.saw(repository, answer.revision)
-        return codecs.merge_result(answer)
+        return dataclasses.replace(codecs.merge_result(answer), warnings=tuple(answer.warnings))
 
     async def merge_check(
         self,
@@ -239,6 +249,7 @@ class Operations:
         target: str | bytes,
         source: str | bytes,
         *,
+        allow_unrelated_histories: bool = False,
         consistency: Consistency | None = None,
     ) -> MergeCheck:
         """What a merge would meet; writes nothing."""
@@ -246,13 +257,14 @@ class Operations:
             repository=repository,
             target=codecs.to_bytes(target),
             source=codecs.to_bytes(source),
+            allow_unrelated_histories=allow_unrelated_histories,
             consistency=self._session.wanted(repository, consistency),
         )
         answer = await self._transport.unary(
             pb.MergeCheckResponse, "OperationService/MergeCheck", request
         )
         self._session.saw(repository, answer.revision)
-        return codecs.merge_check(answer)
+        return _checked(answer)
 
     async def cherry_pick(
         self,
@@ -285,7 +297,7 @@ class Operations:
             pb.CherryPickResponse, "OperationService/CherryPick", request
         )
         self._session.saw(repository, answer.revision)
-        return CommitResult(answer.commit_oid, answer.tree_oid, codecs.revision(answer.revision))
+        return _picked(answer)
 
     async def revert(
         self,
@@ -316,7 +328,7 @@ class Operations:
         )
         answer = await self._transport.unary(pb.RevertResponse, "OperationService/Revert", request)
         self._session.saw(repository, answer.revision)
-        return CommitResult(answer.commit_oid, answer.tree_oid, codecs.revision(answer.revision))
+        return _picked(answer)
 
     async def rebase(
         self,
@@ -350,7 +362,18 @@ class Operations:
             codecs.revision(answer.revision),
             answer.commits_replayed,
             answer.commits_dropped,
+            tuple(answer.warnings),
         )
+
+
+def _checked(answer: pb.MergeCheckResponse) -> MergeCheck:
+    more = {"refusal": answer.refusal, "warnings": tuple(answer.warnings)}
+    return dataclasses.replace(codecs.merge_check(answer), **more)  # type: ignore[arg-type]
+
+
+def _picked(answer: pb.CherryPickResponse | pb.RevertResponse) -> CommitResult:
+    revision, warnings = codecs.revision(answer.revision), tuple(answer.warnings)
+    return CommitResult(answer.commit_oid, answer.tree_oid, revision, warnings=warnings)
 
 
 def _whole(
@@ -378,11 +401,13 @@ def _action(action: FileAction) -> pb.CommitFilesRequest.Action:
 
 
 def _messages(
-    header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction]
+    header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction], apply_attributes: bool
 ) -> Iterator[pb.CommitFilesRequest]:
     """The stream of one attempt."""
     digest = hashlib.sha256()
     yield pb.CommitFilesRequest(header=header)
+    if apply_attributes:
+        yield pb.CommitFilesRequest(options=pb.CommitFilesRequest.Options(apply_attributes=True))
     for action in actions:
         content = action.content or b""
         digest.update(content)

@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import Iterator, Sequence
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.errors import CutStream
+from quorepo.rpc.client.errors import CutStream, node_too_old
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
@@ -49,7 +49,7 @@ class Diffs:
         request = pb.DiffRequest(
             repository=repository,
             range=codecs.diff_range(base, head, from_merge_base),
-            options=codecs.diff_options(options, paths),
+            options=_options(options, paths),
             format=pb.DIFF_FORMAT_PATCH,
             grouped=True,
             consistency=self._session.wanted(repository, consistency),
@@ -61,7 +61,7 @@ class Diffs:
         for message in self._transport.stream(pb.DiffResponse, "DiffService/Diff", request):
             part = message.WhichOneof("part")
             if part == "header":
-                self._session.saw(repository, message.header.revision)
+                self._saw(repository, request.options, message.header)
             elif part == "chunk":
                 digest.update(message.chunk)
                 chunks.append(message.chunk)
@@ -69,7 +69,7 @@ class Diffs:
             elif part == "trailer":
                 trailer = message.trailer
             elif part == "group":
-                trailer = self._ends_of(repository, message.group)
+                trailer = self._ends_of(repository, request.options, message.group)
             if change is not None:
                 yield codecs.file_patch(change, b"".join(chunks))
             change, chunks = message.change if part == "change" else None, []
@@ -101,7 +101,7 @@ class Diffs:
         request = pb.DiffRequest(
             repository=repository,
             range=codecs.diff_range(base, head, from_merge_base),
-            options=codecs.diff_options(options, paths),
+            options=_options(options, paths),
             format=pb.DIFF_FORMAT_NUMSTAT,
             grouped=True,
             consistency=self._session.wanted(repository, consistency),
@@ -110,11 +110,11 @@ class Diffs:
         for message in self._transport.stream(pb.DiffResponse, "DiffService/Diff", request):
             part = message.WhichOneof("part")
             if part == "header":
-                self._session.saw(repository, message.header.revision)
+                self._saw(repository, request.options, message.header)
             elif part == "trailer":
                 trailer = message.trailer
             elif part == "group":
-                trailer = self._ends_of(repository, message.group)
+                trailer = self._ends_of(repository, request.options, message.group)
             for change in [message.change] if part == "change" else message.group.changes:
                 yield codecs.file_change(change)
         if trailer is None:
@@ -123,12 +123,23 @@ class Diffs:
             raise codecs.limit_met("the diff", trailer.truncated_by)
 
     def _ends_of(
-        self, repository: str, group: pb.DiffResponse.ChangeGroup
+        self, repository: str, options: pb.DiffOptions, group: pb.DiffResponse.ChangeGroup
     ) -> pb.DiffResponse.Trailer | None:
         """Notes the header of a group, and gives its trailer, as far as it has them."""
         if group.HasField("header"):
-            self._session.saw(repository, group.header.revision)
+            self._saw(repository, options, group.header)
         return group.trailer if group.HasField("trailer") else None
+
+    def _saw(
+        self,
+        repository: str,
+        options: pb.DiffOptions,
+        answer: pb.DiffResponse.Header | pb.GetDiffStatsResponse,
+    ) -> None:
+        """Notes the revision. Raises ApiError if the node is too old for an option."""
+        if options.apply_attributes and not answer.HasField("attributes_applied"):
+            raise node_too_old("the node cannot apply attributes to a diff", "rejected")
+        self._session.saw(repository, answer.revision)
 
     def changes(
         self,
@@ -151,7 +162,7 @@ class Diffs:
             lambda: pb.ListChangedPathsRequest(
                 repository=repository,
                 range=codecs.diff_range(base, head, from_merge_base),
-                options=codecs.diff_options(options, paths),
+                options=_options(options, paths),
                 page_size=page_size,
             ),
             lambda answer: map(codecs.file_change, answer.changes),
@@ -174,11 +185,11 @@ class Diffs:
         request = pb.GetDiffStatsRequest(
             repository=repository,
             range=codecs.diff_range(base, head, from_merge_base),
-            options=codecs.diff_options(options, paths),
+            options=_options(options, paths),
             consistency=self._session.wanted(repository, consistency),
         )
         answer = self._transport.unary(pb.GetDiffStatsResponse, "DiffService/GetDiffStats", request)
-        self._session.saw(repository, answer.revision)
+        self._saw(repository, request.options, answer)
         return DiffStats(
             base_oid=answer.base_oid,
             head_oid=answer.head_oid,
@@ -187,3 +198,9 @@ class Diffs:
             deletions=answer.deletions,
             truncated_by=answer.truncated_by,
         )
+
+
+def _options(options: DiffOptions | None, paths: Sequence[str | bytes]) -> pb.DiffOptions:
+    message = codecs.diff_options(options, paths)
+    message.apply_attributes = options is not None and options.apply_attributes
+    return message

@@ -3,6 +3,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 from collections.abc import Iterator, Sequence
 
@@ -56,10 +57,15 @@ class Operations:
         expected_oid: str | None = None,
         start: str | bytes = b"",
         allow_empty: bool = False,
+        apply_attributes: bool = False,
         timeout_s: float | None = None,
         request_id: str | None = None,
     ) -> CommitResult:
         """Commits files to a branch, which is made when it does not exist (from `start`).
+
+        Args:
+            apply_attributes: store the contents as `git add` does by `.gitattributes`; otherwise
+                their exact bytes are stored.
 
         Raises:
             ReferenceMismatch: the branch is not at `expected_oid`.
@@ -83,8 +89,8 @@ class Operations:
             pb.CommitFilesResponse,
             "OperationService/CommitFiles",
             header,
-            lambda: _messages(header, actions),
-            whole=_whole(header, actions, content_bytes),
+            lambda: _messages(header, actions, apply_attributes),
+            whole=None if apply_attributes else _whole(header, actions, content_bytes),
             timeout_s=timeout_s,
         )
         self._session.saw(repository, answer.revision)
@@ -93,6 +99,7 @@ class Operations:
             answer.tree_oid,
             codecs.revision(answer.revision),
             answer.branch_created,
+            tuple(answer.warnings),
         )
 
     def create_branch(
@@ -204,6 +211,7 @@ class Operations:
         mode: MergeMode = "",
         message: str | bytes = b"",
         author: Signature | None = None,
+        allow_unrelated_histories: bool = False,
         expected_oid: str | None = None,
         request_id: str | None = None,
     ) -> MergeResult:
@@ -212,6 +220,7 @@ class Operations:
         Args:
             mode: "" (fast-forward or merge commit), "fast-forward-only", "merge-commit", "squash".
             author: required when a commit is made.
+            allow_unrelated_histories: merge although there is no common ancestor.
 
         Raises:
             MergeConflict: and nothing was changed.
@@ -223,12 +232,13 @@ class Operations:
             source=codecs.to_bytes(source),
             expected=codecs.expectation(expected_oid),
             mode=choice("mode", _MODES, mode),
+            allow_unrelated_histories=allow_unrelated_histories,
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
         )
         answer = self._transport.unary(pb.MergeResponse, "OperationService/Merge", request)
         self._session.saw(repository, answer.revision)
-        return codecs.merge_result(answer)
+        return dataclasses.replace(codecs.merge_result(answer), warnings=tuple(answer.warnings))
 
     def merge_check(
         self,
@@ -236,6 +246,7 @@ class Operations:
         target: str | bytes,
         source: str | bytes,
         *,
+        allow_unrelated_histories: bool = False,
         consistency: Consistency | None = None,
     ) -> MergeCheck:
         """What a merge would meet; writes nothing."""
@@ -243,13 +254,14 @@ class Operations:
             repository=repository,
             target=codecs.to_bytes(target),
             source=codecs.to_bytes(source),
+            allow_unrelated_histories=allow_unrelated_histories,
             consistency=self._session.wanted(repository, consistency),
         )
         answer = self._transport.unary(
             pb.MergeCheckResponse, "OperationService/MergeCheck", request
         )
         self._session.saw(repository, answer.revision)
-        return codecs.merge_check(answer)
+        return _checked(answer)
 
     def cherry_pick(
         self,
@@ -282,7 +294,7 @@ class Operations:
             pb.CherryPickResponse, "OperationService/CherryPick", request
         )
         self._session.saw(repository, answer.revision)
-        return CommitResult(answer.commit_oid, answer.tree_oid, codecs.revision(answer.revision))
+        return _picked(answer)
 
     def revert(
         self,
@@ -313,7 +325,7 @@ class Operations:
         )
         answer = self._transport.unary(pb.RevertResponse, "OperationService/Revert", request)
         self._session.saw(repository, answer.revision)
-        return CommitResult(answer.commit_oid, answer.tree_oid, codecs.revision(answer.revision))
+        return _picked(answer)
 
     def rebase(
         self,
@@ -347,7 +359,18 @@ class Operations:
             codecs.revision(answer.revision),
             answer.commits_replayed,
             answer.commits_dropped,
+            tuple(answer.warnings),
         )
+
+
+def _checked(answer: pb.MergeCheckResponse) -> MergeCheck:
+    more = {"refusal": answer.refusal, "warnings": tuple(answer.warnings)}
+    return dataclasses.replace(codecs.merge_check(answer), **more)  # type: ignore[arg-type]
+
+
+def _picked(answer: pb.CherryPickResponse | pb.RevertResponse) -> CommitResult:
+    revision, warnings = codecs.revision(answer.revision), tuple(answer.warnings)
+    return CommitResult(answer.commit_oid, answer.tree_oid, revision, warnings=warnings)
 
 
 def _whole(
@@ -375,11 +398,13 @@ def _action(action: FileAction) -> pb.CommitFilesRequest.Action:
 
 
 def _messages(
-    header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction]
+    header: pb.CommitFilesRequest.Header, actions: Sequence[FileAction], apply_attributes: bool
 ) -> Iterator[pb.CommitFilesRequest]:
     """The stream of one attempt."""
     digest = hashlib.sha256()
     yield pb.CommitFilesRequest(header=header)
+    if apply_attributes:
+        yield pb.CommitFilesRequest(options=pb.CommitFilesRequest.Options(apply_attributes=True))
     for action in actions:
         content = action.content or b""
         digest.update(content)

@@ -12,6 +12,7 @@ from google.protobuf.message_factory import GetMessageClass
 
 from quorepo import errors, types
 from quorepo.rpc.client import access_types, cluster_types, codecs
+from quorepo.rpc.client.asynchronous.operations import _checked
 from quorepo.rpc.client.by_name import taken
 from quorepo.v1 import cluster_pb2
 
@@ -78,6 +79,7 @@ TOLD_AS = {
     "BlameHunk": {"commit_oid": "commit"},
     "BranchResult": {"commit_oid": "oid"},
     "DiffOptions": {"no_renames": "renames", "paths": None},  # an argument of the methods
+    "DiffStats": {"attributes_applied": None},  # the client raises if it is missing
     "DivergingCounts": {"left_count": "left", "right_count": "right"},
     "FileAction": {"has_content": "content"},
     "FileChange": {"patch_left_out": "left_out", "patch": None},  # in FilePatch
@@ -146,7 +148,7 @@ CODECS = {
     "Commit": codecs.commit,
     "Event": lambda message: codecs.event(b"cursor", message),
     "FileChange": codecs.file_change,
-    "MergeCheck": codecs.merge_check,
+    "MergeCheck": _checked,
     "Ref": codecs.ref,
     "TreeEntry": codecs.tree_entry,
 }

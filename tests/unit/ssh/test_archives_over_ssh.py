@@ -7,6 +7,7 @@ import zipfile
 
 import pytest
 from support.git import ENVIRONMENT
+from support.packing import git_bytes
 from support.ssh import needs_openssh, with_key
 
 pytestmark = [needs_openssh, pytest.mark.thorough]
@@ -73,3 +74,17 @@ def test_what_is_not_there_is_named(ssh, pushed, arguments, words):
     refused = remote(ssh, pushed, *arguments)
     assert refused.returncode != 0
     assert words in refused.stderr.decode()
+
+
+@pytest.mark.parametrize("arguments", [("v2",), ("main", "src"), ("main:src",), ("main:",)])
+def test_attributes_hold_as_in_git(ssh, work, pushed, arguments):
+    files = {
+        ".gitattributes": "src/a.txt export-ignore\nv export-subst\n",
+        "src/.gitattributes": "deep export-ignore\nv eol=crlf\n",
+        "src/v": "$Format:%h%d$\n",
+    }
+    work.commit("second", files)
+    work.git("tag", "-am", "release", "v2")
+    work.git("push", "-q", ssh.url(pushed), "main", "v2", environment=with_key(ssh.keys["write"]))
+    gits = git_bytes("archive", *arguments, cwd=work.path)
+    assert contents(remote(ssh, pushed, *arguments).stdout) == contents(gits)

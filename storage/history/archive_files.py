@@ -1,0 +1,119 @@
+"""Which files an archive holds, and their bytes: `.gitattributes` holds as in `git archive`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from msgspec import Struct, field
+
+from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.history.attributes import FILE_NAME, Attributes, Values
+from quorepo.storage.history.commit_names import Refs
+from quorepo.storage.history.conversion import Conversion
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.substitution import Substitution
+from quorepo.storage.history.trees import Listed, list_tree
+
+__all__ = ["ArchiveFiles", "Export", "may_substitute"]
+
+_FOLDER, _LINK = 0o040000, 0o120000
+_HEADER_BYTES = 512
+_BYTES_PER_STEP = 4096
+
+
+class Export(Struct):
+    """Where an archive's attributes come from: the archived tree lies at `folder` of `root`."""
+
+    root: bytes
+    folder: bytes = b""
+    commit: bytes | None = None  # without it, nothing is substituted
+    refs: Refs = field(default_factory=Refs)
+
+
+def may_substitute(history: History, tree: bytes) -> bool:
+    """Whether any `.gitattributes` of a tree mentions `export-subst`. Raises TooMuchWork."""
+    for entry in list_tree(history, tree, recursive=True):
+        if entry.path.endswith(FILE_NAME) and entry.is_blob:
+            history.spend(history.size(entry.oid) // _BYTES_PER_STEP)
+            if b"export-subst" in history.blob(entry.oid):
+                return True
+    return False
+
+
+class ArchiveFiles:
+    """The entries below `tree`, each with its content; without `export`, exactly as stored.
+
+    With `paths`: only what is there or below, and the folders on the way. Raises LimitExceeded
+    when the files have more than `bytes_max` bytes together.
+    """
+
+    def __init__(
+        self,
+        history: History,
+        tree: bytes,
+        export: Export | None,
+        paths: Sequence[bytes],
+        bytes_max: int,
+    ) -> None:
+        self._history, self._tree, self._paths = history, tree, paths
+        self._bytes_max = self._bytes_left = bytes_max
+        self._attributes = Attributes(history, export.root, skips_bom=False) if export else None
+        self._folder = export.folder + b"/" if export and export.folder else b""
+        self._substitution = None
+        if export and export.commit:
+            self._substitution = Substitution(history, export.commit, export.refs, self._count)
+
+    def __iter__(self) -> Iterator[tuple[Listed, bytes]]:
+        waiting: list[Listed] = []  # git writes a folder when it meets a file in it
+        ignored: tuple[bytes, ...] = ()
+        for entry in list_tree(self._history, self._tree, recursive=True, with_folders=True):
+            if self._paths and not any(_is_on_the_way(entry, path) for path in self._paths):
+                continue
+            self._count(_HEADER_BYTES)
+            if entry.path.startswith(ignored):
+                continue
+            while waiting and not entry.path.startswith(waiting[-1].path + b"/"):
+                waiting.pop()
+            values = self._values(entry)
+            is_ignored = values.get(b"export-ignore") is True
+            if entry.mode != _FOLDER:
+                yield from ((folder, b"") for folder in waiting)
+                waiting.clear()
+                if not is_ignored:
+                    yield entry, self._content(entry, values) if entry.is_blob else b""
+            elif is_ignored:
+                ignored = (entry.path + b"/",)
+            else:
+                waiting.append(entry)
+
+    def _values(self, entry: Listed) -> Values:
+        if self._attributes is None:
+            return {}
+        return self._attributes.of(self._folder + entry.path, is_of_folder=not entry.is_blob)
+
+    def _content(self, entry: Listed, values: Values) -> bytes:
+        self._count(size := self._history.size(entry.oid))
+        content = self._history.blob(entry.oid)
+        if not values or entry.mode == _LINK:
+            return content
+        content = Conversion.of(values).to_work_tree(content, entry.oid)
+        self._count(len(content) - size)
+        if self._substitution and values.get(b"export-subst") is True:
+            return self._substitution.expand(content)
+        return content
+
+    def _count(self, size: int) -> None:
+        self._bytes_left -= size
+        if self._bytes_left < 0:
+            raise LimitExceeded(
+                f"the files of this archive have more than {self._bytes_max} bytes",
+                limit="api.archive_bytes_max",
+                next_step="ask for one folder, or clone the repository",
+            )
+
+
+def _is_on_the_way(entry: Listed, path: bytes) -> bool:
+    """Whether the entry is at `path`, below it, or a folder above it."""
+    if entry.path == path or not path or entry.path.startswith(path + b"/"):
+        return True
+    return not entry.is_blob and path.startswith(entry.path + b"/")

@@ -1,0 +1,132 @@
+"""The placeholders of git's pretty formats that a commit's own text answers: people and message."""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Mapping, Sequence
+
+from quorepo.storage.history.encodings import in_utf8
+
+__all__ = ["fields_of", "trailers"]
+
+_PERSON = re.compile(rb"([^<]*)<([^>]*)>(?:.*>)? *(?:(\d{1,19}) +([+-]\d{1,8}))?")
+_MAPPING = re.compile(rb"(?!#)([^<]*)<([^>]+)>(?:([^<]*)<([^>]*)>)?")
+_DATES = {
+    b"d": "%a %b {day} %H:%M:%S %Y {zone}",
+    b"D": "%a, {day} %b %Y %H:%M:%S {zone}",
+    b"i": "%Y-%m-%d %H:%M:%S {zone}",
+    b"I": "%Y-%m-%dT%H:%M:%S{zone:.3}:{minutes:02}",
+    b"s": "%Y-%m-%d",
+}
+_TRAILER = re.compile(rb"([A-Za-z0-9-]+)[ \t]*:(.*)", re.DOTALL)
+_BY_GIT = (b"Signed-off-by: ", b"(cherry picked from commit ")
+
+
+def fields_of(commit: bytes, mailmap: bytes) -> dict[bytes, bytes]:
+    """Values in UTF-8, by their placeholders without `%`."""
+    header = dict(line.partition(b" ")[::2] for line in commit.partition(b"\n\n")[0].split(b"\n"))
+    encoding = header.get(b"encoding", b"")
+    texts = [
+        header.get(b"author", b""),
+        header.get(b"committer", b""),
+        commit.partition(b"\n\n")[2],
+    ]
+    author, committer, message = in_utf8(encoding, *texts) or texts
+    lines = re.findall(rb"[^\n]*\n|[^\n]+", message)
+    blank = [not line.strip() for line in lines]
+    start = _next(blank, 0, False)
+    end = _next(blank, start, True)
+    subject = [line.rstrip() for line in lines[start:end]]
+    words = re.findall(rb"[\w.]+", re.sub(rb"\.+", b".", b"".join(subject[:1])))
+    is_signed = any(key.startswith(b"gpgsig") for key in header)
+    return {
+        b"e": encoding,
+        b"B": message,
+        b"s": b" ".join(subject),
+        b"f": b"-".join(words).rstrip(b".-"),
+        b"b": b"".join(lines[_next(blank, end, False) :]),
+        b"G?": b"E" if is_signed else b"N",  # E: it cannot be checked, for want of keys
+        **{b"a" + key: value for key, value in _person(author, mailmap).items()},
+        **{b"c" + key: value for key, value in _person(committer, mailmap).items()},
+    }
+
+
+def _next(flags: list[bool], start: int, wanted: bool) -> int:
+    return next((n for n in range(start, len(flags)) if flags[n] == wanted), len(flags))
+
+
+def _person(line: bytes, mailmap: bytes) -> dict[bytes, bytes]:
+    found = _PERSON.match(line)
+    name, email, seconds, zone = found.groups() if found else (b"", b"", None, None)
+    name = name.rstrip()
+    mapped_name, mapped_email = _mapped(name, email, mailmap)
+    return {
+        b"n": name,
+        b"e": email,
+        b"l": email.partition(b"@")[0],
+        b"N": mapped_name,
+        b"E": mapped_email,
+        b"L": mapped_email.partition(b"@")[0],
+        b"t": seconds or b"",
+        **(_dates(int(seconds), int(zone)) if seconds and zone else dict.fromkeys(_DATES, b"")),
+    }
+
+
+def _mapped(name: bytes, email: bytes, mailmap: bytes) -> tuple[bytes, bytes]:
+    """gitmailmap(5): a line with the old name goes before the lines with only the old address."""
+    by_email, by_name = (name, email), None
+    for line in mailmap.split(b"\n"):
+        found = _MAPPING.match(line)
+        if found is None or (found[2] if found[4] is None else found[4]).lower() != email.lower():
+            continue
+        new_name, old_name = found[1].strip(), (found[3] or b"").strip()
+        if not old_name:
+            by_email = new_name or by_email[0], by_email[1] if found[4] is None else found[2]
+        elif old_name.lower() == name.lower():
+            by_name = new_name or name, found[2]
+    return by_name or by_email
+
+
+def _dates(seconds: int, zone: int) -> dict[bytes, bytes]:
+    hours, minutes = divmod(abs(zone), 100)
+    try:
+        moment = time.gmtime(seconds + (hours * 3600 + minutes * 60) * (-1 if zone < 0 else 1))
+    except (OverflowError, OSError):
+        return _dates(0, 0)  # as git does
+    parts = {"day": moment.tm_mday, "zone": f"{zone:+05}", "minutes": minutes}
+    return {
+        key: time.strftime(form.format(**parts), moment).encode() for key, form in _DATES.items()
+    }
+
+
+def trailers(body: bytes, keys: Sequence[bytes], options: Mapping[bytes, bytes | bool]) -> bytes:
+    """`%(trailers)` of the message after its subject."""
+    block = re.split(rb"\n[ \t\r]*\n", body.rstrip())[-1].lstrip(b"\n")
+    items = [item for item in re.split(rb"\n(?![ \t])", block) if not item.startswith(b"#")]
+    count = sum(bool(_TRAILER.match(item)) or item.startswith(_BY_GIT) for item in items)
+    others = len(items) - count
+    if not count or (
+        others and not (any(i.startswith(_BY_GIT) for i in items) and count * 3 >= others)
+    ):
+        return b""
+    if not keys and not any(value is not False for value in options.values()):
+        return block + b"\n"
+    between, separator = options.get(b"key_value_separator", b": "), options.get(b"separator")
+    wanted, lines = {key.lower().removesuffix(b":") for key in keys}, []
+    for item in items:
+        found = _TRAILER.match(item)
+        if found is None:
+            lines += [] if options.get(b"only", bool(keys)) else [item]
+        elif not wanted or found[1].lower() in wanted:
+            value = found[2].strip()
+            value = re.sub(rb"\n\s*", b" ", value) if options.get(b"unfold") else value
+            parts = [found[1]] * (not options.get(b"valueonly")) + [value] * (
+                not options.get(b"keyonly")
+            )
+            lines.append(bytes(between).join(parts))
+    return (
+        separator.join(lines)
+        if isinstance(separator, bytes)
+        else b"".join(line + b"\n" for line in lines)
+    )

@@ -1,0 +1,29 @@
+"""Text in the encodings that commits and attributes name. Python's codecs stand in for iconv."""
+
+from __future__ import annotations
+
+import codecs
+
+__all__ = ["codec_named", "in_utf8"]
+
+# Codecs that no program writes files or commits in: they hide line ends, or take long.
+_REFUSED = {"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape", "utf-7"}
+
+
+def codec_named(name: bytes) -> str | None:
+    """Python's name of an encoding of text; None if it is unknown."""
+    try:
+        codec = codecs.lookup(name.decode("ascii")).name
+        "".encode(codec)  # `zlib` and the like are codecs too
+    except (LookupError, ValueError):
+        return None
+    return None if codec in _REFUSED else codec
+
+
+def in_utf8(encoding: bytes, *texts: bytes) -> list[bytes] | None:
+    """The texts in UTF-8; None if the encoding is unknown or a text is not in it."""
+    codec = codec_named(encoding)
+    try:
+        return None if codec is None else [text.decode(codec).encode() for text in texts]
+    except ValueError:
+        return None

@@ -1,0 +1,55 @@
+"""git's patterns for paths (gitignore(5)) as regular expressions that cannot explode.
+
+dulwich reads the brackets. Its own translation of stars backtracks, so `*a*a*a*a*a*a*b` would take
+years on a long name. Here the text after a star matches at the first possible place and keeps that
+place. The first place is never worse than a later one, because the next star skips the rest.
+"""
+
+from __future__ import annotations
+
+import re
+
+from dulwich.wildmatch import MalformedPattern, translate_bracket_expression
+
+__all__ = ["compile_wildcards"]
+
+_STARS = re.compile(rb"\*+")
+_NOTHING = re.compile(rb"(?!)")
+
+
+def compile_wildcards(pattern: bytes) -> re.Pattern[bytes]:
+    """An expression whose `match` takes a whole path. A malformed pattern matches nothing."""
+    # `**/` divides the pattern into blocks, and `*` divides a block into pieces.
+    blocks, position, end = [[b""]], 0, rb"\Z"
+    while position < len(pattern):
+        start, char = position, pattern[position : position + 1]
+        position += 1
+        if stars := _STARS.match(pattern, start):
+            position = stars.end()
+            is_double = position - start > 1 and pattern[start - 1 : start] in (b"", b"/")
+            if is_double and position == len(pattern):
+                end = b""
+            elif is_double and pattern.startswith(b"/", position):
+                blocks.append([b""])
+                position += 1
+            else:
+                blocks[-1].append(b"")
+            continue
+        if char == b"[":
+            try:
+                position, piece = translate_bracket_expression(pattern, position)
+            except MalformedPattern:
+                return _NOTHING
+        elif char == b"\\":
+            if position == len(pattern):
+                return _NOTHING
+            piece, position = re.escape(pattern[position : position + 1]), position + 1
+        else:
+            piece = b"[^/]" if char == b"?" else re.escape(char)
+        blocks[-1][-1] += piece
+    blocks[-1][-1] += end
+    return re.compile(_joined([_joined(pieces, b"[^/]*?") for pieces in blocks], b"(?:[^/]*/)*?"))
+
+
+def _joined(parts: list[bytes], gap: bytes) -> bytes:
+    return parts[0] + b"".join(b"(?>%b%b)" % (gap, part) for part in parts[1:])

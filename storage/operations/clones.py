@@ -1,0 +1,132 @@
+"""What a new tree would do to clones: refusals where a checkout fails, warnings where it is dirty.
+
+Looks only at what an operation changes, so a tree that is broken already can be mended. The limits
+are those of Linux; names that only Windows or macOS refuse are allowed, as in git.
+"""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator, Mapping
+
+from quorepo.storage.errors import Rejected
+from quorepo.storage.history.attributes import FILE_NAME, Attributes, Values
+from quorepo.storage.history.conversion import Conversion
+from quorepo.storage.history.history_source import History, is_folder
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.history.trees import lfs_pointer, list_tree
+from quorepo.storage.operations.rewriting import Entry
+from quorepo.storage.verify.fsck_names import Name, classify_name
+
+__all__ = ["Changed", "check_checkout", "dirty_files"]
+
+Changed = Mapping[bytes, Entry | None]  # files by path; None: the file is gone
+
+_LINK, _REGULAR = 0o120000, (0o100644, 0o100755)
+_NAME_BYTES_MAX, _PATH_BYTES_MAX = 255, 4095  # NAME_MAX, and PATH_MAX without the NUL
+_REFUSED_NAMES = Name.DOT | Name.DOTDOT | Name.DOTGIT
+_WARNINGS_MAX = 5  # they are stored in the log
+_LOOKED_AT_FILES_MAX, _LOOKED_AT_BYTES_MAX = 100_000, 64 * 1024 * 1024
+_BYTES_PER_STEP = 4096
+_INCOMPLETE = (
+    "clones may show files as modified: too much changed to compare it all with .gitattributes"
+)
+
+
+def check_checkout(history: History, changed: Changed) -> None:
+    """Raises Rejected if git could not check out one of the files."""
+    for path, entry in changed.items():
+        if entry is not None and (problem := _problem(history, path, *entry)):
+            raise Rejected(f"path {shown(path)} would break every clone: {problem}")
+
+
+def _problem(history: History, path: bytes, mode: int, oid: bytes) -> str:
+    names = path.split(b"/")
+    if len(path) > _PATH_BYTES_MAX:
+        return f"it has more than {_PATH_BYTES_MAX} bytes"
+    if max(map(len, names)) > _NAME_BYTES_MAX:
+        return f"a name in it has more than {_NAME_BYTES_MAX} bytes"
+    for name in names:
+        flags = classify_name(name)
+        if flags and (flags & _REFUSED_NAMES or (mode == _LINK and flags & Name.GITMODULES)):
+            return f"git refuses the name {shown(name)}" + " for a link" * (mode == _LINK)
+    if mode == _LINK and not (
+        0 < history.size(oid) <= _PATH_BYTES_MAX and b"\0" not in history.blob(oid)
+    ):
+        return f"the target of a symbolic link needs 1 to {_PATH_BYTES_MAX} bytes, none of them NUL"
+    return ""
+
+
+def dirty_files(history: History, tree: bytes, changed: Changed) -> list[str]:
+    """Warnings about files of `tree` that `git status` would show as modified in a fresh clone.
+
+    Raises Rejected for an attribute at which a checkout ends.
+    """
+    attributes = Attributes(history, tree)
+    files = dict(itertools.islice(_affected(history, tree, changed), _LOOKED_AT_FILES_MAX))
+    is_whole, bytes_left = len(files) < _LOOKED_AT_FILES_MAX, _LOOKED_AT_BYTES_MAX
+    warnings = []
+    for path, oid in files.items():
+        values = attributes.of(path)
+        if values.get(b"working-tree-encoding") is True:
+            raise Rejected(
+                f"path {shown(path)} would break every clone: .gitattributes gives it a "
+                "working-tree-encoding without a value"
+            )
+        if not _may_be_dirty(values):
+            continue
+        size = history.size(oid)
+        if values.get(b"filter") == b"lfs":
+            is_pointer = not size or lfs_pointer(history, oid, size)
+            cause = "" if is_pointer else "gives it to Git LFS, but it is no pointer"
+        elif size > bytes_left:
+            is_whole, cause = False, ""
+        else:
+            bytes_left -= size
+            history.spend(size // _BYTES_PER_STEP)
+            cause = _cause(Conversion.of(values), history.blob(oid), oid)
+        if cause:
+            warnings.append(f"clones will show {shown(path)} as modified: .gitattributes {cause}")
+    if (more := len(warnings) - _WARNINGS_MAX) > 0:
+        warnings[_WARNINGS_MAX:] = [f"clones will show {more} more of the files as modified"]
+    return warnings if is_whole else [*warnings, _INCOMPLETE]
+
+
+def _affected(history: History, tree: bytes, changed: Changed) -> Iterator[tuple[bytes, bytes]]:
+    """Path and blob of the changed files, then of all files below a changed `.gitattributes`."""
+    yield from ((path, new[1]) for path, new in changed.items() if new and new[0] in _REGULAR)
+    folders = (path.removesuffix(FILE_NAME) for path in changed if path.endswith(FILE_NAME))
+    listed: bytes | None = None
+    for folder in sorted(folder for folder in folders if folder[-1:] in (b"", b"/")):
+        entry = history.entry(tree, folder.split(b"/")[:-1])
+        if entry and is_folder(entry[0]) and (listed is None or not folder.startswith(listed)):
+            listed = folder
+            below = list_tree(history, entry[1], folder[:-1], recursive=True)
+            yield from ((file.path, file.oid) for file in below if file.mode in _REGULAR)
+
+
+def _may_be_dirty(values: Values) -> bool:
+    """`text=auto` alone never is: git keeps the line ends that the repository has."""
+    if not values:
+        return False
+    conversion = Conversion.of(values)
+    is_marked_text = conversion.is_text and not conversion.is_auto
+    is_lfs = values.get(b"filter") == b"lfs"
+    return is_marked_text or conversion.has_ident or bool(conversion.encoding) or is_lfs
+
+
+def _cause(conversion: Conversion, content: bytes, oid: bytes) -> str:
+    """Why `git add` after a checkout would store other content; empty if it would not."""
+    if conversion.encoding and conversion.codec is None:
+        return ""  # the iconv of a client may know the encoding
+    try:
+        stored = conversion.to_repository(conversion.to_work_tree(content, oid), content)
+    except ValueError:
+        stored = None
+    if stored == content:
+        return ""
+    if stored is not None and stored.count(b"\r\n") < content.count(b"\r\n"):
+        return "marks it as text, but it is stored with CRLF"
+    if stored is not None and not conversion.encoding:
+        return "marks it with ident, but it is stored with an expanded $Id$"
+    return "gives it a working-tree-encoding, which needs it stored in UTF-8"

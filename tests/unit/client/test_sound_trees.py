@@ -1,0 +1,143 @@
+"""The API makes no tree that a clone cannot check out, and MergeCheck agrees with Merge."""
+
+import pytest
+from support.cli import runner
+from support.git import WorkTree, clone, git
+
+from quorepo import errors
+from quorepo.types import FileAction, Signature
+
+ADA = Signature("Ada", "ada@example.org")
+LINK = 0o120000
+
+
+@pytest.fixture
+def commit(client, path):
+    def make(*actions, branch="main"):
+        return client.operations.commit_files(path, branch, actions, message="m", author=ADA)
+
+    client.repositories.create(path, default_branch="main")
+    make(
+        FileAction("write", "link", b"d/text", LINK),
+        FileAction("write", "d/text", b"line\n" * 1000),
+        FileAction("write", "empty", b""),
+    )
+    return make
+
+
+@pytest.fixture
+def work(api, path, commit, tmp_path):
+    made = WorkTree(tmp_path / "work")
+    made.git("pull", "-q", api.under_test.url(path), "main")
+    return made
+
+
+def refusal(client, path, target, source, **options):
+    """What both calls say against a merge; empty if both agree on its tree and outcome."""
+    check = client.operations.merge_check(path, target, source, **options)
+    try:
+        merged = client.operations.merge(path, target, source, author=ADA, **options)
+    except errors.ApiError as error:
+        said = str(error)
+    else:
+        outcome = merged.outcome == "up_to_date", merged.outcome == "fast_forward"
+        assert (check.clean, check.up_to_date, check.fast_forward) == (True, *outcome)
+        assert check.tree_oid == client.commits.get(path, merged.commit_oid).tree_oid
+        return ""
+    assert not check.clean
+    assert check.refusal
+    assert check.refusal.split(";")[0] in said
+    return check.refusal
+
+
+@pytest.mark.parametrize(
+    ("action", "words"),
+    [
+        (FileAction("write", "link", b"text"), "is a symbolic link"),
+        (FileAction("update", "link", b"text"), "is a symbolic link"),
+        (FileAction("move", "other", b"text", previous_path="link"), "is a symbolic link"),
+        (FileAction("write", "link/below", b"text"), "a part of it is a file"),
+        (FileAction("write", "new", b"", LINK), "1 to 4095 bytes"),
+        (FileAction("write", "new", b"a" * 4096, LINK), "1 to 4095 bytes"),
+        (FileAction("write", "new", b"a\0b", LINK), "NUL"),
+        (FileAction("chmod", "d/text", mode=LINK), "1 to 4095 bytes"),
+        (FileAction("move", "new", mode=LINK, previous_path="empty"), "1 to 4095 bytes"),
+        (FileAction("move", ".GitModules", previous_path="link"), "for a link"),
+        (FileAction("write", "ü" * 128 + "/a", b""), "more than 255 bytes"),
+        (FileAction("move", "a/" * 2045 + "a", previous_path="d"), "more than 4095 bytes"),
+        (FileAction("write", ".gitattributes", b"empty working-tree-encoding"), "without a value"),
+    ],
+)
+def test_what_would_break_a_clone_is_refused(commit, action, words):
+    with pytest.raises(errors.ApiError, match=words) as refused:
+        commit(action)
+    assert refused.value.conclusion == "rejected"
+
+
+def test_what_is_just_allowed_is_checked_out(api, path, commit, tmp_path):
+    commit(
+        FileAction("write", "link", b"a" * 4095, LINK),
+        FileAction("move", "moved", previous_path="link"),
+        FileAction("write", "a" * 255, b""),
+    )
+    assert (
+        git("status", "--porcelain", cwd=clone(api.under_test.url(path), tmp_path / "c")).stdout
+        == ""
+    )
+
+
+def test_the_command_needs_a_mode_for_a_link(endpoint, client, path, commit, tmp_path):
+    run, source = runner(tmp_path, endpoint), tmp_path / "source"
+    source.write_bytes(b"empty\n")
+    put = ("file", "put", path, "link", str(source), "--author", "A <a@b>")
+    assert "--mode file" in run(*put).stderr
+    assert run(*put, "--mode", "link", "--executable").exit_code == 2
+    for mode, stored in (("link", (LINK, b"empty")), ("file", (0o100644, b"empty\n"))):
+        assert run(*put, "--mode", mode).exit_code == 0
+        (entry,) = (e for e in client.commits.tree(path, "main") if e.path == b"link")
+        assert (entry.mode, client.blobs.file(path, "link").data) == stored
+
+
+def test_no_merge_brings_in_a_broken_link_and_a_commit_mends_it(api, client, path, commit, work):
+    empty, calls = work.git("rev-parse", "HEAD:empty").stdout.strip(), client.operations
+    work.git("update-index", "--add", "--cacheinfo", f"120000,{empty},bad")
+    work.git("update-index", "--add", "--cacheinfo", f"160000,{work.head()},module")
+    work.git("commit", "-qm", "bad")
+    work.git("push", "-q", api.under_test.url(path), "main:refs/heads/topic")
+    assert "'bad' would break every clone" in refusal(client, path, "main", "topic")
+    commit(FileAction("write", "more", b""))
+    assert "'bad' would break every clone" in refusal(client, path, "main", "topic")
+    with pytest.raises(errors.ApiError, match="break every clone"):
+        calls.cherry_pick(path, "main", "topic", committer=ADA)
+    with pytest.raises(errors.ApiError, match="is a submodule"):
+        commit(FileAction("write", "module", b"text"), branch="topic")
+    commit(FileAction("delete", "bad"), branch="topic")
+    with pytest.raises(errors.ApiError, match="break every clone"):
+        calls.revert(path, "topic", "topic", author=ADA)
+    assert refusal(client, path, "main", "topic") == ""
+
+
+def test_unrelated_histories_are_merged_only_when_allowed(api, client, path, work):
+    work.git("switch", "-q", "--orphan", "topic")
+    work.commit("other", {"other": "other\n", "empty": ""})
+    work.git("push", "-q", api.under_test.url(path), "topic")
+    assert "unrelated histories" in refusal(client, path, "main", "topic")
+    assert refusal(client, path, "main", "topic", allow_unrelated_histories=True) == ""
+    work.git("merge", "-q", "--no-edit", "--allow-unrelated-histories", "main")
+    assert client.commits.get(path).tree_oid == work.git("rev-parse", "HEAD^{tree}").stdout.strip()
+
+
+def test_a_check_means_the_branch_although_a_tag_has_its_name(client, path, commit):
+    commit(FileAction("write", "a", b"a"), branch="topic")
+    client.operations.create_tag(path, "main", "topic")
+    assert refusal(client, path, "main", "topic") == ""  # a fast-forward
+    assert refusal(client, path, "main", "topic") == ""  # up to date
+
+
+def test_a_check_sees_what_fsck_would_refuse(client, path, commit):
+    """Each side is harmless, but the merge puts the command into the submodule's section."""
+    base = '[submodule "s"]\npath = s\n[other]\n#1\n#2\n#3\n#4\n'
+    commit(FileAction("write", ".gitmodules", base.encode()))
+    commit(FileAction("write", ".gitmodules", f"{base}update = !x\n".encode()), branch="topic")
+    commit(FileAction("write", ".gitmodules", base.replace("[other]\n", "").encode()))
+    assert "gitmodulesUpdate" in refusal(client, path, "main", "topic")
