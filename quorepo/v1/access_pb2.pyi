@@ -58,12 +58,19 @@ class AccessChange(_message.Message):
     REMAINING_COUNT_FIELD_NUMBER: _builtins.int
     IN_USERS_FILE_FIELD_NUMBER: _builtins.int
     REVOKED_COUNT_FIELD_NUMBER: _builtins.int
+    WARNINGS_FIELD_NUMBER: _builtins.int
+    MATCHED_REFS_FIELD_NUMBER: _builtins.int
+    MAY_MATCH_MORE_FIELD_NUMBER: _builtins.int
     remaining_count: _builtins.int
     """also counts those beyond the first 100"""
     in_users_file: _builtins.bool
     """after such a removal: auth.tokens_file of the answering node gives the user a role everywhere"""
     revoked_count: _builtins.int
     """of RevokeGrantsBelow: the grants that it removed"""
+    matched_refs: _builtins.int
+    """of SetRule: the present refs that the pattern matches"""
+    may_match_more: _builtins.bool
+    """of SetRule: the node stopped counting after two seconds"""
     @_builtins.property
     def nodes_behind(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """the other nodes"""
@@ -74,6 +81,10 @@ class AccessChange(_message.Message):
         removal of a group's member: the same for the paths of the group's grants. At most 100.
         """
 
+    @_builtins.property
+    def warnings(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """for people: a rule that matches no ref, a pusher or a group that does not exist"""
+
     def __init__(
         self,
         *,
@@ -82,12 +93,17 @@ class AccessChange(_message.Message):
         remaining_count: _builtins.int = ...,
         in_users_file: _builtins.bool = ...,
         revoked_count: _builtins.int = ...,
+        warnings: _abc.Iterable[_builtins.str] | None = ...,
+        matched_refs: _builtins.int | None = ...,
+        may_match_more: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_matched_refs", b"_matched_refs", "matched_refs", b"matched_refs"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["in_users_file", b"in_users_file", "nodes_behind", b"nodes_behind", "remaining", b"remaining", "remaining_count", b"remaining_count", "revoked_count", b"revoked_count"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_matched_refs", b"_matched_refs", "in_users_file", b"in_users_file", "matched_refs", b"matched_refs", "may_match_more", b"may_match_more", "nodes_behind", b"nodes_behind", "remaining", b"remaining", "remaining_count", b"remaining_count", "revoked_count", b"revoked_count", "warnings", b"warnings"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__matched_refs: _TypeAlias = _typing.Literal["matched_refs"]  # noqa: Y015
+    _WhichOneofArgType__matched_refs: _TypeAlias = _typing.Literal["_matched_refs", b"_matched_refs"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__matched_refs) -> _WhichOneofReturnType__matched_refs | None: ...
 
 Global___AccessChange: _TypeAlias = AccessChange  # noqa: Y015
 

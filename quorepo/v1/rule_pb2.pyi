@@ -49,7 +49,7 @@ class Rule(_message.Message):
     """of each repository's packs, without those shared with a fork's source; 0: no limit"""
     @_builtins.property
     def pushers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """only these may change the refs: a user, `@group`, `ISSUER:SUB`, `ISSUER:*`; empty: all writers"""
+        """only these may change the refs: a user, `@group`, `ISSUER:SUB`, a callback's `PATH/:NAME`, `*` for SUB or NAME; empty: all writers"""
 
     def __init__(
         self,

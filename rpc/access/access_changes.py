@@ -24,12 +24,14 @@ from quorepo.internal.v1.access_pb2 import (
 )
 from quorepo.rpc.access.repeats import foreign_request
 from quorepo.rpc.access.rights import Place
+from quorepo.rpc.callbacks.records import KIND
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.core.rejections import check_result
 from quorepo.rpc.reads.reads import GROUP_DIRECTORY
 from quorepo.rpc.writes.origin import Origin
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.v1.callback_pb2 import SetCallbackRequest
 
 if TYPE_CHECKING:
     from quorepo.rpc.edge_context import EdgeContext
@@ -56,8 +58,7 @@ async def propose(
     """
     command = origin.command()
     command.change_access.CopyFrom(change)
-    if change.HasField("revoke_below"):
-        command.level = 7
+    command.level = _level_of(change)
     result = check_result(await edge.core.propose(GROUP_DIRECTORY, command, timeout_s))
     if not result.HasField("access"):
         raise Rejected("the request id is that of another request; nothing was changed")
@@ -160,6 +161,13 @@ async def note_uses(edge: EdgeContext) -> None:
                 used.difference_update(digests)
             except QuorepoError as error:  # they stay for the next turn
                 log.debug("uses are not recorded yet", extra=fields(error=str(error)))
+
+
+def _level_of(change: ChangeAccess) -> int:
+    """7 for what an older node cannot apply, or would not act on."""
+    policy = change.set_policy
+    renames = policy.kind == KIND and SetCallbackRequest.FromString(policy.record).callback.renames
+    return 7 if renames or change.HasField("revoke_below") else 0
 
 
 def _own_origin(edge: EdgeContext) -> Origin:

@@ -22,6 +22,7 @@ __all__ = ["CallbackService"]
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
 _SECONDS, _SECONDS_MAX = 5.0, 60.0
 _SECRET_CHARACTERS_MIN, _SECRET_CHARACTERS_MAX = 16, 1024
+_FLAGS = ("fail_open", "authenticates", "renames")
 
 
 class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
@@ -42,7 +43,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
                 f"a secret has {_SECRET_CHARACTERS_MIN} to {_SECRET_CHARACTERS_MAX} characters",
                 next_step="make one: openssl rand -hex 32",
             )
-        flags = [name for name in ("fail_open", "authenticates") if getattr(callback, name)]
+        flags = [name for name in _FLAGS if getattr(callback, name)]
         policy.summary = ", ".join([callback.url, *flags])
         policy.record = record_of(callback, request.secret)
         return (await commit(self._edge, request, context, ChangeAccess(set_policy=policy)))[0]
@@ -108,4 +109,5 @@ def _checked(
         fail_open=given.fail_open,
         authenticates=given.authenticates,
         remember_s=given.remember_s or _SECONDS,
+        renames=given.renames,
     )

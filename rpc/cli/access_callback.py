@@ -17,7 +17,7 @@ from quorepo.rpc.cli.shared_options import Settings, common_options
 __all__ = ["callback"]
 
 _FILE_CHARACTERS_MAX = 4096  # more than a node takes
-_COLUMNS = ("path", "url", "timeout_s", "fail_open", "authenticates", "remember_s")
+_COLUMNS = ("path", "url", "timeout_s", "fail_open", "authenticates", "remember_s", "renames")
 
 
 @click.group("callback", cls=CommandGroup)
@@ -58,6 +58,9 @@ def callback() -> None:
     "remember_s",
     type=Duration(),
     help="How long its answer about a token or key counts, at most 60s.  [default: 5s]",
+)
+@click.option(
+    "--renames", is_flag=True, help="Also ask it about every rename from, to or within PATH."
 )
 @request_id_option
 @common_options

@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import dataclasses
+import shlex
 from collections.abc import Callable, Mapping
 from typing import Any
 
 import click
 
+from quorepo.rpc.access.ref_patterns import meant_by
 from quorepo.rpc.cli.access_shared import emit_change, request_id_option
 from quorepo.rpc.cli.api import api_client
 from quorepo.rpc.cli.completers import complete_repository
@@ -27,7 +29,10 @@ _SIZES = {
     "max_push_bytes": "The largest pack that one push may bring.",
     "max_repository_bytes": "The most bytes of its own that each repository may have.",
 }
-_PUSHER = "Only this user, @group or ISSUER:SUB may change the refs. May be repeated."
+_PUSHER = (
+    "Only this user, @group, ISSUER:SUB or callback's user PATH/:NAME may change the refs. "
+    "May be repeated."
+)
 
 _Function = Callable[..., Any]
 
@@ -78,6 +83,7 @@ def set_(
     """Sets a rule for the refs that match a pattern.
 
     It replaces the rule with the same path and pattern. A short pattern matches branches and tags.
+    Standard error tells how many refs the pattern matches now.
 
     \b
     Examples:
@@ -92,6 +98,15 @@ def set_(
     document["pushers"] = list(given["pushers"])
     sentence = f"set the rule {ref_pattern} on {path}: {_as_options(given)}"
     emit_change(change, document, settings.output, sentence)
+    if change.matched_refs is None:
+        note("warning: this node is too old to tell whether the rule matches any ref")
+    elif count := change.matched_refs:
+        about = "at least " if change.may_match_more else ""
+        note(f"the rule matches {about}{count} {'ref' if count == 1 else 'refs'}")
+    if change.warnings or not change.matched_refs:
+        options = shlex.join(_options(given))
+        for meant in meant_by(ref_pattern):
+            note(f"next: quorepo access rule set {shlex.join((path, meant))} {options}")
 
 
 @rule.command("remove")
@@ -136,7 +151,10 @@ def list_(path: str, settings: Settings) -> None:
 
 
 def _as_options(given: Mapping[str, Any]) -> str:
-    words = [_option(key) for key in _FLAGS if given[key]]
-    words += [f"--pusher {name}" for name in given["pushers"]]
-    words += [f"{_option(key)} {given[key]}" for key in _SIZES if given[key]]
-    return " ".join(words)
+    return " ".join(_options(given))
+
+
+def _options(given: Mapping[str, Any]) -> list[str]:
+    pairs = [("--pusher", name) for name in given["pushers"]]
+    pairs += [(_option(key), str(given[key])) for key in _SIZES if given[key]]
+    return [*(_option(key) for key in _FLAGS if given[key]), *(w for pair in pairs for w in pair)]

@@ -59,8 +59,10 @@ def minting_options(function: Callable[..., Any]) -> Callable[..., Any]:
 def emit_change(
     change: AccessChange, document: Mapping[str, Any], output: str, sentence: str
 ) -> None:
-    """Prints what was changed, and names the nodes that do not have the change yet."""
+    """Prints what was changed, the node's warnings, and the nodes that lack the change."""
     emit_done({**document, "nodes_behind": list(change.nodes_behind)}, output, sentence)
+    for warning in change.warnings:
+        note(f"warning: {warning}")
     note_behind(change)
 
 

@@ -39,8 +39,12 @@ class AccessChange:
     remaining_count: int = added(0)
     in_users_file: bool = added(False)
     revoked_count: int = added(0)  # of `revoke` with `all_below`
+    warnings: tuple[str, ...] = added(())  # such as of a rule that matches no ref
+    matched_refs: int | None = added(None)  # of `rules.set`; None from a node of an older release
+    may_match_more: bool = added(False)  # the node stopped counting
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class Callback:
     """A server that is asked about a path; see `client.callbacks.set`."""
@@ -51,6 +55,7 @@ class Callback:
     fail_open: bool
     authenticates: bool
     remember_s: float
+    renames: bool = added(False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

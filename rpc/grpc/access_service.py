@@ -52,6 +52,7 @@ __all__ = [
     "commit_removal",
     "role_message",
     "role_of",
+    "unknown_subject",
 ]
 
 _PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
@@ -114,7 +115,10 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         """Replaces the subject's grant on the same path."""
         place = await self._guard.administered(caller(), request.path)
         grant = self._grant(request.subject, place, role_of(request.role))
-        return await self._commit(request, context, ChangeAccess(set_grant=grant))
+        warning = unknown_subject(self._edge, grant.subject)
+        answer = await self._commit(request, context, ChangeAccess(set_grant=grant))
+        answer.warnings.extend(filter(None, [warning]))
+        return answer
 
     async def RevokeGrant(
         self, request: access_pb2.RevokeGrantRequest, context: Context
@@ -283,6 +287,18 @@ def checked_subject(subject: str) -> str:
     """A user, `@group` or `@anyone`. Raises InvalidArgument."""
     checked_name(subject.removeprefix("@"), "a user or a group")
     return subject
+
+
+def unknown_subject(edge: EdgeContext, subject: str) -> str:
+    """A warning if there is no such user or group; else empty."""
+    directory = edge.guard.directory
+    if subject.startswith("@"):
+        exists = subject == ANYONE or directory.rows(access_lookups.users, subject, "", 1)
+        return "" if exists else f"group {subject!r} does not exist, because it has no member"
+    if subject in edge.file_users.roles or directory.rows(access_lookups.user, subject):
+        return ""
+    is_group = directory.rows(access_lookups.users, f"@{subject}", "", 1)
+    return f"user {subject!r} does not exist" + (f"; the group is '@{subject}'" if is_group else "")
 
 
 def role_message(role: str) -> access_pb2.Role.ValueType:

@@ -6,11 +6,14 @@ from google.protobuf import text_format
 
 from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
-from quorepo.rpc.access.ref_patterns import checked_pattern
+from quorepo.rpc.access.ref_patterns import advice_on, checked_pattern
 from quorepo.rpc.access.ref_rules import RULE
-from quorepo.rpc.access.rights import checked_name
+from quorepo.rpc.access.rights import NAME, Place, normalize_scope
+from quorepo.rpc.access.rule_reach import count_matches
+from quorepo.rpc.access.visible_refs import hidden_from
+from quorepo.rpc.callbacks.records import authenticating
 from quorepo.rpc.edge_context import EdgeContext
-from quorepo.rpc.grpc.access_service import checked_subject, commit
+from quorepo.rpc.grpc.access_service import checked_subject, commit, unknown_subject
 from quorepo.rpc.grpc.conversions import PageKey, page_size
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
@@ -52,7 +55,36 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
             record=rule.SerializeToString(),
             summary=text_format.MessageToString(rule, as_one_line=True),
         )
-        return (await commit(self._edge, request, context, ChangeAccess(set_policy=policy)))[0]
+        told = await self._reach(place, pattern)  # first: no error may follow the change
+        told.warnings.extend(filter(None, map(self._unknown_pusher, rule.pushers)))
+        answer, _ = await commit(self._edge, request, context, ChangeAccess(set_policy=policy))
+        answer.MergeFrom(told)
+        return answer
+
+    async def _reach(self, place: Place, pattern: str) -> access_pb2.AccessChange:
+        reads, hidden = self._edge.reads, hidden_from(self._edge, caller())
+        count, is_cut = await reads.in_thread(lambda: count_matches(reads, place, pattern, hidden))
+        told = access_pb2.AccessChange(matched_refs=count, may_match_more=is_cut)
+        advice = advice_on(pattern)
+        if not count:
+            where = "of those that there was time to count" if is_cut else f"on {place.path!r}"
+            told.warnings.append(f"{pattern!r} matches no ref {where}" + (advice and f"; {advice}"))
+        elif advice and "*" in pattern:  # else a ref has this odd name
+            told.warnings.append(f"{pattern!r} may match fewer refs than you mean; {advice}")
+        return told
+
+    def _unknown_pusher(self, name: str) -> str:
+        """A warning if the name stands for nobody now; else empty."""
+        directory, (source, colon, _sub) = self._guard.directory, name.partition(":")
+        if not colon:
+            return unknown_subject(self._edge, name)
+        if directory.rows(access_lookups.issuer, source) or any(
+            name.startswith(f"{callback.scope}:") for callback in authenticating(directory)
+        ):
+            return ""
+        if NAME.fullmatch(source):
+            return f"pusher {name!r}: issuer {source!r} does not exist"
+        return f"pusher {name!r}: no callback authenticates on exactly that path"
 
     async def RemoveRule(
         self, request: rule_pb2.RemoveRuleRequest, context: Context
@@ -113,10 +145,15 @@ def _restrictions(given: rule_pb2.Rule) -> rule_pb2.Rule:
 
 
 def _checked_pusher(name: str) -> str:
-    issuer, colon, sub = name.partition(":")
+    source, colon, sub = name.partition(":")
     if not colon:
         return checked_subject(name)
-    checked_name(issuer, "an issuer")
-    if not (0 < len(sub) <= _SUB_CHARACTERS_MAX and sub.isprintable()):
-        raise InvalidArgument(f"pusher {name[:80]!r} must be ISSUER:SUB or ISSUER:*")
-    return name
+    if not NAME.fullmatch(source):
+        folder, slash, sub = name.partition("/:")
+        source = normalize_scope(f"{folder}/") if slash else ""
+    if not (source and 0 < len(sub) <= _SUB_CHARACTERS_MAX and sub.isprintable()):
+        raise InvalidArgument(
+            f"{name[:80]!r} is no pusher",
+            next_step="write ISSUER:SUB, or PATH/:NAME for a callback's user; * stands for all",
+        )
+    return f"{source}:{sub}"

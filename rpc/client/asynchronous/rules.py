@@ -43,7 +43,8 @@ class Rules:
     ) -> AccessChange:
         """Sets a rule; it replaces the rule with the same path and pattern.
 
-        Without `pushers` all writers may push. A size of 0 is no limit.
+        Without `pushers` all writers may push. A size of 0 is no limit. The answer has
+        `matched_refs`, and `warnings` if the rule may protect less than it seems to.
         """
         if not all(0 <= n < 2**64 for n in (max_file_bytes, max_push_bytes, max_repository_bytes)):
             raise InvalidArgument("a size must be 0 or more, and below 2**64")

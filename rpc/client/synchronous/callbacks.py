@@ -6,6 +6,7 @@ from __future__ import annotations
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_types import AccessChange, Callback
 from quorepo.rpc.client.by_name import taken
+from quorepo.rpc.client.errors import node_too_old
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.synchronous.transport import Transport
@@ -32,6 +33,7 @@ class Callbacks:
         fail_open: bool = False,
         authenticates: bool = False,
         remember_s: float | None = None,
+        renames: bool = False,
         request_id: str | None = None,
     ) -> AccessChange:
         """Sets the callback of `team/app`, `team/` or `/`, in place of its former callback.
@@ -42,6 +44,7 @@ class Callbacks:
             fail_open: a change of refs goes on when the callback fails.
             authenticates: it also decides on unknown tokens and keys. Needs an admin of `/`.
             remember_s: how long such a decision counts. None: 5 s.
+            renames: it also decides on every rename from, to or within the path.
         """
         callback = pb.Callback(
             path=path,
@@ -50,6 +53,7 @@ class Callbacks:
             fail_open=fail_open,
             authenticates=authenticates,
             remember_s=remember_s or 0,
+            renames=renames,
         )
         request = pb.SetCallbackRequest(
             request_id=codecs.request_uuid(request_id), callback=callback, secret=secret
@@ -57,6 +61,9 @@ class Callbacks:
         answer = self._transport.unary(
             access_pb2.AccessChange, "CallbackService/SetCallback", request
         )
+        # A node of an older release drops the field.
+        if renames and not any([c.renames for c in self.list(path) if c.url == url]):
+            raise node_too_old("the callback is set, but is not asked about renames", "applied")
         return taken(AccessChange, answer)
 
     def remove(self, path: str, *, request_id: str | None = None) -> AccessChange:

@@ -5,7 +5,7 @@ import logging
 
 import pytest
 from support.access import add_user
-from support.callbacks import SECRET
+from support.callbacks import SECRET, YES
 from support.cli import runner
 from support.edge import TOKEN
 
@@ -29,13 +29,26 @@ def test_the_commands_never_show_the_secret(edge, hook, push, team, app, tmp_pat
     run("set", app, hook.url, f"--secret-file={tmp_path}/secret", "--answer-within=1m")
     push("main:next")
     assert app in [asked["path"] for asked in hook.asked]
-    defaults = {"fail_open": False, "authenticates": False, "remember_s": 5}
+    defaults = {"fail_open": False, "authenticates": False, "remember_s": 5, "renames": False}
     listed = json.loads(run("list", app, "-o", "json"))
     assert listed == [{"path": app, "url": hook.url, "timeout_s": 60, **defaults}]
     assert team in run("list")
     run("remove", app)
     run("remove", app, fails=True)
     assert SECRET not in str([shown, [vars(record) for record in caplog.records]])
+
+
+def test_a_rule_names_the_users_of_a_callback(hook, admin, team, push):
+    hook.set(authenticates=True)
+    login = {"operations": ["write"]}
+    hook.answer = lambda asked: YES | (login | {"user": asked["token"]} if "login" in asked else {})
+    push("main")
+    assert admin.rules.set(team, "*", pushers=f"/{team}:ann").warnings == ()
+    push("main:a", token="ann")
+    assert "by this user" in push("main:b", token="bob", check=False).stderr
+    admin.rules.set(team, "*", pushers=f"{team}:*")
+    push("main:b", token="bob")
+    assert "by this user" in push("main:c", check=False).stderr
 
 
 def test_a_callback_of_one_repository_follows_a_rename(hook, admin, team, app):

@@ -344,6 +344,14 @@ def test_rights_and_rules_hold_and_those_left_behind_are_named(site, path, app, 
     ]
 
 
+def test_a_writer_restores_a_copy_below_a_rule(site, path, app, oids):
+    writer = add_user(site.api, "write", f"{path}/")
+    site.client.rules.set(f"{path}/", "main", no_force=True)
+    options = "--repository", app, "--at", site.moment(), "--yes", "--as", f"{app}2"
+    site.command(*options, QUOREPO_TOKEN=writer.token)
+    assert site.picture(f"{app}2") == site.picture(app)
+
+
 def test_wrong_options(site, app, monkeypatch):
     site.client.repositories.create(app)
     site.moment()

@@ -1,13 +1,16 @@
 """Setting, listing and removing rules, and what their patterns match."""
 
 import json
+import shlex
 
 import pytest
 from support.cli import runner
 from support.edge import TOKEN
+from support.issuers import Platform
 
 from quorepo import errors
-from quorepo.rpc.access.ref_patterns import checked_pattern, compile_patterns
+from quorepo.rpc.access import rule_reach
+from quorepo.rpc.access.ref_patterns import checked_pattern, compile_patterns, meant_by
 
 REFS = "heads/main heads/main2 heads/x/main heads/release/1/é tags/main tags/v1.0 notes/main"
 
@@ -28,6 +31,74 @@ REFS = "heads/main heads/main2 heads/x/main heads/release/1/é tags/main tags/v1
 def test_patterns(pattern, matched):
     refs = compile_patterns(checked_pattern(pattern), with_tags=True)
     assert [ref for ref in REFS.split() if refs.match(f"refs/{ref}".encode())] == matched.split()
+
+
+@pytest.mark.parametrize(
+    ("pattern", "meant"),
+    [
+        ("{main,rel{1,2}}/*", "main/* rel1/* rel2/*"),
+        ("main, dev", "main dev"),
+        ("main|dev", "main dev"),
+        ("@(main|dev)", "main dev"),
+        ("release/**/*", "release/*"),
+        ("**/main", "main */main"),
+        ("rel-.*", "rel-*"),
+        ("v[0-9]+", "v[0-9]*"),
+        (r"/^v\d{1,3}\.[^/]+$/", "v[0-9]*.?*"),
+        ("^(main|dev)(-.*)?$", "main main-* dev dev-*"),
+        ("^release/", "release/*"),
+        ("v1.*", ""),
+        ("release/**", ""),
+        ("{a,b}" * 50, ""),
+    ],
+)
+def test_patterns_of_other_tools(pattern, meant):
+    assert meant_by(pattern) == meant.split()
+
+
+@pytest.fixture
+def told(api, tmp_path):
+    """Runs `quorepo access`, and gives the lines of standard error."""
+    command = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    return lambda *words: command("access", *words, QUOREPO_TOKEN=TOKEN).stderr.splitlines()
+
+
+def test_setting_a_rule_tells_what_it_matches(admin, team, app, told, monkeypatch):
+    admin.repositories.fork(app, f"{team}deep/fork")
+    monkeypatch.setattr(rule_reach, "_PAGE_SIZE", 1)
+    for path, pattern, words in (
+        (app, "main", "the rule matches 1 ref"),
+        (app, "HEAD", "the rule matches 1 ref"),
+        (team, "*", "the rule matches 6 refs"),
+        (team, "tags/v[0-9]", "the rule matches 2 refs"),
+        (team, "mian", f"warning: 'mian' matches no ref on {team!r}"),
+    ):
+        assert told("rule", "set", path, pattern, "--no-force") == [words]
+    monkeypatch.setattr(rule_reach, "_COUNTING_S", -1)
+    assert told("rule", "set", team, "*", "--no-force") == ["the rule matches at least 1 ref"]
+
+
+def test_the_advice_on_a_pattern_of_another_tool_protects(app, told, push):
+    warning, *steps = told("rule", "set", app, "{other,v?}", "--no-delete")
+    assert "matches no ref" in warning
+    for step in steps:
+        told(*shlex.split(step.removeprefix("next: quorepo access ")))
+    assert set(push(":other", ":v1")) == {"other", "v1"}
+    push("main:a/b")
+    assert "fewer refs than you mean" in told("rule", "set", app, "**/*", "--no-delete")[0]
+    assert "'main' and 'other'" in "".join(told("rule", "set", app, "^(main|other)$", "--no-force"))
+
+
+def test_a_name_that_stands_for_nobody_gets_a_warning(api, admin, team, app, user, told):
+    group, issuer = f"@{user.user}s", Platform(api, team.rstrip("/")).name
+    assert "does not exist" in told("grant", group, "read", team)[0]
+    admin.users.add_to_group(group, user.user)
+    assert told("grant", group, "read", team) == []
+    known = ["admin", user.user, group, "@anyone", f"{issuer}:*"]
+    assert admin.rules.set(app, "main", pushers=known).warnings == ()
+    for name in ("nobody", "@nobody", group[1:], "nobody:*", f"{team}:ann"):
+        [warning] = admin.rules.set(app, "main", pushers=["admin", name]).warnings
+        assert repr(name) in warning
 
 
 def test_the_commands(api, admin, team, tmp_path):
@@ -53,7 +124,13 @@ def test_bad_rules_are_refused(admin, team):
     for pattern in ("", "release/", "a b", "^main$", "a..b", "[", "x" * 256):
         with pytest.raises(errors.InvalidArgument):
             admin.rules.set(team, pattern, no_force=True)
-    for named in ({"pushers": "a,b"}, {"pushers": "a:"}, {"max_file_bytes": -1}):
+    for named in (
+        {"pushers": "a,b"},
+        {"pushers": "a:"},
+        {"pushers": "a/b:c"},
+        {"pushers": "a/:"},
+        {"max_file_bytes": -1},
+    ):
         with pytest.raises(errors.InvalidArgument):
             admin.rules.set(team, "main", **named)
     with pytest.raises(errors.NotFound):
