@@ -47,9 +47,9 @@ class RefRule:
         return self.no_force or self.no_delete or self.has_pushers or not self.may_push
 
     @property
-    def is_literal(self) -> bool:
-        """Whether the rule names its ref without a wildcard."""
-        return bool(self.pattern) and is_literal(self.pattern)
+    def literal_names(self) -> list[bytes]:
+        """The refs that the rule names, if its pattern has no wildcard."""
+        return starts_of(self.pattern) if self.pattern and is_literal(self.pattern) else []
 
     @property
     def is_for_history(self) -> bool:

@@ -33,18 +33,18 @@ def ambiguous(
     would forbid every branch.
     """
     taken = {_HEAD, head}
-    literal = [rule for rule in rules if rule.is_literal]
+    named = {name: rule for rule in rules for name in rule.literal_names}
 
-    def rule_of(name: bytes, among: Sequence[RefRule] = rules) -> RefRule | None:
+    def rule_of(name: bytes) -> RefRule | None:
         meant = (name, head) if name == _HEAD else (name,)
-        return next((rule for rule in among if any(map(rule.matches, meant))), None)
+        return next((rule for rule in rules if any(map(rule.matches, meant))), None)
 
     def against(name: bytes, rival: bytes, is_spelled_out: bool) -> RefRule | None:
         if rival in taken or exists(rival):
             return rule_of(rival) or rule_of(name)
         if is_spelled_out:
             return rule_of(rival)
-        return None if rule_of(name, literal) else rule_of(rival, literal)
+        return None if name in named else named.get(rival)
 
     # Of two new rivals, the protected ref gets the name; of two protected refs, the branch.
     for name in sorted(names, key=lambda n: (not rule_of(n), not n.startswith(_BRANCHES))):

@@ -61,7 +61,7 @@ class Callbacks:
             access_pb2.AccessChange, "CallbackService/SetCallback", request
         )
         # A node of an older release drops the field.
-        if renames and not any([c.renames async for c in self.list(path) if c.url == url]):
+        if renames and url not in [each.url async for each in self.list(path) if each.renames]:
             raise node_too_old("the callback is set, but is not asked about renames", "applied")
         return taken(AccessChange, answer)
 
