@@ -105,7 +105,14 @@ class Preview:
         row = self._row(before, refs.pop(b"HEAD", None))
         rows = [RefRow(name, oid) for name, oid in sorted(refs.items()) if oid]
         path = PathRow(self.path, self.repository_id, group, row.created_ms)
-        return reads.apart(path, RepositorySnapshot(row, rows, packs, 0, 0), layout)
+        history_id = self.repository_id
+        if real is not None and real.path == self.path:
+            history_id = real.repository_id
+        elif real is not None:  # the callbacks of a new path see as much as a fork there would
+            row = dataclasses.replace(row, forked_from=real.repository_id)
+        view = reads.apart(path, RepositorySnapshot(row, rows, packs, 0, 0), layout)
+        view.history_id = history_id
+        return view
 
     def _row(self, before: RepositorySnapshot, detached: bytes | None) -> RepositoryRow:
         row = dataclasses.replace(before.repository, repository_id=self.repository_id)

@@ -12,12 +12,14 @@ from pathlib import Path
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.reads.forks import unusable
 from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.rpc.writes.push_checks import Change
 from quorepo.rpc.writes.transactions import Target, Verified
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.git.fork_reach import Without
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.verify.ingest import IngestResult, check_tips
 from quorepo.storage.verify.ingest_job import Ingest
@@ -50,8 +52,11 @@ class Verifier:
             Unavailable: the workers are busy.
         """
         fsck = self._edge.git.fsck_policy(target.path).overrides
+        reads, view, fork = self._edge.reads, target.view, None
+        if view is not None and view.row.forked_from:
+            fork = await reads.in_thread(lambda: reads.forks.values(view))
         done = await self._edge.workers.run(
-            Ingest(upload, self._tips, fsck, each_ref=refused is not None),
+            Ingest(upload, self._tips, fsck, each_ref=refused is not None, fork=fork),
             self._describe(target),
             self._edge.config.limits.worker_timeout_s,
             self._on_progress,
@@ -73,11 +78,12 @@ class Verifier:
         """
         if self._ingested is not None:
             return await self._verify_staged(target, self._ingested)
+        view, oids = target.view, [oid for _, oid in self._tips]
+        withheld = set() if view is None else await unusable(self._edge, view, oids)
 
         def check() -> None:
-            view = target.view
             packs = PackSet((), target.object_format) if view is None else view.packs
-            check_tips(packs, self._tips)
+            check_tips(Without(packs, lambda oid: oid not in withheld), self._tips)
 
         await self._edge.reads.in_thread(check)
         return Verified(target)

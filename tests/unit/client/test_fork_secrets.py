@@ -3,18 +3,21 @@
 import base64
 import hashlib
 import itertools
+import time
 import types
 import zlib
+from datetime import UTC, datetime
 
 import pytest
 from support.edge import TOKEN
 from support.git import WorkTree
+from support.grpc_api import serving_api
 
 import quorepo
 from quorepo import errors
 from quorepo.rpc.reads import forks
 from quorepo.storage.git.pack_entries import encode_header
-from quorepo.storage.packs.pack_set import COMMIT, TYPE_NAMES
+from quorepo.storage.packs.pack_set import COMMIT, REF_DELTA, TAG, TREE, TYPE_NAMES
 from quorepo.types import FileAction, RefUpdate, Signature
 from quorepo.v1 import commit_pb2
 
@@ -190,6 +193,30 @@ def whole(kind, content):
     return oid, pack_of(encode_header(kind, len(content)) + zlib.compress(content))
 
 
+def test_a_push_cannot_name_what_it_does_not_send(client, source, fork):
+    tree, who = source.oid("main^{tree}"), "A <a@example.org> 1 +0000"
+    size = int(source.work.git("cat-file", "-s", source.secret).stdout)
+    delta = bytes([size & 127 | 128, size >> 7, 1, 0x90, 1])  # the base's first byte
+    for made in (
+        lambda oid: (oid, pack_of()),
+        lambda oid: whole(
+            COMMIT, f"tree {tree}\nparent {oid}\nauthor {who}\ncommitter {who}\n\nm\n".encode()
+        ),
+        lambda oid: whole(TAG, f"object {oid}\ntype commit\ntag t\ntagger {who}\n\nm\n".encode()),
+        lambda oid: whole(TREE, b"100644 a\0" + bytes.fromhex(oid)),
+        lambda oid: (
+            source.old,
+            pack_of(encode_header(REF_DELTA, 5) + bytes.fromhex(oid) + zlib.compress(delta)),
+        ),
+    ):
+        hidden, missing = (
+            push(client, fork, *made(oid)).replace(oid, "ID") for oid in (source.secret, "1" * 40)
+        )
+        assert hidden == missing
+        assert "ng refs/tags/taken" in hidden
+    assert "ok refs/tags/taken" in push(client, fork, source.old, pack_of())
+
+
 def test_a_pusher_who_has_the_commit_may_push_it(api, client, source, fork):
     assert found(client, fork, source.secret, source.parent) == ["", ""]
     source.work.git("-c", "push.negotiate=true", "push", api.under_test.url(fork), "gone")
@@ -223,3 +250,38 @@ def test_fsck_names_no_unreached_object(client, source, fork):
     client.repositories.fork(fork, f"{fork}-again")
     assert [one.oid for one in client.repositories.fsck(fork).problems] == [oid]
     assert not client.repositories.fsck(f"{fork}-again").problems
+
+
+def test_a_prune_and_a_new_push_leave_no_stale_answer(api, client, source, fork):
+    url = api.under_test.url(fork)
+    source.work.git("push", "--quiet", url, "gone")
+    assert found(client, fork, source.parent) == [source.parent]
+    client.operations.delete_branch(fork, "gone")
+    api.under_test.core.ahead_ms += 10  # the grace counts from the time of the log's last entry
+    client.operations.create_tag(fork, "later", "main")
+    assert client.repositories.prune(fork, grace_s=0).objects_dropped
+    assert found(client, fork, source.secret, source.parent, source.old) == ["", "", source.old]
+    source.work.git("push", "--quiet", url, "gone")
+    assert found(client, fork, source.parent) == [source.parent]
+
+
+def test_the_ids_of_the_history_that_a_cut_leaves_keep_working(tmp_path, work):
+    first, second, third = (work.commit(name) for name in ("first", "second", "third"))
+    with (
+        serving_api(tmp_path / "data") as api,
+        quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client,
+    ):
+        node = api.under_test
+        node.core.ahead_ms = -30 * 86_400_000
+        node.edge.clock_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+        work.git("push", node.url(SOURCE), f"{first}:refs/heads/main")
+        client.repositories.fork(SOURCE, "fork")
+        assert found(client, "fork", first) == [first]
+        work.git("push", node.url("fork"), f"{second}:refs/heads/cut")
+        node.core.ahead_ms = 0
+        client.operations.create_tag("fork", "today", "main")
+        assert client.cluster.cut_history(datetime.now(UTC)).before is not None
+        assert found(client, "fork", second) == [second]
+        work.git("push", node.url("fork"), f"{third}:refs/heads/main")
+        work.git("push", node.url("fork"), f"+{first}:refs/heads/main")
+        assert found(client, "fork", first, second, third) == [first, second, third]
