@@ -149,7 +149,7 @@ class SelfView:
     def _is_kept_learner(self) -> bool:
         if self.membership is None or self.host is None:
             return False
-        is_kept = self.formation.identity.replica_id in self.membership.intentions.kept_learners
+        is_kept = self.membership.intentions.keeps_learner(self.formation.identity.replica_id)
         return is_kept and not self._votes_everywhere()
 
     def _votes_everywhere(self) -> bool:

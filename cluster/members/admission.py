@@ -115,6 +115,8 @@ class Admission:
         command.add_join_token.token_digest = token.digest
         command.add_join_token.node = request.node
         command.add_join_token.expires_ms = expires_ms
+        if request.keep_learner:  # an older member would make a voter of the node
+            command.add_join_token.keep_learner, command.level = True, 7
         await self._propose(command)
         self._outcomes.labels("created").inc()
         replicas = {r.node: r.peer_address for c in self._configurations() for r in c.replicas}
@@ -225,6 +227,12 @@ class Admission:
 
     async def _propose(self, command: log_pb2.Command) -> None:
         answer = await self._driver.propose_own(DIRECTORY_GROUP, command, _TIMEOUT_S)
+        if answer.needs_level:
+            raise Rejected(
+                f"{answer.reason}; no token was made",
+                next_step="upgrade every node first; or add a node that has a certificate: quorepo "
+                "node add --learner",
+            )
         if answer.outcome is not Outcome.APPLIED or answer.result is None:
             raise Unavailable(
                 f"the directory did not answer ({answer.reason}); nobody was let in",

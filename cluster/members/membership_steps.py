@@ -26,7 +26,7 @@ __all__ = [
     "without",
 ]
 
-StepKind = Literal["add", "promote", "remove", "mark", "transfer", "wait"]
+StepKind = Literal["add", "promote", "demote", "remove", "mark", "transfer", "wait"]
 
 # A learner this many entries behind the leader's log is close enough to be counted.
 PROMOTION_LAG_ENTRIES = 64
@@ -81,6 +81,8 @@ def is_done(change: ChangeRow, configuration: log_pb2.Configuration) -> bool:
     replica = replica_of(configuration, change.replica_id)
     if change.cancelling or change.kind == log_pb2.MEMBERSHIP_KIND_REMOVE:
         return replica is None
+    if change.kind == log_pb2.MEMBERSHIP_KIND_DEMOTE:
+        return replica is None or not replica.votes
     if replica is None or replica_of(configuration, change.former_replica_id) is not None:
         return False
     return replica.votes or bool(change.keep_learner)
@@ -148,6 +150,8 @@ def _step_of_change(
         # A newcomer that is taken back was never needed for the majority, or not for long.
         forced = bool(change.forced) or change.cancelling
         return _remove(status, wanted, change.replica_id, change.node, me, forced=forced)
+    if change.kind == log_pb2.MEMBERSHIP_KIND_DEMOTE:
+        return _demote(status, wanted, change, me)
     if replica_of(status.configuration, change.former_replica_id) is not None:
         forced = bool(change.forced)
         return _remove(status, wanted, change.former_replica_id, change.node, me, forced=forced)
@@ -185,6 +189,18 @@ def _remove(
     if not forced and (why := _why_held_back(status, changed)):
         return Step("wait", node, reason=why)
     return Step("remove", node, changed)
+
+
+def _demote(status: GroupStatus, wanted: Intentions, change: ChangeRow, me: str) -> Step:
+    if change.replica_id == me:
+        return _hand_over(status, wanted, me)
+    changed = _copy(status.configuration)
+    for member in changed.replicas:
+        if member.replica_id == change.replica_id:
+            member.votes = member.may_lead = False
+    if not change.forced and (why := _why_held_back(status, changed)):
+        return Step("wait", change.node, reason=why)
+    return Step("demote", change.node, changed)
 
 
 def _promote(
@@ -244,7 +260,11 @@ def _promote_waiting(
     """Learners that came back by themselves, with an emptied disk."""
     running = wanted.running.replica_id if wanted.running is not None else ""
     for replica in status.configuration.replicas:
-        if replica.votes or replica.replica_id in (me, running, *sorted(wanted.kept_learners)):
+        if (
+            replica.votes
+            or replica.replica_id in (me, running)
+            or wanted.keeps_learner(replica.replica_id)
+        ):
             continue
         step = _promote(status, replica.replica_id, caught_up, forced=False)
         if step.kind != "wait":

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
+from quorepo.cluster.state.machine_membership import keep_learner
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["add_join_token", "revoke_join_token", "use_join_token"]
+__all__ = ["LEARNER_MARK", "add_join_token", "revoke_join_token", "use_join_token"]
 
+LEARNER_MARK = "+learner"  # ends the column `node` of a token whose node stays a learner
 _DIGEST_BYTES = 32
 # How long a token that is over is remembered, so that its use is answered with the reason.
 _REMEMBERED_MS = 30 * 86_400_000
@@ -26,7 +28,7 @@ def add_join_token(context: Context, command: log_pb2.AddJoinToken) -> Applied:
         " used_by, used_key, used_ms) VALUES (?, ?, ?, ?, ?, '', x'', 0)",
         (
             command.token_digest,
-            command.node,
+            command.node + (LEARNER_MARK if command.keep_learner else ""),
             command.expires_ms,
             context.actor,
             context.time_ms,
@@ -45,7 +47,8 @@ def use_join_token(context: Context, command: log_pb2.UseJoinToken) -> Applied:
         return _refused(
             log_pb2.REJECTION_REASON_JOIN_TOKEN_UNKNOWN, "the cluster knows no such join token"
         )
-    node, expires_ms, used_by, used_key = row
+    marked, expires_ms, used_by, used_key = row
+    node = marked.removesuffix(LEARNER_MARK)
     if used_by:
         if (used_by, used_key) == (command.replica_id, command.key_digest):
             return Applied(log_pb2.Result(node=log_pb2.NodeResult(name=command.node)))
@@ -72,6 +75,8 @@ def use_join_token(context: Context, command: log_pb2.UseJoinToken) -> Applied:
         "UPDATE join_tokens SET used_by = ?, used_key = ?, used_ms = ? WHERE token_digest = ?",
         (command.replica_id, command.key_digest, context.time_ms, command.token_digest),
     )
+    if node != marked:
+        keep_learner(context, command.node, command.replica_id)
     return Applied(log_pb2.Result(node=log_pb2.NodeResult(name=command.node)))
 
 

@@ -20,6 +20,7 @@ __all__ = [
     "begin_change",
     "end_change",
     "keep_configuration",
+    "keep_learner",
     "set_draining",
 ]
 
@@ -29,7 +30,12 @@ RUNNING, CANCELLING, DONE, CANCELLED = 1, 2, 3, 4
 HISTORY_ROWS_MAX = 1000
 
 _COMES = (log_pb2.MEMBERSHIP_KIND_ADD, log_pb2.MEMBERSHIP_KIND_REPLACE)
-_KINDS = (*_COMES, log_pb2.MEMBERSHIP_KIND_PROMOTE, log_pb2.MEMBERSHIP_KIND_REMOVE)
+_KINDS = (
+    *_COMES,
+    log_pb2.MEMBERSHIP_KIND_PROMOTE,
+    log_pb2.MEMBERSHIP_KIND_DEMOTE,
+    log_pb2.MEMBERSHIP_KIND_REMOVE,
+)
 
 
 def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Applied:
@@ -81,9 +87,9 @@ def begin_change(context: Context, command: log_pb2.BeginMembershipChange) -> Ap
     if not is_new:  # the change is remembered for longer than its answer
         return _invalid("an earlier change of the members had this request id")
     if command.kind == log_pb2.MEMBERSHIP_KIND_PROMOTE:
-        _keep_learner(context, command.node, "")
+        keep_learner(context, command.node, "")
     elif command.keep_learner:
-        _keep_learner(context, command.node, command.replica_id)
+        keep_learner(context, command.node, command.replica_id)
     _forget(context, "membership_changes", "begun_index")
     return _result(context.request_id)
 
@@ -152,7 +158,8 @@ def keep_configuration(context: Context, configuration: bytes) -> None:
     _forget(context, "configurations", "log_index")
 
 
-def _keep_learner(context: Context, node: str, replica_id: str) -> None:
+def keep_learner(context: Context, node: str, replica_id: str) -> None:
+    """Marks the node as a learner that gets no vote by itself; without a replica, unmarks it."""
     context.connection.execute(
         "INSERT INTO node_marks (name, draining, keep_learner, actor, since_ms)"
         " VALUES (?, 0, ?, ?, ?)"

@@ -9,6 +9,7 @@ import sqlite3
 from typing import NamedTuple
 
 from quorepo.cluster.state.levels import LEVEL_MIN, cluster_level
+from quorepo.cluster.state.machine_join import LEARNER_MARK
 from quorepo.cluster.state.machine_membership import CANCELLING, RUNNING
 from quorepo.internal.v1 import log_pb2
 
@@ -80,6 +81,7 @@ class JoinTokenRow(NamedTuple):
     created_ms: int
     used_by: str
     used_ms: int
+    keep_learner: bool = False
 
 
 class Intentions(NamedTuple):
@@ -90,6 +92,11 @@ class Intentions(NamedTuple):
     kept_learners: frozenset[str]  # replica ids
     level: int = LEVEL_MIN  # of the cluster
     registered: tuple[tuple[str, str, str], ...] = ()  # name, replica id, version of every node
+
+    def keeps_learner(self, replica_id: str) -> bool:
+        """The mark holds for the node, so that a learner on a new disk stays a learner."""
+        node = replica_id.partition("@")[0]
+        return any(kept.partition("@")[0] == node for kept in self.kept_learners)
 
 
 def intentions(connection: sqlite3.Connection) -> Intentions:
@@ -153,4 +160,7 @@ def join_tokens(connection: sqlite3.Connection) -> list[JoinTokenRow]:
         "SELECT token_digest, node, expires_ms, actor, created_ms, used_by, used_ms"
         " FROM join_tokens ORDER BY created_ms DESC, token_digest"
     ).fetchall()
-    return [JoinTokenRow._make(row) for row in rows]
+    return [
+        JoinTokenRow._make((digest, node.removesuffix(LEARNER_MARK), *rest, LEARNER_MARK in node))
+        for digest, node, *rest in rows
+    ]

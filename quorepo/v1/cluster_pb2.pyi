@@ -257,11 +257,21 @@ class GetStatusResponse(_message.Message):
     GROUPS_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
     BACKUP_FIELD_NUMBER: _builtins.int
+    RESTORED_VOTERS_FIELD_NUMBER: _builtins.int
+    JOINS_BY_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     answered_by: _builtins.str
     """the node whose view this is"""
     level: _builtins.int
     """the cluster's level, which every member knows; see NodeStatus.level"""
+    restored_voters: _builtins.int
+    """This node was restored from the backup of a cluster with so many voters. 0: it was not, or
+    a member was removed since.
+    """
+    joins_by: _builtins.str
+    """How a new node gets in, by the configuration of the node that answers: token (cluster.join and
+    a join token), join (cluster.join and a certificate) or peers (cluster.peers).
+    """
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeStatus]:
         """in order of their names"""
@@ -283,10 +293,12 @@ class GetStatusResponse(_message.Message):
         groups: _abc.Iterable[Global___GroupStatus] | None = ...,
         level: _builtins.int = ...,
         backup: _backup_pb2.BackupStatus | None = ...,
+        restored_voters: _builtins.int = ...,
+        joins_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["backup", b"backup"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "backup", b"backup", "cluster_id", b"cluster_id", "groups", b"groups", "level", b"level", "nodes", b"nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answered_by", b"answered_by", "backup", b"backup", "cluster_id", b"cluster_id", "groups", b"groups", "joins_by", b"joins_by", "level", b"level", "nodes", b"nodes", "restored_voters", b"restored_voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -324,6 +336,7 @@ class NodeStatus(_message.Message):
     USERS_FILE_UNUSABLE_FIELD_NUMBER: _builtins.int
     FILE_USERS_ONLY_FIELD_NUMBER: _builtins.int
     BEHIND_S_FIELD_NUMBER: _builtins.int
+    OF_OTHER_SITE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     replica_id: _builtins.str
     reachable: _builtins.bool
@@ -375,6 +388,10 @@ class NodeStatus(_message.Message):
     """Of a node that is kept a learner: it has every write that was acknowledged this many seconds
     ago. Below 2 while it keeps up. If it does not answer, this counts on from its last answer.
     """
+    of_other_site: _builtins.bool
+    """Of a node that a take-over or a recovery removed: it was a voter and the surviving node a
+    learner, or the reverse.
+    """
     @_builtins.property
     def catch_up(self) -> Global___CatchUp:
         """What a newcomer still lacks, in the group where it lacks most."""
@@ -420,10 +437,11 @@ class NodeStatus(_message.Message):
         users_file_unusable: _builtins.bool = ...,
         file_users_only: _builtins.bool = ...,
         behind_s: _builtins.float | None = ...,
+        of_other_site: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "serving", b"serving"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "draining", b"draining", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s", "behind_s", b"behind_s", "catch_up", b"catch_up", "condition", b"condition", "draining", b"draining", "file_users_only", b"file_users_only", "grpc_address", b"grpc_address", "http_url", b"http_url", "level", b"level", "member", b"member", "metrics_url", b"metrics_url", "missing_bytes", b"missing_bytes", "name", b"name", "of_other_site", b"of_other_site", "other_cluster_id", b"other_cluster_id", "other_cluster_removed_us", b"other_cluster_removed_us", "packs_missing", b"packs_missing", "packs_total", b"packs_total", "peer_address", b"peer_address", "phase", b"phase", "problem", b"problem", "reachable", b"reachable", "ready", b"ready", "replica_id", b"replica_id", "serves_without_majority", b"serves_without_majority", "serving", b"serving", "ssh_address", b"ssh_address", "users_file_unusable", b"users_file_unusable", "users_file_variant", b"users_file_variant", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__behind_s: _TypeAlias = _typing.Literal["behind_s"]  # noqa: Y015
     _WhichOneofArgType__behind_s: _TypeAlias = _typing.Literal["_behind_s", b"_behind_s"]  # noqa: Y015
@@ -877,6 +895,39 @@ class PromoteNodeRequest(_message.Message):
 Global___PromoteNodeRequest: _TypeAlias = PromoteNodeRequest  # noqa: Y015
 
 @_typing.final
+class DemoteNodeRequest(_message.Message):
+    """The voter becomes a learner, and stays one until PromoteNode. A leader hands over first."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    DRY_RUN_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    CONFIRM_CLUSTER_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    node: _builtins.str
+    dry_run: _builtins.bool
+    force: _builtins.bool
+    confirm_cluster: _builtins.str
+    request_id: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        node: _builtins.str = ...,
+        dry_run: _builtins.bool = ...,
+        force: _builtins.bool = ...,
+        confirm_cluster: _builtins.str = ...,
+        request_id: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["confirm_cluster", b"confirm_cluster", "dry_run", b"dry_run", "force", b"force", "node", b"node", "request_id", b"request_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DemoteNodeRequest: _TypeAlias = DemoteNodeRequest  # noqa: Y015
+
+@_typing.final
 class RemoveNodeRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -983,7 +1034,7 @@ class MembershipPlan(_message.Message):
     WARNINGS_FIELD_NUMBER: _builtins.int
     NEWCOMER_SILENT_FIELD_NUMBER: _builtins.int
     action: _builtins.str
-    """add, promote, remove, replace, drain, undrain, transfer"""
+    """add, promote, demote, remove, replace, drain, undrain, transfer"""
     node: _builtins.str
     newcomer_silent: _builtins.bool
     """the plan is impossible now, because the newcomer does not answer yet"""
@@ -1111,7 +1162,7 @@ class MembershipChange(_message.Message):
     change_id: _builtins.str
     """hex of the request id that began it"""
     kind: _builtins.str
-    """add, promote, remove, replace"""
+    """add, promote, demote, remove, replace"""
     node: _builtins.str
     replica_id: _builtins.str
     """the replica that joins or leaves"""
@@ -1485,21 +1536,25 @@ class CreateJoinTokenRequest(_message.Message):
 
     NODE_FIELD_NUMBER: _builtins.int
     LIFETIME_S_FIELD_NUMBER: _builtins.int
+    KEEP_LEARNER_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """The only node name that may join with the token. With a member's name, that node returns under
     a new replica id, and the old id leaves. Empty: any name that is free.
     """
     lifetime_s: _builtins.int
     """0: an hour; at most a week"""
+    keep_learner: _builtins.bool
+    """the node stays a learner until PromoteNode"""
     def __init__(
         self,
         *,
         node: _builtins.str = ...,
         lifetime_s: _builtins.int = ...,
+        keep_learner: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["lifetime_s", b"lifetime_s", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keep_learner", b"keep_learner", "lifetime_s", b"lifetime_s", "node", b"node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1513,10 +1568,13 @@ class CreateJoinTokenResponse(_message.Message):
     EXPIRE_TIME_FIELD_NUMBER: _builtins.int
     CA_FINGERPRINT_FIELD_NUMBER: _builtins.int
     PEER_ADDRESSES_FIELD_NUMBER: _builtins.int
+    KEEP_LEARNER_FIELD_NUMBER: _builtins.int
     token: _builtins.str
     """goes into cluster.join_token_file of the new node"""
     ca_fingerprint: _builtins.str
     """SHA-256 of the cluster's CA, hex"""
+    keep_learner: _builtins.bool
+    """false though it was asked for: an older node has ignored it; discard the token"""
     @_builtins.property
     def expire_time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
@@ -1530,10 +1588,11 @@ class CreateJoinTokenResponse(_message.Message):
         expire_time: _timestamp_pb2.Timestamp | None = ...,
         ca_fingerprint: _builtins.str = ...,
         peer_addresses: _abc.Iterable[_builtins.str] | None = ...,
+        keep_learner: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca_fingerprint", b"ca_fingerprint", "expire_time", b"expire_time", "peer_addresses", b"peer_addresses", "token", b"token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ca_fingerprint", b"ca_fingerprint", "expire_time", b"expire_time", "keep_learner", b"keep_learner", "peer_addresses", b"peer_addresses", "token", b"token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1586,6 +1645,7 @@ class JoinToken(_message.Message):
     USED_BY_FIELD_NUMBER: _builtins.int
     USE_TIME_FIELD_NUMBER: _builtins.int
     STATE_FIELD_NUMBER: _builtins.int
+    KEEP_LEARNER_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     """the beginning of the SHA-256 of the certificate inside it, hex; logs use this id"""
     node: _builtins.str
@@ -1596,6 +1656,7 @@ class JoinToken(_message.Message):
     """the replica that joined with the token; empty: unused"""
     state: _builtins.str
     """open, used, expired"""
+    keep_learner: _builtins.bool
     @_builtins.property
     def create_time(self) -> _timestamp_pb2.Timestamp:
         """log time"""
@@ -1617,10 +1678,11 @@ class JoinToken(_message.Message):
         used_by: _builtins.str = ...,
         use_time: _timestamp_pb2.Timestamp | None = ...,
         state: _builtins.str = ...,
+        keep_learner: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["create_time", b"create_time", "expire_time", b"expire_time", "use_time", b"use_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "create_time", b"create_time", "expire_time", b"expire_time", "id", b"id", "node", b"node", "state", b"state", "use_time", b"use_time", "used_by", b"used_by"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "create_time", b"create_time", "expire_time", b"expire_time", "id", b"id", "keep_learner", b"keep_learner", "node", b"node", "state", b"state", "use_time", b"use_time", "used_by", b"used_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

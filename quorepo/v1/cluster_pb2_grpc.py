@@ -74,6 +74,11 @@ class ClusterServiceStub:
                 request_serializer=quorepo_dot_v1_dot_cluster__pb2.PromoteNodeRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_cluster__pb2.MembershipResponse.FromString,
                 _registered_method=True)
+        self.DemoteNode = channel.unary_unary(
+                '/quorepo.v1.ClusterService/DemoteNode',
+                request_serializer=quorepo_dot_v1_dot_cluster__pb2.DemoteNodeRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_cluster__pb2.MembershipResponse.FromString,
+                _registered_method=True)
         self.RemoveNode = channel.unary_unary(
                 '/quorepo.v1.ClusterService/RemoveNode',
                 request_serializer=quorepo_dot_v1_dot_cluster__pb2.RemoveNodeRequest.SerializeToString,
@@ -183,6 +188,12 @@ class ClusterServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def PromoteNode(self, request, context):
+        """Missing associated documentation comment in .proto file."""
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DemoteNode(self, request, context):
         """Missing associated documentation comment in .proto file."""
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -299,6 +310,11 @@ def add_ClusterServiceServicer_to_server(servicer, server):
             'PromoteNode': grpc.unary_unary_rpc_method_handler(
                     servicer.PromoteNode,
                     request_deserializer=quorepo_dot_v1_dot_cluster__pb2.PromoteNodeRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_cluster__pb2.MembershipResponse.SerializeToString,
+            ),
+            'DemoteNode': grpc.unary_unary_rpc_method_handler(
+                    servicer.DemoteNode,
+                    request_deserializer=quorepo_dot_v1_dot_cluster__pb2.DemoteNodeRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_cluster__pb2.MembershipResponse.SerializeToString,
             ),
             'RemoveNode': grpc.unary_unary_rpc_method_handler(
@@ -567,6 +583,33 @@ class ClusterService:
             target,
             '/quorepo.v1.ClusterService/PromoteNode',
             quorepo_dot_v1_dot_cluster__pb2.PromoteNodeRequest.SerializeToString,
+            quorepo_dot_v1_dot_cluster__pb2.MembershipResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DemoteNode(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.ClusterService/DemoteNode',
+            quorepo_dot_v1_dot_cluster__pb2.DemoteNodeRequest.SerializeToString,
             quorepo_dot_v1_dot_cluster__pb2.MembershipResponse.FromString,
             options,
             channel_credentials,

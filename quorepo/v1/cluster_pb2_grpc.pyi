@@ -52,6 +52,7 @@ class ClusterServiceStub:
     One change runs at a time. A repeat with the same request_id gives the same change.
     """
     PromoteNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.PromoteNodeRequest, _cluster_pb2.MembershipResponse]
+    DemoteNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.DemoteNodeRequest, _cluster_pb2.MembershipResponse]
     RemoveNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodeRequest, _cluster_pb2.MembershipResponse]
     ReplaceNode: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceNodeRequest, _cluster_pb2.MembershipResponse]
     GetMembershipChange: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.GetMembershipChangeRequest, _cluster_pb2.MembershipChange]
@@ -101,6 +102,7 @@ class ClusterServiceAsyncStub(ClusterServiceStub):
     One change runs at a time. A repeat with the same request_id gives the same change.
     """
     PromoteNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.PromoteNodeRequest, _cluster_pb2.MembershipResponse]  # type: ignore[assignment]
+    DemoteNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.DemoteNodeRequest, _cluster_pb2.MembershipResponse]  # type: ignore[assignment]
     RemoveNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.RemoveNodeRequest, _cluster_pb2.MembershipResponse]  # type: ignore[assignment]
     ReplaceNode: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ReplaceNodeRequest, _cluster_pb2.MembershipResponse]  # type: ignore[assignment]
     GetMembershipChange: _aio.UnaryUnaryMultiCallable[_cluster_pb2.GetMembershipChangeRequest, _cluster_pb2.MembershipChange]  # type: ignore[assignment]
@@ -193,6 +195,13 @@ class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     def PromoteNode(
         self,
         request: _cluster_pb2.PromoteNodeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_cluster_pb2.MembershipResponse, _abc.Awaitable[_cluster_pb2.MembershipResponse]]: ...
+
+    @_abc_1.abstractmethod
+    def DemoteNode(
+        self,
+        request: _cluster_pb2.DemoteNodeRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_cluster_pb2.MembershipResponse, _abc.Awaitable[_cluster_pb2.MembershipResponse]]: ...
 

@@ -204,8 +204,9 @@ def _wait(settings: Settings, client: Any, change: Any) -> Any:
     except KeyboardInterrupt:
         raise _goes_on(change, "interrupted") from None
     taken_back = change.state == cluster_pb2.MEMBERSHIP_CHANGE_STATE_CANCELLED
-    # A promotion that was cancelled has ended like any other: the learner tells.
-    if taken_back or (change.kind == "promote" and is_learner(client, change.node)):
+    # A promotion or demotion that was cancelled has ended like any other: the node's role tells.
+    was_learner = {"promote": True, "demote": False}.get(change.kind)
+    if taken_back or (was_learner is not None and is_learner(client, change.node) is was_learner):
         raise Failure(
             f"{change.kind} {change.node} was cancelled meanwhile", next_step="quorepo node list"
         )

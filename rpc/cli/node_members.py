@@ -1,5 +1,5 @@
-"""`quorepo node list|info|add|promote|remove|replace|cancel|drain|undrain`, and of `quorepo
-cluster`: transfer-leader, history.
+"""`quorepo node list|info|add|promote|demote|remove|replace|cancel|drain|undrain`, and of
+`quorepo cluster`: transfer-leader, history.
 """
 
 from __future__ import annotations
@@ -140,9 +140,13 @@ def info(settings: Settings, node: str) -> None:
         return
     for group in document.pop("groups"):
         votes = "votes" if group["votes"] else "does not vote"
+        how_far = f"{group['doing']} {group['percent']} %, {group['entries_behind']} entries behind"
         document[f"group {group['group']}"] = (
-            f"{group['role']}, {votes}, {group['doing']} {group['percent']} %, "
-            f"{group['entries_behind']} entries behind"
+            f"{group['role']}, {votes}, {how_far if found.reachable else 'progress not known'}"
+        )
+    if not found.reachable:
+        document.update(
+            dict.fromkeys(("packs_missing", "packs_total", "missing_bytes"), "not known")
         )
     emit_one(document, settings.output)
 
@@ -158,6 +162,8 @@ def _phase(node: Any) -> str:
 def _member(node: dict[str, Any]) -> str:
     if node["member"] == "learner":
         behind = "" if node["behind_s"] is None else f", {node['behind_s']:.0f} s behind"
+        if not node["reachable"]:
+            return f"learner, progress not known{behind}"
         return f"learner {node['catch_up_percent']} %{behind}"
     return node["member"] or "no member"
 
@@ -217,6 +223,22 @@ def promote(settings: Settings, node: str, **how: Any) -> None:
     _run(settings, "PromoteNode", cluster_pb2.PromoteNodeRequest(node=node), **how)
 
 
+@click.command("demote")
+@click.argument("node")
+@_change_options
+@common_options
+def demote(settings: Settings, node: str, **how: Any) -> None:
+    """Makes a voter a learner: it keeps its copies and serves, but no write waits for it.
+
+    \b
+    Example:
+      quorepo node demote n4
+    """
+    from quorepo.v1 import cluster_pb2
+
+    _run(settings, "DemoteNode", cluster_pb2.DemoteNodeRequest(node=node), **how)
+
+
 @click.command("remove")
 @click.argument("node")
 @_change_options
@@ -260,7 +282,7 @@ def replace(settings: Settings, node: str, peer_address: str, **how: Any) -> Non
 @click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
 @common_options
 def cancel(settings: Settings, request_id: uuid.UUID | None) -> None:
-    """Undoes the running `node add` or `node replace`, or abandons a `node promote`.
+    """Undoes the running `node add` or `node replace`, or abandons a promotion or demotion.
 
     After an abandoned `node promote`, the learner votes once it has caught up, as after `node add`;
     other changes no longer wait for that. A `node remove` cannot be undone.
@@ -285,6 +307,11 @@ def cancel(settings: Settings, request_id: uuid.UUID | None) -> None:
     sentence = f"{change.node} leaves again: quorepo node list"
     if promoted:
         sentence = f"{change.node} was promoted before that: quorepo node list"
+    elif change.kind == "demote":
+        sentence = (
+            f"cancelled: {change.node} may have lost its vote in some groups; if quorepo node list "
+            f"shows a learner: quorepo node promote {change.node}"
+        )
     elif change.kind == "promote":
         sentence = (
             f"cancelled: {change.node} stays a learner until it has caught up, and nothing waits "
@@ -442,5 +469,5 @@ def _cell(value: Any) -> Any:
     return ", ".join(value) if isinstance(value, list) else value
 
 
-NODE_COMMANDS = (node_list, info, add, promote, remove, replace, cancel, drain, undrain)
+NODE_COMMANDS = (node_list, info, add, promote, demote, remove, replace, cancel, drain, undrain)
 CLUSTER_COMMANDS = (transfer_leader, history)

@@ -11,7 +11,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.durations import Duration
-from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
+from quorepo.rpc.cli.failures import EXIT_REFUSED, EXIT_USAGE, Failure
 from quorepo.rpc.cli.groups import CommandGroup
 from quorepo.rpc.cli.shared_options import Settings, common_options
 from quorepo.rpc.units import DAY_S
@@ -40,10 +40,19 @@ __all__ = ["token"]
     type=click.Path(dir_okay=False, path_type=Path),
     help="Write the token to this new file, mode 0600, instead of printing it.",
 )
+@click.option(
+    "--learner", is_flag=True, help="Keep the node a learner until `quorepo node promote`."
+)
 @common_options
 @click.pass_context
 def token(
-    context: click.Context, /, node: str, ttl_s: float, path: Path | None, settings: Settings
+    context: click.Context,
+    /,
+    node: str,
+    ttl_s: float,
+    path: Path | None,
+    learner: bool,
+    settings: Settings,
 ) -> None:
     """Creates a token that lets one node join once. Subcommands list and revoke tokens.
 
@@ -55,18 +64,21 @@ def token(
     Examples:
       quorepo node token --file join-token
       quorepo node token --node n4 --ttl 15m | ssh n4 'umask 077; cat > …/secrets/join-token'
+      quorepo node token --node far1 --learner
       quorepo node token list
     """
     if context.invoked_subcommand is None:
-        _make(node, ttl_s, path, settings)
+        _make(node, ttl_s, path, settings, learner=learner)
 
 
-def _make(node: str, ttl_s: float, path: Path | None, settings: Settings) -> None:
+def _make(node: str, ttl_s: float, path: Path | None, settings: Settings, *, learner: bool) -> None:
     from quorepo.rpc.cli.node_connection import connected
     from quorepo.rpc.cli.output import emit, note
     from quorepo.v1 import cluster_pb2
 
-    request = cluster_pb2.CreateJoinTokenRequest(node=node, lifetime_s=math.ceil(ttl_s))
+    request = cluster_pb2.CreateJoinTokenRequest(
+        node=node, lifetime_s=math.ceil(ttl_s), keep_learner=learner
+    )
     if path is not None and path.exists():
         raise Failure(
             f"{str(path)!r} exists; nothing was tried",
@@ -75,12 +87,20 @@ def _make(node: str, ttl_s: float, path: Path | None, settings: Settings) -> Non
         )
     with connected(settings) as client:
         made = client.call(client.cluster.CreateJoinToken, request)
+    if learner and not made.keep_learner:
+        raise Failure(
+            "the node that answered runs an older quorepo, and its token would add a voter; the "
+            "token was discarded",
+            next_step="upgrade every node first",
+            exit_code=EXIT_REFUSED,
+        )
     if path is not None:
         _write_private(path, made.token)
     document = {
         "token": None if path is not None else made.token,
         "file": None if path is None else str(path),
         "node": node or None,
+        "learner": learner,
         "expires": made.expire_time.ToJsonString(),
         "ca_fingerprint": made.ca_fingerprint,
         "join": list(made.peer_addresses),
@@ -91,7 +111,8 @@ def _make(node: str, ttl_s: float, path: Path | None, settings: Settings) -> Non
             click.echo(made.token)
         else:
             click.echo(f"wrote {path}")
-        note(f"for {node or 'any free name'}, once, until {document['expires']}")
+        role = "learner" if learner else "voter"
+        note(f"for {node or 'any free name'} as a {role}, once, until {document['expires']}")
         joins = " ".join(f"--join {address}" for address in made.peer_addresses)
         note(f"next: on the new machine, quorepo init /var/lib/quorepo {joins}")
         note("      save the token as /var/lib/quorepo/secrets/join-token, mode 0600")
@@ -104,6 +125,7 @@ def _document(token: Any) -> dict[str, Any]:
         "id": token.id,
         "state": token.state,
         "node": token.node or None,
+        "learner": token.keep_learner,
         "actor": token.actor,
         "created": token.create_time.ToJsonString(),
         "expires": token.expire_time.ToJsonString(),
@@ -128,7 +150,7 @@ def list_tokens(settings: Settings) -> None:
     with connected(settings) as client:
         answer = client.call(client.cluster.ListJoinTokens, cluster_pb2.ListJoinTokensRequest())
     rows = [_document(token) for token in answer.tokens]
-    columns = ("id", "state", "node", "expires", "used_by", "actor")
+    columns = ("id", "state", "node", "expires", "used_by", "actor", "learner")
     emit(
         rows,
         settings.output,

@@ -134,6 +134,7 @@ class NodeStatus:
     users_file_unusable: bool = added(False)
     file_users_only: bool = added(False)  # no majority for longer than auth.stale_max_s
     behind_s: float | None = added(None)  # how old a kept learner may be
+    of_other_site: bool = added(False)  # removed by a take-over or recovery at the other site
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -174,6 +175,8 @@ class ClusterStatus:
     nodes: tuple[NodeStatus, ...]
     groups: tuple[GroupStatus, ...]
     backup: BackupStatus | None = added(None)  # noqa: RUF009 - it is a field
+    restored_voters: int = added(0)  # of the cluster that this lone node was restored from
+    joins_by: str = added("")  # how a new node gets in: token, join or peers
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -249,7 +252,7 @@ class MembershipChange:
     """A recorded change of the members; the current leader carries it out.
 
     Attributes:
-        kind: "add", "promote", "remove" or "replace".
+        kind: "add", "promote", "demote", "remove" or "replace".
         state: "running", "cancelling", "done" or "cancelled".
         started_ms, ended_ms: log time in Unix ms; 0: not yet.
     """
@@ -316,6 +319,7 @@ class LeaderTransfers:
     transfers: tuple[LeaderTransfer, ...]
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class NewJoinToken:
     """`token` is a secret that is nowhere else: it goes into cluster.join_token_file."""
@@ -324,8 +328,10 @@ class NewJoinToken:
     expire_time: datetime | None
     ca_fingerprint: str
     peer_addresses: tuple[str, ...]
+    keep_learner: bool = added(False)
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class JoinToken:
     """A token by its id. `state`: "open", "used" (then by the replica `used_by`) or "expired"."""
@@ -338,6 +344,7 @@ class JoinToken:
     expire_time: datetime | None
     used_by: str
     use_time: datetime | None
+    keep_learner: bool = added(False)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -53,7 +53,7 @@ EventKind = Literal[
     "packs_changed",
 ]
 JoinTokenState = Literal["open", "used", "expired"]
-MembershipKind = Literal["add", "promote", "remove", "replace"]
+MembershipKind = Literal["add", "promote", "demote", "remove", "replace"]
 MembershipState = Literal["running", "cancelling", "done", "cancelled"]
 MergeOutcome = Literal["up_to_date", "fast_forward", "commit"]
 ObjectType = Literal["commit", "tree", "blob", "tag"]

@@ -49,6 +49,7 @@ from quorepo.storage.logs import current_work
 __all__ = [
     "NO_MAJORITY_STEP",
     "PROPOSE_TIMEOUT_S",
+    "BehindFullDisk",
     "Core",
     "CoreClient",
     "NeededAgain",
@@ -114,7 +115,7 @@ class Core(Protocol):
         """Tells the core which users this edge lets in."""
 
     async def create_join_token(
-        self, node: str, lifetime_s: float, actor: str, timeout_s: float
+        self, node: str, lifetime_s: float, actor: str, timeout_s: float, keep_learner: bool
     ) -> core_pb2.CoreJoinTokenResponse:
         """A token with which one node may join; see `CoreClient.create_join_token`."""
 
@@ -313,7 +314,7 @@ class CoreClient:
         await self._until_answered(call, timeout_s)
 
     async def create_join_token(
-        self, node: str, lifetime_s: float, actor: str, timeout_s: float
+        self, node: str, lifetime_s: float, actor: str, timeout_s: float, keep_learner: bool
     ) -> core_pb2.CoreJoinTokenResponse:
         """Creates a token for one node to join. A retry is harmless: a lost token is never used.
 
@@ -328,6 +329,7 @@ class CoreClient:
                 lifetime_ms=int(lifetime_s * 1000),
                 actor=actor,
                 request_id=_asked_as(),
+                keep_learner=keep_learner,
             )
             answer: core_pb2.CoreJoinTokenResponse = await self._stub.CreateJoinToken(
                 request, timeout=deadline.left_s()
@@ -489,6 +491,10 @@ def _refusal(error: grpc.aio.AioRpcError) -> QuorepoError | None:
     return kind(details.removesuffix(f"; {next_step}"), next_step=next_step)
 
 
+class BehindFullDisk(Unavailable):
+    """The cluster has leaders, but this node cannot store what they send."""
+
+
 _OBSTACLES: dict[int, type[QuorepoError]] = {
     core_pb2.OBSTACLE_MEMBERS_TOO_OLD: MembersTooOld,
     core_pb2.OBSTACLE_NEEDED_AGAIN: NeededAgain,
@@ -496,6 +502,7 @@ _OBSTACLES: dict[int, type[QuorepoError]] = {
 _REFUSALS: dict[grpc.StatusCode, type[QuorepoError]] = {
     grpc.StatusCode.INVALID_ARGUMENT: InvalidArgument,
     grpc.StatusCode.NOT_FOUND: NotFound,
+    grpc.StatusCode.OUT_OF_RANGE: BehindFullDisk,
     grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
     grpc.StatusCode.FAILED_PRECONDITION: Rejected,
 }

@@ -71,7 +71,7 @@ CHANGES: Mapping[str, str] = {
         f"/quorepo.v1.ClusterService/{name}": name
         for name in (
             *("CreateJoinToken", "RevokeJoinToken", "AddNode", "PromoteNode", "RemoveNode"),
-            *("ReplaceNode", "CancelMembershipChange", "DrainNode", "UndrainNode"),
+            *("DemoteNode", "ReplaceNode", "CancelMembershipChange", "DrainNode", "UndrainNode"),
             *("TransferLeader", "CutHistory"),
         )
     },

@@ -34,6 +34,7 @@ _HISTORY_DEFAULT = 100
 _Change = (
     cluster_pb2.AddNodeRequest
     | cluster_pb2.PromoteNodeRequest
+    | cluster_pb2.DemoteNodeRequest
     | cluster_pb2.RemoveNodeRequest
     | cluster_pb2.ReplaceNodeRequest
 )
@@ -81,11 +82,13 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             float(request.lifetime_s),
             identity.user,
             time_left_s(context, _JOIN_TOKEN_TIMEOUT_S),
+            request.keep_learner,
         )
         answer = cluster_pb2.CreateJoinTokenResponse(
             token=made.token,
             ca_fingerprint=made.ca_fingerprint,
             peer_addresses=made.peer_addresses,
+            keep_learner=request.keep_learner,
         )
         answer.expire_time.FromMilliseconds(made.expires_ms)
         if (change := current_change()) is not None:
@@ -156,6 +159,12 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.MembershipResponse:
         asked = await self._asked(request)
         return await self._answer(await self._members.promote(request.node, asked))
+
+    async def DemoteNode(
+        self, request: cluster_pb2.DemoteNodeRequest, context: Context
+    ) -> cluster_pb2.MembershipResponse:
+        asked = await self._asked(request)
+        return await self._answer(await self._members.demote(request.node, asked))
 
     async def RemoveNode(
         self, request: cluster_pb2.RemoveNodeRequest, context: Context

@@ -31,6 +31,7 @@ _CAUGHT_UP_ENTRIES = 64
 _KINDS: dict[int, str] = {
     log_pb2.MEMBERSHIP_KIND_ADD: "add",
     log_pb2.MEMBERSHIP_KIND_PROMOTE: "promote",
+    log_pb2.MEMBERSHIP_KIND_DEMOTE: "demote",
     log_pb2.MEMBERSHIP_KIND_REMOVE: "remove",
     log_pb2.MEMBERSHIP_KIND_REPLACE: "replace",
 }
@@ -211,6 +212,10 @@ def change_message(
             progress.done = found is None
             progress.step = "gone" if found is None else "leaves the group"
             continue
+        if row.kind == log_pb2.MEMBERSHIP_KIND_DEMOTE:
+            progress.done = found is None or not found.votes
+            progress.step = "learner" if progress.done else "gives up its vote"
+            continue
         former = [r for r in group.replicas if r.replica_id == row.former_replica_id]
         if found is None:
             progress.step = "the old replica leaves" if former else "joins as a learner"
@@ -271,6 +276,8 @@ def _describe(before: log_pb2.Configuration, now: log_pb2.Configuration) -> str:
             words.append(f"{replica.node} added as {'voter' if replica.votes else 'learner'}")
         elif replica.votes and not was.votes:
             words.append(f"{replica.node} votes")
+        elif was.votes and not replica.votes:
+            words.append(f"{replica.node} is a learner")
         elif replica.may_lead != was.may_lead:
             words.append(f"{replica.node} {'may lead' if replica.may_lead else 'must not lead'}")
         elif replica != was:
@@ -289,6 +296,7 @@ def join_token_message(row: JoinTokenRow, now_ms: int) -> cluster_pb2.JoinToken:
         actor=row.actor,
         used_by=row.used_by,
         state=state,
+        keep_learner=row.keep_learner,
     )
     message.create_time.FromMilliseconds(row.created_ms)
     message.expire_time.FromMilliseconds(row.expires_ms)

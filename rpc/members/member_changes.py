@@ -33,6 +33,7 @@ from quorepo.rpc.config.config_types import NODE_NAME
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.members.membership_plan import (
     add_plan,
+    demote_plan,
     drain_plan,
     forget_plan,
     promote_plan,
@@ -192,6 +193,22 @@ class Members:
         )
         return await self._begin(status, plan, begin, asked)
 
+    async def demote(
+        self, node: str, asked: Asked
+    ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
+        """Also keeps a learner that is still catching up from getting the vote."""
+        _check_name(node)
+        if (known := await self._repeated(asked)) is not None:
+            return cluster_pb2.MembershipPlan(action="demote", node=node), known
+        status = await self._confirmed_status()
+        begin = log_pb2.BeginMembershipChange(
+            kind=log_pb2.MEMBERSHIP_KIND_DEMOTE,
+            node=node,
+            replica_id=_replica_id(status, node),
+            keep_learner=True,
+        )
+        return await self._begin(status, demote_plan(status, node), begin, asked)
+
     async def remove(
         self, node: str, asked: Asked
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
@@ -228,7 +245,8 @@ class Members:
         status = await self._confirmed_status()
         address = peer_address or _peer_address(status, node)
         found = await self._edge.core.identify_node(node, address, _IDENTIFY_TIMEOUT_S)
-        plan = replace_plan(status, node, found.replica_id)
+        is_kept = (await self.intentions()).keeps_learner(_replica_id(status, node))
+        plan = replace_plan(status, node, found.replica_id, keep_learner=is_kept)
         if not plan.impossible:
             plan.impossible.extend(_newcomer_problems(status, found))
             plan.newcomer_silent = bool(found.problem)
@@ -237,6 +255,7 @@ class Members:
             node=node,
             replica_id=found.replica_id,
             former_replica_id=_replica_id(status, node),
+            keep_learner=is_kept,
             peer_address=found.peer_address,
             level=found.level,
         )
@@ -247,7 +266,8 @@ class Members:
 
         A promotion adds and removes no replica, so it ends where it is: as done, which the oldest
         program applies too. The learner is then like any other, and votes once it has caught up
-        (cluster/members/membership_steps.py); no other change waits for that any more.
+        (cluster/members/membership_steps.py); no other change waits for that any more. A demotion
+        ends where it is too.
         """
         if (kept := await self._kept(asked)) is not None:
             return await self.change(kept.membership.change_id)
@@ -332,7 +352,8 @@ class Members:
             return plan, None
         _refuse(plan, asked, status.cluster_id)
         begin.forced = asked.force
-        result = await self._propose(asked, begin_membership_change=begin)
+        level = 7 if begin.kind == log_pb2.MEMBERSHIP_KIND_DEMOTE else 0
+        result = await self._propose(asked, level=level, begin_membership_change=begin)
         return plan, await self.change(result.membership.change_id)
 
     async def _repeated(self, asked: Asked) -> ChangeRow | None:

@@ -14,8 +14,9 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.storage.emptying import emptying
 from quorepo.v1 import cluster_pb2
 
-__all__ = ["MemberOf", "add_plan", "drain_plan", "forget_plan", "members_of", "promote_plan",
-           "removal_way_out", "remove_plan", "replace_plan", "transfer_plan"]  # fmt: skip
+__all__ = ["MemberOf", "add_plan", "demote_plan", "drain_plan", "forget_plan", "members_of",
+           "promote_plan", "removal_way_out", "remove_plan", "replace_plan",
+           "transfer_plan"]  # fmt: skip
 
 # A replica whose log is this close to the committed one counts as a full copy.
 _FULL_COPY_LAG_ENTRIES = 256
@@ -79,18 +80,21 @@ def add_plan(
         return [*members, newcomer]
 
     plan = _plan(status, "add", node, come)
-    if _replicas(status, node):
-        plan.impossible.append(
-            f"node {node!r} is a member already; a node that comes back on an empty disk: "
-            f"quorepo node replace {node}"
-        )
+    if replicas := _replicas(status, node):
+        step = f"a node that comes back on an empty disk: quorepo node replace {node}"
+        if keep_learner and all(one.votes and one.replica_id == replica_id for one in replicas):
+            step = f"to make it a learner: quorepo node demote {node}"
+        plan.impossible.append(f"node {node!r} is a member already; {step}")
     plan.steps.append(f"{node} becomes a learner in every group: it counts for no majority")
     plan.steps.append("it receives the state, the packs and the log")
-    if keep_learner:
-        plan.steps.append(f"it stays a learner until: quorepo node promote {node}")
-    else:
-        plan.steps.append("once it has caught up it votes, group by group")
+    plan.steps.append(_after_catching_up(node, keep_learner))
     return plan
+
+
+def _after_catching_up(node: str, keep_learner: bool) -> str:
+    if keep_learner:
+        return f"it stays a learner until: quorepo node promote {node}"
+    return "once it has caught up it votes, group by group"
 
 
 def promote_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.MembershipPlan:
@@ -109,6 +113,26 @@ def promote_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.Membersh
     elif all(replica.votes for replica in replicas):
         plan.impossible.append(f"node {node!r} votes already")
     plan.steps.append(f"once {node} has caught up it votes, group by group")
+    return plan
+
+
+def demote_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.MembershipPlan:
+    """A voter becomes a learner, and stays one."""
+
+    def demote(members: Sequence[MemberOf]) -> list[MemberOf]:
+        return [
+            dataclasses.replace(m, votes=False, may_lead=False) if m.node == node else m
+            for m in members
+        ]
+
+    plan = _plan(status, "demote", node, demote)
+    replicas = _replicas(status, node)
+    if not replicas:
+        plan.impossible.insert(0, _no_node(node))
+    if any(replica.role == "leader" for replica in replicas):
+        plan.steps.append(f"{node} hands over what it leads")
+    plan.steps.append(f"{node} keeps its copies, and counts for no majority")
+    plan.steps.append(f"it stays a learner until: quorepo node promote {node}")
     return plan
 
 
@@ -165,7 +189,7 @@ def removal_way_out(status: core_pb2.CoreStatus) -> str:
 
 
 def replace_plan(
-    status: core_pb2.CoreStatus, node: str, replica_id: str
+    status: core_pb2.CoreStatus, node: str, replica_id: str, *, keep_learner: bool = False
 ) -> cluster_pb2.MembershipPlan:
     """The old replica goes, a new one of the same node comes. Refused by what lies in between."""
 
@@ -190,7 +214,7 @@ def replace_plan(
     plan.steps.append(f"{', '.join(old)} leaves every group and never votes again")
     newcomer = replica_id or f"a new replica of {node}"
     plan.steps.append(f"{newcomer} becomes a learner in every group and catches up")
-    plan.steps.append("once it has caught up it votes, group by group")
+    plan.steps.append(_after_catching_up(node, keep_learner))
     return plan
 
 

@@ -43,6 +43,10 @@ def test_rights_stay_and_users_wait_for_the_last_old_member(pytestconfig, tmp_pa
         eventually(lambda: demo.levels("n1")[1]["n2"] == LEVEL, what="n2 has registered")
         with pytest.raises(grpc.RpcError, match=r"n3 \(.*older quorepo; nothing was changed"):
             new_user(demo)
+        for node in ("n1", "n3"):  # a released member would give the learner a vote
+            for command in (("token", "--learner"), ("demote", "n2", "--yes")):
+                refused = demo.cli("node", *command, node=node, check=False)
+                assert (refused.stdout, "older" in refused.stderr) == ("", True), refused.stderr
         old_url = bundle_url(demo, "n3", "read")
         assert download(demo, "n1", old_url) == 200
         assert download(demo, "n3", bundle_url(demo, "n1", "read")) == 200

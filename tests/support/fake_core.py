@@ -63,6 +63,7 @@ class FakeCore:
 
     def __init__(self, data_dir: Path) -> None:
         self.has_leader = True
+        self.condition: core_pb2.CoreCondition | None = None
         self.draining = False
         self.is_fit = False
         self.answers_lost = 0
@@ -207,13 +208,14 @@ class FakeCore:
             draining=self.draining,
             serves_without_majority=self.is_fit and not self.has_leader,
             access=self._access,
+            condition=self.condition,
         )
 
     async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
         self._access = request.access
 
     async def create_join_token(
-        self, node: str, lifetime_s: float, actor: str, timeout_s: float
+        self, node: str, lifetime_s: float, actor: str, timeout_s: float, keep_learner: bool
     ) -> core_pb2.CoreJoinTokenResponse:
         return core_pb2.CoreJoinTokenResponse(
             token=f"quorepo-join-1:for-{node or 'any'}-by-{actor}",

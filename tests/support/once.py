@@ -365,6 +365,9 @@ MEMBERS = {
     "ClusterService/PromoteNode": Case(
         _member(cluster_pb2.PromoteNodeRequest, node="n4"), 0, _changed
     ),
+    "ClusterService/DemoteNode": Case(
+        _member(cluster_pb2.DemoteNodeRequest, node="n4"), 0, _changed
+    ),
     "ClusterService/ReplaceNode": Case(
         _member(cluster_pb2.ReplaceNodeRequest, node="n4"), 0, _changed
     ),

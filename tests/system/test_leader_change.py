@@ -232,6 +232,8 @@ def test_a_change_of_the_members_whose_leader_changes_is_done_once(cluster: Clus
     assert client.cluster.node("n4").node.member == "learner"
     once("ClusterService/PromoteNode")
     assert client.cluster.node("n4").node.member == "voter"
+    once("ClusterService/DemoteNode")
+    assert client.cluster.node("n4").node.member == "learner"
     once("ClusterService/RemoveNode")
     on_an_empty_disk()
     comes(keep_learner=True)
@@ -242,7 +244,7 @@ def test_a_change_of_the_members_whose_leader_changes_is_done_once(cluster: Clus
         timeout_s=WAIT_S, what="n4 waits to be replaced",
     )  # fmt: skip
     once("ClusterService/ReplaceNode")
-    assert client.cluster.node("n4").node.member == "voter"
+    assert client.cluster.node("n4").node.member == "learner"
     client.cluster.remove_node("n4")
     settled()
     on_an_empty_disk(**{ENVIRONMENT_VARIABLE: "raft.append.before_reply=kill"})  # never catches up

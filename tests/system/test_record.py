@@ -339,6 +339,7 @@ def test_calls_of_the_cluster_have_one_line(cluster: Cluster) -> None:
         ("CutHistory", pb.CutHistoryRequest(before={"seconds": 1}), "applied", {}),
         ("AddNode", pb.AddNodeRequest(node=node, peer_address="127.0.0.1:1"), "refused", {}),
         ("PromoteNode", pb.PromoteNodeRequest(node=node), "refused", {}),
+        ("DemoteNode", pb.DemoteNodeRequest(node=node), "refused", {}),
         ("RemoveNode", pb.RemoveNodeRequest(node=node, force=True), "refused", {"forced": True}),
         ("ReplaceNode", pb.ReplaceNodeRequest(node=node), "refused", {}),
         ("CancelMembershipChange", pb.CancelMembershipChangeRequest(), "refused", {}),
@@ -377,7 +378,7 @@ def test_every_method_that_changes_something_is_tried_here() -> None:
     tried = {name.partition(" ")[0] for name in CASES | ACCESS} | {"AccessService/MintToken"}
     tried |= {f"ClusterService/{name}" for name in (
         "CreateJoinToken", "TransferLeader", "AddNode", "PromoteNode", "RemoveNode", "ReplaceNode",
-        "CancelMembershipChange", "CutHistory",
+        "CancelMembershipChange", "CutHistory", "DemoteNode",
     )} | {"ImportService/CancelOperation"}  # fmt: skip
     assert {method.removeprefix("/quorepo.v1.") for method in CHANGES} == tried
 

@@ -990,12 +990,14 @@ class CoreJoinTokenRequest(_message.Message):
     LIFETIME_MS_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    KEEP_LEARNER_FIELD_NUMBER: _builtins.int
     node: _builtins.str
     """empty: any free name"""
     lifetime_ms: _builtins.int
     actor: _builtins.str
     request_id: _builtins.bytes
     """of the client's request, for log lines"""
+    keep_learner: _builtins.bool
     def __init__(
         self,
         *,
@@ -1003,10 +1005,11 @@ class CoreJoinTokenRequest(_message.Message):
         lifetime_ms: _builtins.int = ...,
         actor: _builtins.str = ...,
         request_id: _builtins.bytes = ...,
+        keep_learner: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "lifetime_ms", b"lifetime_ms", "node", b"node", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "keep_learner", b"keep_learner", "lifetime_ms", b"lifetime_ms", "node", b"node", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -73,6 +73,8 @@ class _MembershipKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Member
     MEMBERSHIP_KIND_PROMOTE: _MembershipKind.ValueType  # 2
     MEMBERSHIP_KIND_REMOVE: _MembershipKind.ValueType  # 3
     MEMBERSHIP_KIND_REPLACE: _MembershipKind.ValueType  # 4
+    MEMBERSHIP_KIND_DEMOTE: _MembershipKind.ValueType  # 5
+    """level 7"""
 
 class MembershipKind(_MembershipKind, metaclass=_MembershipKindEnumTypeWrapper): ...
 
@@ -81,6 +83,8 @@ MEMBERSHIP_KIND_ADD: MembershipKind.ValueType  # 1
 MEMBERSHIP_KIND_PROMOTE: MembershipKind.ValueType  # 2
 MEMBERSHIP_KIND_REMOVE: MembershipKind.ValueType  # 3
 MEMBERSHIP_KIND_REPLACE: MembershipKind.ValueType  # 4
+MEMBERSHIP_KIND_DEMOTE: MembershipKind.ValueType  # 5
+"""level 7"""
 Global___MembershipKind: _TypeAlias = MembershipKind  # noqa: Y015
 
 class _MembershipEnd:
@@ -987,22 +991,26 @@ class AddJoinToken(_message.Message):
     TOKEN_DIGEST_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     EXPIRES_MS_FIELD_NUMBER: _builtins.int
+    KEEP_LEARNER_FIELD_NUMBER: _builtins.int
     token_digest: _builtins.bytes
     """SHA-256 of the certificate inside it"""
     node: _builtins.str
     """the one name that may join with it; empty: any that is free"""
     expires_ms: _builtins.int
     """log time"""
+    keep_learner: _builtins.bool
+    """level 7: its node does not get the vote by itself"""
     def __init__(
         self,
         *,
         token_digest: _builtins.bytes = ...,
         node: _builtins.str = ...,
         expires_ms: _builtins.int = ...,
+        keep_learner: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_ms", b"expires_ms", "node", b"node", "token_digest", b"token_digest"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expires_ms", b"expires_ms", "keep_learner", b"keep_learner", "node", b"node", "token_digest", b"token_digest"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1087,7 +1095,7 @@ class BeginMembershipChange(_message.Message):
     peer_address: _builtins.str
     """the newcomer's address"""
     keep_learner: _builtins.bool
-    """add: it does not get the vote by itself"""
+    """add, replace, demote: it does not get the vote by itself"""
     forced: _builtins.bool
     """steps are not held back for the quorum"""
     former_replica_id: _builtins.str

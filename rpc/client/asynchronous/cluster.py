@@ -25,6 +25,7 @@ from quorepo.rpc.client.cluster_types import (
     NodeStatus,
     Verification,
 )
+from quorepo.rpc.client.errors import ApiError
 from quorepo.rpc.client.undo_types import HistoryCut
 from quorepo.v1 import cluster_pb2 as pb
 
@@ -95,6 +96,13 @@ class Cluster:
         """Gives a learner the vote."""
         request = pb.PromoteNodeRequest(node=name)
         return await self._change("PromoteNode", request, dry_run, force, request_id)
+
+    async def demote_node(
+        self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
+    ) -> MembershipAnswer:
+        """Makes a voter a learner, until `promote_node`."""
+        request = pb.DemoteNodeRequest(node=name)
+        return await self._change("DemoteNode", request, dry_run, force, request_id)
 
     async def remove_node(
         self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
@@ -171,13 +179,24 @@ class Cluster:
 
     # ---- join tokens and verification
 
-    async def create_join_token(self, node: str = "", *, lifetime_s: int = 3600) -> NewJoinToken:
+    async def create_join_token(
+        self, node: str = "", *, lifetime_s: int = 3600, keep_learner: bool = False
+    ) -> NewJoinToken:
         """A secret with which one node may join, once; `node`: only one of that name.
 
-        Each call makes a new token; unused tokens expire.
+        Each call makes a new token; unused tokens expire. With `keep_learner` the node gets no vote
+        before `promote_node`.
         """
-        request = pb.CreateJoinTokenRequest(node=node, lifetime_s=lifetime_s)
+        request = pb.CreateJoinTokenRequest(
+            node=node, lifetime_s=lifetime_s, keep_learner=keep_learner
+        )
         answer = await self._call(pb.CreateJoinTokenResponse, "CreateJoinToken", request)
+        if keep_learner and not answer.keep_learner:
+            raise ApiError(
+                "the node that answered is too old to make a token for a learner",
+                reason="NODE_TOO_OLD",
+                code="UNIMPLEMENTED",
+            )
         return taken(NewJoinToken, answer)
 
     async def join_tokens(self) -> tuple[JoinToken, ...]:

@@ -86,6 +86,19 @@ def test_a_newcomer_is_a_learner_first_and_then_votes() -> None:
     assert is_done(change(ADD, "n4@d"), promoted.configuration)
 
 
+def test_a_demoted_voter_stays_a_learner_even_on_a_new_disk() -> None:
+    demotion = change(log_pb2.MEMBERSHIP_KIND_DEMOTE, "n3@c", keep=True)
+    assert not is_done(demotion, THREE)
+    assert step(status(THREE, silent=("n2@b",)), demotion).kind == "wait"
+    assert step(status(THREE), demotion._replace(replica_id=ME)).kind == "transfer"
+    after = step(status(THREE), demotion).configuration
+    assert is_done(demotion, after)
+    assert describe_change(THREE, after, ME) == ""
+    for replica_id in ("n3@c", "n3@new"):
+        learner = status(configuration(ME, "n2@b", learners=(replica_id,)))
+        assert step(learner, None, kept=("n3@c",)) is None
+
+
 def test_a_newcomer_that_is_not_ready_is_not_counted() -> None:
     four = configuration(ME, "n2@b", "n3@c", learners=("n4@d",))
     for picture, words in (

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 import pytest
 from support.state_log import Machine, result_of
 
+from quorepo.cluster.state.members import intentions, join_tokens
 from quorepo.internal.v1 import log_pb2
 
 TOKEN = b"t" * 32
@@ -49,6 +50,18 @@ def test_a_token_is_used_once_and_a_repeat_is_the_same_use(directory: Machine) -
     assert directory.rejection(use(key=b"x" * 32)) == USED
     directory.apply(added())  # a repeat does not make it new
     assert directory.rejection(use("n5@d1")) == USED
+
+
+@pytest.mark.parametrize("node", ["", "n4"])
+def test_a_token_for_a_learner_keeps_its_node_a_learner(directory: Machine, node: str) -> None:
+    token = added(node)
+    token.keep_learner = True
+    directory.apply(token)
+    (row,) = join_tokens(directory.connection)
+    assert (row.node, row.keep_learner) == (node, True)
+    assert directory.rejection(use("n5@d1", taken=True)) == (NODE if node else TAKEN)
+    directory.apply(use())
+    assert intentions(directory.connection).kept_learners == {"n4@d1"}
 
 
 def test_what_is_not_known_or_over_lets_nobody_in(directory: Machine) -> None:
