@@ -140,6 +140,7 @@ class _Core:
             serve_without_majority=settings.serve_without_majority,
         )
         self._service = CoreService(self._view.describe, self._view.metrics_text, self._members)
+        self._service.is_disk_full = self._space.full
         self._membership: Membership | None = None
         self._contact: Contact | None = None
         self._admission: Admission | None = None

@@ -57,6 +57,11 @@ _OUTCOMES = {
 _TRY_AGAIN = "try again"
 _UPGRADE = "install the newer quorepo on the nodes that quorepo node list shows with an older level"
 # The message and the next step for each reason of the engine (`raft.interface.Proposal`).
+_FULL_DISK_READ_S = 1.0
+_FULL_DISK = (
+    "the disk of this node is full (below half of its reserve), so it lacks the latest writes; use "
+    "another node, and tell the operator: quorepo cluster health"
+)
 _REASONS = {
     "no-leader": ("no leader", NO_MAJORITY_STEP),
     "not-leader": ("no leader", NO_MAJORITY_STEP),
@@ -116,6 +121,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self._checks: ReplacementChecks | None = None
         self._stores: Mapping[int, StateStore] = {}
         self.fence: Fence | None = None
+        self.is_disk_full: Callable[[], bool] = lambda: False
         self._reported = core_pb2.ReportAccessRequest()
         self.admission: Admission | None = None
         self.feed: ArchiveFeed | None = None  # only with a backup.url
@@ -192,6 +198,8 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self, request: core_pb2.CoreReadIndexRequest, context: Context
     ) -> core_pb2.CoreReadIndexResponse:
         timeout_s = min(request.timeout_ms / 1000, self._deadline_s_max)
+        if is_full := self.is_disk_full():  # it stores no entries, so waiting does not help
+            timeout_s = min(timeout_s, _FULL_DISK_READ_S)
         deadline = time.monotonic() + timeout_s
         try:
             asked = self._ask_together(request.groups, timeout_s)
@@ -199,8 +207,14 @@ class CoreService(core_pb2_grpc.CoreServicer):
                 *(self._read_index(group, deadline, asked.get(group)) for group in request.groups)
             )
         except Unavailable as error:
+            if is_full and self._has_leaders_elsewhere():
+                await context.abort(grpc.StatusCode.OUT_OF_RANGE, _FULL_DISK)
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
         return core_pb2.CoreReadIndexResponse(positions=positions)
+
+    def _has_leaders_elsewhere(self) -> bool:
+        groups = [self._host.status(group) for group in self._stores] if self._host else []
+        return all(one.leader for one in groups) and any(one.role != "leader" for one in groups)
 
     def _ask_together(self, groups: Sequence[int], timeout_s: float) -> dict[int, Future[int]]:
         """Starts the first attempt for all groups in one step of the Raft thread."""

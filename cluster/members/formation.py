@@ -29,7 +29,7 @@ from typing import Protocol
 
 import grpc
 
-from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.members.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE, NodeIdentity
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import log_pb2, peer_pb2
@@ -264,16 +264,7 @@ class Formation:
         plan = self._plan
         new_here = bool(plan.contacts) and not plan.expect and not self._former
         if not (new_here or plan.rejoin_empty or self._asked_for_by(members.values())):
-            self.phase = "waiting to be replaced"
-            self._tell(
-                "the disk is empty, but the cluster knows this node under another replica id: this "
-                "node waits, and takes part in nothing. Restore the data directory; or, to come "
-                "back as a new replica, on another node: quorepo node replace "
-                f"{self.identity.node}",
-                level=logging.WARNING,
-                cluster=",".join(sorted({member.cluster_id for member in members.values()})),
-                replica=own,
-            )
+            self._wait_for_an_operator(list(members.values()))
             await asyncio.sleep(_ASK_INTERVAL_S)
             return
         phase = "joining" if new_here else "rejoining"
@@ -283,6 +274,29 @@ class Formation:
             level = logging.INFO if new_here else logging.WARNING
             log.log(level, what, extra=fields(replica=self.identity.replica_id))
         await self._ask_to_be_taken_in(await self._with_those_they_know(members))
+
+    def _wait_for_an_operator(self, members: Sequence[peer_pb2.IdentifyResponse]) -> None:
+        node = self.identity.node
+        lists = (member.members or member.configuration.replicas for member in members)
+        if any(replica.node == node for replicas in lists for replica in replicas):
+            self.phase = WAITS_FOR_REPLACE
+            message = (
+                "the disk is empty, but the cluster knows this node under another replica id: this "
+                "node waits, and takes part in nothing. Restore the data directory; or, to come "
+                f"back as a new replica, on another node: quorepo node replace {node}"
+            )
+        else:
+            self.phase = WAITS_FOR_ADD
+            message = (
+                "this node is no member of the cluster, and waits; on a member: quorepo node add "
+                f"{node} --peer-address {self._plan.peer_address}"
+            )
+        self._tell(
+            message,
+            level=logging.WARNING,
+            cluster=",".join(sorted({member.cluster_id for member in members})),
+            replica=self.identity.replica_id,
+        )
 
     def _asked_for_by(self, members: Iterable[peer_pb2.IdentifyResponse]) -> set[str]:
         """The ids of the clusters that have this replica already: an operator asked for it

@@ -22,11 +22,22 @@ from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
-__all__ = ["FORMAT_VERSION", "RESTORING", "NodeIdentity"]
+__all__ = [
+    "FORMAT_VERSION",
+    "RESTORED",
+    "RESTORING",
+    "WAITS_FOR_ADD",
+    "WAITS_FOR_REPLACE",
+    "NodeIdentity",
+    "restored_voters",
+]
 
 # Increased when a data directory written by this version can't be read by the previous version.
 FORMAT_VERSION = 1
 RESTORING = "restoring"  # a file in the data directory; see cluster/restore/target_disk.py
+RESTORED = "restored"
+# The phases of a node without a cluster that only an operator can take in.
+WAITS_FOR_ADD, WAITS_FOR_REPLACE = "waiting to be added", "waiting to be replaced"
 _NOT_STARTED = Boot(0, b"")
 
 
@@ -119,6 +130,14 @@ class NodeIdentity:
             "founding": founding,
         }
         write_durably(data_dir / "node.json", (json.dumps(content, indent=2) + "\n").encode())
+
+
+def restored_voters(data_dir: Path) -> int:
+    """The voters of the cluster that this directory was restored from; 0 if it was not."""
+    try:
+        return int(json.loads((data_dir / RESTORED).read_bytes())["report"].get("voters", 1))
+    except (OSError, ValueError, KeyError):  # only advice depends on it
+        return 0
 
 
 def _encode_configuration(configuration: log_pb2.Configuration) -> str:

@@ -328,6 +328,6 @@ def refuse_unfinished(data_dir: Path) -> None:
     if (data_dir / _RECOVERING).exists():
         raise FatalError(
             f"a recovery of {data_dir} was begun and did not end; run quorepo cluster recover "
-            "again (or promote, if that began it), with the same configuration",
+            "again (or take-over, if that began it), with the same configuration",
             exit_code=FatalError.EXIT_CONFIG,
         )

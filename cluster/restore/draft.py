@@ -93,11 +93,15 @@ class Draft:
                 purged.append(key)
         return purged
 
-    def forget_members(self) -> None:
-        """Removes all that the states know of the old cluster's nodes."""
+    def forget_members(self) -> int:
+        """Removes all that the states know of the old cluster's nodes. Returns how many voted."""
+        last = log_pb2.Configuration.FromString(load_position(self.directory).configuration or b"")
+        (registered,) = self.directory.execute("SELECT count(*) FROM nodes").fetchone()
         for table in ("nodes", "join_tokens", "membership_changes", "node_marks", "configurations"):
             for state in self.states.values():
                 state.execute(f"DELETE FROM {table}")  # noqa: S608
+        # The founding configuration is in no log, and all its members vote.
+        return sum(replica.votes for replica in last.replicas) or int(registered) or 1
 
     def configure(self, group: int, configuration: log_pb2.Configuration) -> None:
         """Applies a configuration entry."""

@@ -69,7 +69,7 @@ class Plan:
         states = {group: one.state for group, one in self.groups.items()}
         self.draft = draft = Draft(states, CAUSE, time.time_ns() // 1_000_000)
         draft.begin_timeline(number, CAUSE, owner_of(wanted.archive, self.timeline) or "")
-        draft.forget_members()
+        self.voters = draft.forget_members()
         self.purged = draft.purge(wanted.archive.purged())
         self.mended: list[Mended] = mend_cut_operations(draft, later[0].state if later else None)
         self.revoked = [
@@ -81,8 +81,11 @@ class Plan:
 
     @property
     def known_until_ms(self) -> int | None:
-        """The archive cannot know what was acknowledged later. None: it goes past the moment."""
-        ends = (one.known_until_ms for one in self.groups.values())
+        """The archive cannot know what was pushed later. None: it goes past the moment.
+
+        The directory does not count: it holds no pushes, and its log may have been idle for long.
+        """
+        ends = (self.groups[group].known_until_ms for group in self.draft.storage)
         return min((end for end in ends if end is not None), default=None)
 
     def damaged(self, lost: Mapping[bytes, str]) -> dict[str, str]:

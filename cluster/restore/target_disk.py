@@ -17,14 +17,14 @@ from pathlib import Path
 from typing import Any
 
 from quorepo.cluster.members.formation import voter
-from quorepo.cluster.members.identity import RESTORING, NodeIdentity
+from quorepo.cluster.members.identity import RESTORED, RESTORING, NodeIdentity
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import fsync_dir, write_durably
-from quorepo.storage.emptying import emptying
+from quorepo.storage.emptying import EXPORT_THEN_EMPTY, emptying
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.failpoints import failpoint
 
@@ -80,9 +80,9 @@ class TargetDisk:
             except Unavailable as error:
                 raise Rejected(
                     f"a node or another restore runs on {self.data_dir}; nothing was changed",
-                    next_step=f"to restore everything: {emptying()}, stop the other nodes, "
-                    "and run this again. To restore into the running cluster: add "
-                    "--repository PATH or --below PATH",
+                    next_step=f"to restore everything: stop all nodes; here, {EXPORT_THEN_EMPTY}; "
+                    "run this again. To restore into the running cluster: add --repository PATH "
+                    "or --below PATH",
                 ) from error
             yield
 
@@ -91,7 +91,7 @@ class TargetDisk:
         if unfinished := self._read(RESTORING):
             return unfinished
         is_unused = self.cluster_id() and not (self.data_dir / "boots.json").exists()
-        finished = self._read("restored") if is_unused else None
+        finished = self._read(RESTORED) if is_unused else None
         return finished if finished and finished.asked == asked else None
 
     def _read(self, name: str) -> Attempt | None:
@@ -171,7 +171,7 @@ class TargetDisk:
         if self.scratch.exists():
             shutil.rmtree(self.scratch)
         failpoint("restore.before_end")
-        (self.data_dir / RESTORING).replace(self.data_dir / "restored")
+        (self.data_dir / RESTORING).replace(self.data_dir / RESTORED)
         fsync_dir(self.data_dir)
 
 

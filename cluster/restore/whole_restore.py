@@ -199,6 +199,7 @@ class _Run:
             "supersedes": self.own_archive.supersedes or None,
             "repositories": repositories,
             "users": directory.execute("SELECT count(*) FROM users").fetchone()[0],
+            "voters": plan.voters,
             "whole": is_whole,
             "missing": plan.missing,
             "damaged": plan.damaged(self.lost),

@@ -63,6 +63,7 @@ class TakeoverSettings:
     key_file: Path | None = None
     lease_s: float = 0.0
     without_archive: bool = False
+    fresh_ms: int = 0  # the survivor has every write that was acknowledged before
 
 
 class Takeover:
@@ -173,6 +174,8 @@ class Takeover:
     def _draft(self, logs: Mapping[int, LongestLog], committed: Committed) -> tuple[Draft, Report]:
         record, archive, cause = self._record, self._archive, self._settings.cause
         gains = [log.join() for log in logs.values()]
+        for gain in gains:
+            gain.not_known_after_ms = max(gain.not_known_after_ms, self._settings.fresh_ms)
         votes = (VoteFile(self._data_dir / "votes" / f"group-{group}.vote") for group in logs)
         actor, now_ms = f"{cause}:{record.cluster_id}", time.time_ns() // 1_000_000
         states = {group: log.state for group, log in logs.items()}

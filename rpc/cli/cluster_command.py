@@ -6,8 +6,8 @@ import click
 
 from quorepo.rpc.cli.cluster_cut_history import cut_history
 from quorepo.rpc.cli.cluster_health import health
-from quorepo.rpc.cli.cluster_promote import promote
 from quorepo.rpc.cli.cluster_recover import recover
+from quorepo.rpc.cli.cluster_take_over import promote, take_over
 from quorepo.rpc.cli.cluster_verify import verify
 from quorepo.rpc.cli.debug_bundle import debug_bundle
 from quorepo.rpc.cli.groups import CommandGroup
@@ -30,6 +30,7 @@ def command() -> None:
 command.add_command(health)
 command.add_command(verify)
 command.add_command(recover)
+command.add_command(take_over)
 command.add_command(promote)
 command.add_command(debug_bundle)
 command.add_command(cut_history)

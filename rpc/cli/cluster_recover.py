@@ -16,8 +16,10 @@ from quorepo.rpc.cli.takeover_dialog import (
     access_line,
     after_claim,
     iso_time,
+    next_steps,
     report_lines,
     stopped_node,
+    takeover_loss,
     takeover_settings,
     without_archive_option,
 )
@@ -66,7 +68,7 @@ def recover(
     lease has ended, and takes from the archive what this disk lacks.
 
     If you can still start a majority, do that instead. Members of the old cluster must stay off;
-    empty their data directories and add them again.
+    afterwards `quorepo cluster health` names the commands that add them again.
 
     \b
     Examples:
@@ -108,7 +110,8 @@ def recover(
         if report["archive"] or report["damaged"]:  # it may differ from the preview
             note("\n  ".join(["result:", *report_lines(report, node)]))
         click.echo(f"done: {best.node} is the only member of the new cluster {new_id}")
-        click.echo(f"next: start {best.node}; empty the other data directories; quorepo node add")
+        for step in next_steps(node, config):
+            click.echo(f"next: {step}")
 
     emit(_document(best, survivors, report), output, lines)
 
@@ -142,7 +145,7 @@ def _show(
     from quorepo.rpc.cli.output import emit, note
 
     document = _document(best, survivors, report)
-    lines = [*_preview(best, survivors, report), *report_lines(report, node)]
+    lines = [*_preview(best, survivors), *report_lines(report, node)]
     text = "\n".join([*lines, access_line(document["access_as_of_ms"])])
     if output is None:
         note(text)
@@ -157,7 +160,7 @@ def _show(
         )
 
 
-def _preview(best: Survivor, survivors: Sequence[Survivor], report: Report) -> list[str]:
+def _preview(best: Survivor, survivors: Sequence[Survivor]) -> list[str]:
     lines = [f"cluster {best.cluster_id}"]
     for survivor in survivors:
         ends = ", ".join(
@@ -169,11 +172,7 @@ def _preview(best: Survivor, survivors: Sequence[Survivor], report: Report) -> l
         )
     for group in best.groups:
         lines += _group_lines(group, best.node)
-    beyond = "this and the archive" if report["archive"] else "this"
-    lines.append(
-        f"what the lost members had beyond {beyond}, in any repository, is lost. "
-        f"This disk has {len(best.repositories)} repositories:"
-    )
+    lines.append(f"this disk has {len(best.repositories)} repositories:")
     lines += [f"  {path} at revision {counter}" for path, counter in best.repositories]
     return lines
 
@@ -193,10 +192,6 @@ def _group_lines(group: GroupLook, node: str) -> list[str]:
             f"    entry {entry.index} of term {entry.term}, {iso_time(entry.time_ms)}: "
             f"{entry.what} {entry.repository}{refs} (request {entry.request_id or '-'})"
         )
-    lines.append(
-        f"  not known: anything after {iso_time(group.last_time_ms)} (entry {group.last_index}), "
-        "the last that this disk has of any leader"
-    )
     return lines
 
 
@@ -233,5 +228,6 @@ def _document(best: Survivor, survivors: Sequence[Survivor], report: Report) -> 
         ],
         "repositories": [{"path": p, "revision": c} for p, c in best.repositories],
         "access_as_of_ms": archived_ms or best.access_as_of_ms,
+        "lost": takeover_loss(report),
         **report,
     }

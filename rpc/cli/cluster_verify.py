@@ -24,8 +24,8 @@ def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: b
     """Checks all packs of all nodes against their SHA-256, and replaces bad packs by good copies.
 
     It also compares the repositories of all nodes, revision by revision. A repository that differs
-    from the majority's has diverged: its node goes out of service, and has to be emptied and
-    replaced.
+    from the majority's has diverged: its node goes out of service, and `quorepo cluster
+    health` says how to replace it.
 
     The nodes also run such passes by themselves (storage.scrub_interval_s, scrub_bytes_per_s). An
     interrupted command does not end the pass.

@@ -6,7 +6,6 @@ import contextlib
 import dataclasses
 import datetime
 import functools
-import shlex
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
 
@@ -33,6 +32,7 @@ from quorepo.rpc.cli.failures import (
 from quorepo.rpc.cli.moments import typed_at
 from quorepo.rpc.cli.output import emit_done, note, say
 from quorepo.rpc.cli.progress import progress
+from quorepo.rpc.cli.takeover_dialog import lost_line, next_steps
 from quorepo.rpc.config.node_config import NodeConfig, load_config
 from quorepo.rpc.demo.demo_folder import DemoLayout
 from quorepo.rpc.node.enrol import tls_files
@@ -90,7 +90,7 @@ def restore_cluster(
     steps = _next_steps(node, config)
     done = f"done: {node.node.name} is the only member of the new cluster {report['cluster_id']}"
     lines = [*_summary(report), done, *(f"next: {step}" for step in steps)]
-    emit_done(report | {"next_steps": steps}, output, "\n".join(lines))
+    emit_done(report | {"lost": _loss(report), "next_steps": steps}, output, "\n".join(lines))
 
 
 def restore_demo(choice: Choice, layout: DemoLayout) -> None:
@@ -208,11 +208,15 @@ def _summary(report: Report) -> Iterator[str]:
     yield from (f"{one['path']}: {one['what']}" for one in report["mended"])
     yield from _some([f"purged since: repository {key}" for key in report["purged"]])
     yield from _some([f"revoked since: {text}" for text in report["revoked"]])
-    if report["known_until"]:
-        yield f"the archive cannot know what was acknowledged after {report['known_until']}"
-    else:
-        yield "the archive's log goes past this moment"
+    yield _loss(report)
     yield f"revocations are known until {report['revocations_known_until']}; repeat later ones"
+
+
+def _loss(report: Report) -> str:
+    if report["known_until"]:
+        return lost_line(report["known_until"], is_whole=report["whole"])
+    line = lost_line(report["at"], is_whole=report["whole"])
+    return f"{line}; timeline {report['timeline']} of the archive keeps it"
 
 
 def _forecast(report: Report) -> Iterator[str]:
@@ -233,14 +237,7 @@ def _some(lines: Sequence[str]) -> Iterator[str]:
 
 
 def _next_steps(node: NodeConfig, config: str) -> list[str]:
-    steps = [
-        f"start this node: quorepo serve --config {shlex.quote(config)}",
-        "start each other node with an empty data directory, and with "
-        f"{node.advertise.peer_address} in cluster.peers or cluster.join; then: "
-        "quorepo node add NAME --peer-address HOST:PORT",
-    ]
-    if not node.cluster.peers and not node.cluster.bootstrap_expect:
-        steps.append("a node without a certificate of this node's CA joins by: quorepo node token")
+    steps = next_steps(node, config)
     if node.backup.url:
         steps.append("wait for the first base of the new timeline: quorepo backup now")
     return steps

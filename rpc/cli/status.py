@@ -13,12 +13,14 @@ import click
 from quorepo.rpc.cli.durations import Duration
 from quorepo.rpc.cli.failures import Failure
 from quorepo.rpc.cli.shared_options import OUTPUT_FORMATS, Settings, common_options
+from quorepo.storage.emptying import EXPORT_THEN_EMPTY
 
 __all__ = ["ask_status", "command", "node_state", "status_document"]
 
 _WIDE = "wide"  # the table, with addresses
 _COLUMNS = 80  # of the narrowest terminal that people have
-_COMMAND = re.compile(r"(quorepo|systemctl)( [^\s,;:()]+){1,6}")
+_COMMAND = re.compile(r"(quorepo|systemctl)( [^\s,;:()]+(:\d+)?){1,10}")
+_NOT_KNOWN = "not known"
 _GLUE = "\N{NO-BREAK SPACE}"
 
 
@@ -215,7 +217,7 @@ def _picture(document: dict[str, Any], output: str) -> Any:
                 (
                     node["name"],
                     node_state(node, document),
-                    _member(node),
+                    _member(node, document),
                     *(node[column] or "" for column in addresses),
                     node["version"],
                 )
@@ -230,8 +232,8 @@ def _picture(document: dict[str, Any], output: str) -> Any:
                     group["group"],
                     replica["node"],
                     replica["role"],
-                    "?" if replica["node"] in silent else replica["applied_index"],
-                    group["commit_index"],
+                    _NOT_KNOWN if replica["node"] in silent else replica["applied_index"],
+                    group["commit_index"] if group["leader"] else _NOT_KNOWN,
                     group["term"],
                 )
                 for group in document["groups"]
@@ -261,13 +263,16 @@ def node_state(node: dict[str, Any], document: dict[str, Any]) -> str:
     return state
 
 
-def _member(node: dict[str, Any]) -> str:
+def _member(node: dict[str, Any], document: dict[str, Any]) -> str:
     """The part that it has in the cluster; of a newcomer, how far it is."""
     part = node["member"] or "no member"
-    if node["member"] == "learner":
+    is_known = node["reachable"] and all(group["leader"] for group in document["groups"])
+    if node["member"] == "learner" and is_known:
         part += f", {node['catch_up'] or 'waiting'} {node['catch_up_percent']} %"
+    elif node["member"] == "learner":
+        part += f", progress {_NOT_KNOWN}"
     if node.get("behind_s") is not None:
-        part += f", {node['behind_s']:.0f} s behind"
+        part += f", {'' if is_known else 'up to '}{node['behind_s']:.0f} s behind"
     if node["packs_missing"]:
         left = node["missing_bytes"] / 2**20
         part += (
@@ -290,7 +295,8 @@ def _warnings(status: Any) -> list[str]:
 
 def _wrapped(text: str) -> list[str]:
     """Breaks a hint into lines. A command stays on one line, so that it can be copied."""
-    glued = _COMMAND.sub(lambda command: command[0].replace(" ", _GLUE), text)
+    glued = text.replace(EXPORT_THEN_EMPTY, EXPORT_THEN_EMPTY.replace(" ", _GLUE))
+    glued = _COMMAND.sub(lambda command: command[0].replace(" ", _GLUE), glued)
     lines = textwrap.wrap(
         glued, _COLUMNS, subsequent_indent="    ", break_long_words=False, break_on_hyphens=False
     )

@@ -1,9 +1,10 @@
-"""What `quorepo cluster recover` and `quorepo cluster promote` share."""
+"""What `quorepo cluster recover` and `quorepo cluster take-over` share."""
 
 from __future__ import annotations
 
 import contextlib
 import datetime
+import shlex
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -20,8 +21,11 @@ __all__ = [
     "access_line",
     "after_claim",
     "iso_time",
+    "lost_line",
+    "next_steps",
     "report_lines",
     "stopped_node",
+    "takeover_loss",
     "takeover_settings",
     "without_archive_option",
 ]
@@ -85,6 +89,7 @@ def after_claim() -> Iterator[None]:
 
 def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) -> TakeoverSettings:
     from quorepo.cluster.site.takeover import TakeoverSettings
+    from quorepo.rpc.reads.noted_time import MAJORITY_SEEN, NotedTime
 
     cluster = node.cluster
     return TakeoverSettings(
@@ -96,6 +101,7 @@ def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) ->
         key_file=node.backup.key_file,
         lease_s=node.backup.lease_s,
         without_archive=without_archive,
+        fresh_ms=NotedTime(node.node.data_dir / MAJORITY_SEEN).read(),
     )
 
 
@@ -108,14 +114,37 @@ def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) 
             line += f"; the archive adds {one['entries_added']} entries"
         if one["entries_replaced"]:
             line += f", in place of {one['entries_replaced']} that were not certain"
-        if not is_planned:
-            line += f"; writes after {iso_time(one['not_known_after_ms'])} are not known"
         lines.append(line)
     lines += [f"LOST, though committed: {text}" for text in report["missing"]]
     lines += [f"DAMAGED: {path} lacks a pack" for path in report["damaged"]]
     lines += [f"purged: repository {key}" for key in report["purged"]]
     lines += [f"{one['path']}: {one['what']}" for one in report["mended"]]
+    lines.append(takeover_loss(report, is_planned=is_planned))
     return lines if is_planned else lines + _fence_lines(report, node)
+
+
+def takeover_loss(report: Report, *, is_planned: bool = False) -> str:
+    """The directory holds no pushes, and its log may have been idle for long; see `access_line`."""
+    if is_planned:
+        return "lost: nothing; the move waits for every write that the old site acknowledged"
+    after_ms = min(one["not_known_after_ms"] for one in report["result"][1:])
+    return lost_line(iso_time(after_ms), is_whole=not (report["missing"] or report["damaged"]))
+
+
+def lost_line(after: str, *, is_whole: bool) -> str:
+    named = "only" if is_whole else "the entries and packs that are named above, and"
+    return f"lost: {named} what was pushed after {after}, if anything was"
+
+
+def next_steps(node: NodeConfig, config: str) -> list[str]:
+    """For the only member of a new cluster."""
+    return [
+        f"start {node.node.name}: systemctl start quorepo, or quorepo serve --config "
+        f"{shlex.quote(config)}",
+        f"send clients to {node.advertise.http_url}",
+        f"quorepo --endpoint {node.advertise.grpc_address} cluster health names the commands that "
+        "add the other nodes; keep their disks as they are until then",
+    ]
 
 
 def _fence_lines(report: Report, node: NodeConfig) -> list[str]:

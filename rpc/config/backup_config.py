@@ -64,7 +64,7 @@ class BackupSection(Section):
         0.0,
         ge=0,
         description="A node that has not reached the archive for this many seconds refuses writes, "
-        "and `quorepo cluster promote` waits as long. 0: writes go on without the archive.",
+        "and `quorepo cluster take-over` waits as long. 0: writes go on without the archive.",
     )
 
     def check_key(self) -> None:

@@ -17,7 +17,7 @@ import logging
 from typing import TYPE_CHECKING
 
 from quorepo.rpc.health.picture import CORE_TIMEOUT_S
-from quorepo.rpc.reads.noted_time import NotedTime
+from quorepo.rpc.reads.noted_time import MAJORITY_SEEN, NotedTime
 from quorepo.rpc.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.storage.errors import Unavailable
@@ -42,12 +42,13 @@ class OldReads:
 
     def __init__(self, edge: EdgeContext) -> None:
         self._edge = edge
-        self._noted = NotedTime(edge.config.node.data_dir / "majority-seen")
+        self._noted = NotedTime(edge.config.node.data_dir / MAJORITY_SEEN)
         self._is_allowed = edge.config.git.serve_without_majority
         # Everything that was acknowledged before is in this node's state. Unix ms; 0: not known.
         self._seen_ms = 0
         self._is_old = False
         self.is_learner = False  # and kept so, as the core last said
+        self.is_superseded = False  # likewise
 
     async def open(self, path: str) -> RepositoryView:
         """The repository at a normalized path: as new as every write so far, or what is here.
@@ -69,7 +70,12 @@ class OldReads:
         )
 
     def warning(self) -> str:
-        """The warning for a client that is served now; empty while there is a majority."""
+        """The warning for a client that is served now; empty if it gets the latest writes."""
+        if self.is_superseded:
+            return (
+                "warning: this cluster was superseded: what you get lacks all that was pushed to "
+                "the new cluster\n"
+            )
         age_ms = self.age_ms
         if age_ms is None:
             return ""

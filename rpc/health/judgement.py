@@ -11,9 +11,12 @@ import dataclasses
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
-from quorepo.cluster.site.standing import SUPERSEDED_STEP, superseded_text
+from quorepo.cluster.members.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE
+from quorepo.cluster.site.standing import superseded_text
 from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.access.loopback import stays_here
+from quorepo.rpc.health.procedures import add_new_node, come_back, go_on_alone, leave_old_cluster
+from quorepo.storage.emptying import emptying
 from quorepo.v1 import cluster_pb2
 
 __all__ = [
@@ -50,9 +53,9 @@ _NOT_SERVED = frozenset(
 
 LAG_ENTRIES_MAX = 1000
 _BEHIND_S_MAX = 60.0
-WAITS_FOR_REPLACE = "waiting to be replaced"  # the phase that cluster/members/formation.py tells
 _DRAINED = ("draining", "drained")
 _MAY_BE_OLD = "no majority is there: they may be old"
+_SUPERSEDED = "its cluster was superseded: they lack the pushes to the new cluster"
 
 # A clock that is off by more is reported. The log refuses what a clock made that is off by hours.
 _CLOCK_OFF_S = 60.0
@@ -119,7 +122,7 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
     offsets_s = clock_offsets_s(status.nodes)
     found = [
         *_of_the_cluster(status),
-        *_of_fences([node for node in status.nodes if _member(node)]),
+        *_of_fences(status),
         *_of_clocks(offsets_s),
         *(problem for node in status.nodes for problem in _of_node(node, status)),
         *_of_groups(status),
@@ -127,15 +130,37 @@ def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
         *_of_users([node for node in status.nodes if node.reachable and _member(node)]),
     ]
     problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
+    has_leaders = all(group.leader for group in status.groups)
     return Judgement(
         _verdict(problems),
-        tuple(problems),
+        tuple(_of_a_cluster_given_up(problems, status)),
         tuple(
-            service_of(node, offsets_s.get(node.name, 0.0))
+            service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders)
             for node in status.nodes
             if _member(node)
         ),
         _next_failure(status),
+    )
+
+
+def _of_a_cluster_given_up(
+    problems: Sequence[Problem], status: cluster_pb2.GetStatusResponse
+) -> Sequence[Problem]:
+    """Once another cluster goes on, all repairs here are wrong, and a second take-over harms."""
+    if not _is_given_up(status):
+        return problems
+    first = min(problems, key=lambda p: (p.kind != "superseded", p.kind != "second_cluster"))
+    rest = (p for p in problems if p is not first and p.severity != "info")
+    return [
+        dataclasses.replace(first, next_step=leave_old_cluster(status)),
+        *(dataclasses.replace(p, next_step="nothing: another cluster goes on") for p in rest),
+    ]
+
+
+def _is_given_up(status: cluster_pb2.GetStatusResponse) -> bool:
+    return any(
+        node.other_cluster_removed_us or (node.condition.superseded_by and _member(node))
+        for node in status.nodes
     )
 
 
@@ -153,12 +178,17 @@ def _member(node: cluster_pb2.NodeStatus) -> bool:
 # ---- what each node serves
 
 
-def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Service:
+def service_of(
+    node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0, *, has_leaders: bool = True
+) -> Service:
     """What git clients get from a node.
 
     Args:
         clock_offset_s: its clock against those of most members.
     """
+    can_read = has_leaders or node.serves_without_majority
+    if node.condition.superseded_by and can_read and not _is_unfit(node):
+        return Service(node.name, clones=True, pushes=False, why=_SUPERSEDED)
     if node.serves_without_majority and not _is_unfit(node):
         return Service(node.name, clones=True, pushes=False, why=_MAY_BE_OLD)
     if why := _serves_nothing(node):
@@ -167,7 +197,7 @@ def service_of(node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0) -> Ser
     if node.phase in _DRAINED or node.draining:
         why = "it is drained"
     elif node.condition.disk_lacks:
-        why = f"its disk is full: too few free {node.condition.disk_lacks}"
+        why = f"its disk is full: fewer free {node.condition.disk_lacks} than its reserve"
     elif node.condition.lease_problem:
         why = "it has no lease from the archive"
     elif is_refused(clock_offset_s):
@@ -181,8 +211,6 @@ def _is_unfit(node: cluster_pb2.NodeStatus) -> str:
         return "it does not answer"
     if node.problem:
         return "it is out of service"
-    if node.condition.superseded_by:
-        return "its cluster was superseded"
     if node.other_cluster_id:
         return "it belongs to another cluster"
     if node.condition.write_stalled_ms:
@@ -194,7 +222,8 @@ def _serves_nothing(node: cluster_pb2.NodeStatus) -> str:
     if why := _is_unfit(node):
         return why
     if node.condition.disk_full:  # it is behind from the next push on
-        return f"its disk is full: no free {node.condition.disk_lacks or 'room'}"
+        lacks = node.condition.disk_lacks or "bytes"
+        return f"its disk is full: fewer free {lacks} than half of its reserve"
     if not node.ready and node.phase not in _DRAINED:
         return _why_not_ready(node)
     return ""
@@ -212,15 +241,13 @@ def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
     asked = status.answered_by
     refused = any(node.name == asked and node.problem for node in status.nodes)
     if not status.groups and not refused:
-        phase = next((node.phase for node in status.nodes if node.name == asked), "")
+        own = next((node for node in status.nodes if node.name == asked), cluster_pb2.NodeStatus())
+        phase = own.phase
         yield Problem(
             "no_group",
             "critical",
             f"{asked} takes part in no group ({phase or 'phase not known'}): it serves nothing",
-            f"on another node: quorepo node replace {asked}"
-            if phase == WAITS_FOR_REPLACE
-            else f"look at the log of {asked}; quorepo doctor --config FILE on it says what is "
-            "missing",
+            _into_a_group(asked, own.peer_address, phase),
         )
     versions: dict[str, list[str]] = {}
     for node in status.nodes:
@@ -236,9 +263,21 @@ def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
         )
 
 
-def _of_fences(nodes: Sequence[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+def _into_a_group(name: str, peer_address: str, phase: str) -> str:
+    if phase == WAITS_FOR_REPLACE:
+        return f"on another node: quorepo node replace {name}"
+    if phase == WAITS_FOR_ADD:
+        return (
+            f"on another node: quorepo node add {name} --peer-address {peer_address}; at a second "
+            "site, with --learner"
+        )
+    return f"look at the log of {name}; quorepo doctor --config FILE on it says what is missing"
+
+
+def _of_fences(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    nodes = [node for node in status.nodes if _member(node)]
     if later := max((node.condition.superseded_by for node in nodes), default=0):
-        yield Problem("superseded", "critical", superseded_text(later), SUPERSEDED_STEP)
+        yield Problem("superseded", "critical", superseded_text(later), leave_old_cluster(status))
     elif without := [node for node in nodes if node.condition.lease_problem]:
         yield Problem(
             "no_lease",
@@ -337,8 +376,7 @@ def _of_node(
             "learner_behind",
             "warning",
             f"the learner {node.name} may lack the writes of the last {node.behind_s:.0f} s",
-            f"check the link between {node.name} and the voters, and its disk; if the voters are "
-            "gone for good: quorepo cluster promote",
+            f"check the link between {node.name} and the voters, and its disk",
         )
     if node.other_cluster_id:
         yield _second_cluster(node, status)
@@ -347,8 +385,7 @@ def _of_node(
             "removed_member",
             "info",
             f"{node.name} was removed from this cluster",
-            f"leave it stopped: what is on its disk belongs to no cluster any more; "
-            f"quorepo node remove {node.name} forgets it",
+            _for_a_removed_node(node, status),
         )
     elif not node.reachable:
         yield Problem(
@@ -365,6 +402,17 @@ def _of_node(
         yield from _of_part(node, status)
 
 
+def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
+    if node.name == status.answered_by:
+        return f"stop {node.name}: what is on its disk belongs to no cluster any more"
+    if node.phase == WAITS_FOR_ADD:
+        return come_back(node, status)
+    return (
+        f"to add it again: {come_back(node, status)}. If it is not to come back, leave it stopped: "
+        f"quorepo node remove {node.name}"
+    )
+
+
 def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
     """Two clusters that take pushes to one path: each push is in one of them only."""
     asked, other = status.answered_by, node.other_cluster_id
@@ -373,19 +421,13 @@ def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusR
             f"{node.name} belongs to cluster {other}, which was recovered without {asked}: what is "
             f"pushed to {asked} is not there"
         )
-        step = (
-            f"stop {asked}, and every other node that is not in {other}; empty their data "
-            f"directories, then on {node.name}: quorepo node add"
-        )
+        step = leave_old_cluster(status)
     elif not _member(node):
         what = (
             f"{node.name} was removed from this cluster, and serves another one ({other}): what is "
             "pushed there is not here"
         )
-        step = (
-            f"stop {node.name} now (on it: systemctl stop quorepo), and empty its data directory "
-            "before it comes back"
-        )
+        step = come_back(node, status)
     else:
         what = f"{node.name} belongs to another cluster ({other}): what is pushed there is not here"
         step = f"stop {node.name}, or {asked}: whichever your users should not push to"
@@ -400,7 +442,9 @@ def _of_disk(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
             "warning",
             f"the disk of {name} has not finished a write for "
             f"{condition.write_stalled_ms / 1000:.0f} s: {name} is no part of a majority",
-            f"on {name}: dmesg, iostat -x 1; if the disk is broken: quorepo node replace {name}",
+            f"on {name}: dmesg, iostat -x 1; if the disk is broken: "
+            f"{emptying(name, is_damaged=True)}; start {name} on a sound disk; "
+            f"quorepo node replace {name}",
         )
     elif condition.disk_lacks:
         inodes = condition.disk_lacks == "inodes"
@@ -410,7 +454,8 @@ def _of_disk(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
         yield Problem(
             "disk_full",
             "warning",
-            f"the disk of {name} is full ({left} free): {name} takes no pushes"
+            f"the disk of {name} is full ({left} free, less than "
+            f"storage.reserve_{condition.disk_lacks}): {name} takes no pushes"
             + (", and is no part of a majority" if condition.disk_full else ""),
             f"on {name}: {'df -i' if inodes else 'df'}; free space below its data directory, or "
             "enlarge the disk; it goes on by itself",
@@ -430,14 +475,7 @@ def _of_part(
             f"quorepo node undrain {name}, once its maintenance is over",
         )
     elif node.member == "learner":
-        yield Problem(
-            "learner",
-            "info",
-            f"{name} is a learner ({node.catch_up.doing or 'waiting'}, "
-            f"{node.catch_up.percent} %): it does not count for the majority yet",
-            "it votes once it has caught up; one that was kept a learner: quorepo node "
-            f"promote {name}",
-        )
+        yield _learner(node, status)
     elif node.problem:
         what, _, next_step = node.problem.partition("; ")
         yield Problem(
@@ -461,11 +499,23 @@ def _of_part(
             "node_not_ready",
             "warning",
             f"{name} answers but does not serve ({_why_not_ready(node)})",
-            f"its disk is empty; to take it in again: quorepo node replace {name}"
+            f"it has no data; to take it in again: quorepo node replace {name}"
             if node.phase == WAITS_FOR_REPLACE
             else f"quorepo --endpoint {node.grpc_address} status; it serves once every group has a "
             "leader it can reach and it has caught up; if it stays so, look at its log",
         )
+
+
+def _learner(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
+    name, how_far = node.name, f"{node.catch_up.doing or 'waiting'}, {node.catch_up.percent} %"
+    promote = f"quorepo node promote {name}"
+    step = f"it votes once it has caught up; one that was kept a learner: {promote}"
+    if not all(group.leader for group in status.groups):
+        how_far, step = "not known how far behind", "nothing, until there is a majority"
+    elif node.phase == "serving":  # only a learner that is kept one serves
+        step = f"nothing, if it is to stay one. To give it a vote: {promote}"
+    what = f"{name} is a learner ({how_far}): it does not count for the majority"
+    return Problem("learner", "info", what, step)
 
 
 # ---- the groups
@@ -531,7 +581,7 @@ def _of_group(
             "no_majority",
             "critical",
             f"no majority ({votes}): no push, no up-to-date read",
-            _to_a_majority(votes),
+            _to_a_majority(votes, status),
         )
     elif not group.leader:
         yield Problem(
@@ -547,21 +597,33 @@ def _of_group(
             "next_failure",
             "warning" if away else "info",
             f"tolerates no further failure ({votes})",
-            f"bring back {', '.join(away)}" if away else "three voters tolerate one failure",
+            f"bring back {', '.join(away)}"
+            if away
+            else f"three voters tolerate one failure, so add a node: {add_new_node(status)}",
         )
-    elif len(votes.voters) == 1 and any(not _member(node) for node in status.nodes):
-        yield Problem(
-            "next_failure",
-            "warning",
-            f"{votes.voters[0]} is the only voter: what its disk loses is lost",
-            "quorepo node add NAME --peer-address HOST:PORT, until there are three",
-        )
+    elif len(votes.voters) == 1:
+        yield from _of_a_lone_voter(votes.voters[0], status)
     for replica in group.replicas:
         if _answers(replica, status):
             yield from _of_replica(replica, group, status)
 
 
-def _to_a_majority(votes: _Votes) -> str:
+def _of_a_lone_voter(name: str, status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """A cluster that always had one voter is as its operator wants it."""
+    removed = [node.name for node in status.nodes if not _member(node)]
+    if not removed and not status.restored_voters:
+        return
+    what = f"{name} is the only voter: nothing is served without it"
+    step = f"add nodes until three vote: {add_new_node(status)}"
+    if removed:
+        step = f"add {', '.join(removed)} again, as told here for each. Or {step}"
+    else:
+        what += f" (it was restored from a cluster of {status.restored_voters})"
+    is_fewer = removed or status.restored_voters > 1
+    yield Problem("next_failure", "warning" if is_fewer else "info", what, step)
+
+
+def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
     missing = votes.majority - votes.working
     steps = []
     if votes.idle:
@@ -570,7 +632,7 @@ def _to_a_majority(votes: _Votes) -> str:
         steps.append(f"start {min(missing, len(votes.silent))} of {', '.join(votes.silent)}")
     return (
         f"{', or '.join(steps)}; nothing acknowledged is lost meanwhile. Only when their disks are "
-        "gone for good: quorepo cluster recover"
+        f"gone for good: {go_on_alone(status)}"
     )
 
 
@@ -610,6 +672,8 @@ def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
     if any(node.condition.superseded_by for node in status.nodes):
         return "pushes have stopped already"
     if len(worst.voters) == 1:
+        if any(node.member == "learner" for node in status.nodes):
+            return f"without {worst.voters[0]} pushes stop, until a learner takes over"
         return f"without {worst.voters[0]} nothing is served, and its disk has the only copy"
     if spare == 0:
         working = [v for v in worst.voters if v not in (*worst.silent, *worst.idle)]

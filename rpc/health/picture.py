@@ -11,11 +11,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import time
 from typing import TYPE_CHECKING
 
 from quorepo import __version__
-from quorepo.cluster.state.members import intentions
+from quorepo.cluster.members.identity import WAITS_FOR_ADD, restored_voters
+from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
+from quorepo.cluster.state.members import configurations, intentions
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2
@@ -50,6 +53,7 @@ class ClusterPicture:
         self._peers = PeerChannels(edge.config)
         self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
         self._fresh_at: dict[str, float] = {}  # of learners by replica id, on the monotonic clock
+        self._restored_voters = restored_voters(edge.config.node.data_dir)
 
     async def close(self) -> None:
         """Closes the channels to the other nodes."""
@@ -76,8 +80,11 @@ class ClusterPicture:
             fill_in(nodes, status, await self._draining())
             self._add_ages(nodes[1:], status)
             await self._find_strangers(nodes, status)
+            await self._mark_other_site([node for node in nodes if node.member == "removed"])
         add_reports(self._edge, nodes, status)
         backup = backup_status(status, self._edge.config.backup)
+        cluster = self._edge.config.cluster
+        has_removed = any(group.removed_replica_ids for group in status.groups)
         return cluster_pb2.GetStatusResponse(
             cluster_id=status.cluster_id,
             answered_by=own_name,
@@ -85,6 +92,8 @@ class ClusterPicture:
             groups=[group_message(group) for group in status.groups],
             level=status.cluster_level,
             backup=backup if backup.enabled else None,
+            restored_voters=0 if has_removed else self._restored_voters,
+            joins_by="peers" if cluster.peers else "token" if cluster.tls.ca_key_file else "join",
         )
 
     async def own_node(self) -> cluster_pb2.NodeStatus:
@@ -134,6 +143,24 @@ class ClusterPicture:
             if found.cluster_id and found.cluster_id != own_cluster:
                 node.other_cluster_id = found.cluster_id
                 node.other_cluster_removed_us = found.removed_us
+            elif node.member == "removed" and not found.cluster_id and not found.problem:
+                node.phase = WAITS_FOR_ADD
+
+    async def _mark_other_site(self, removed: list[cluster_pb2.NodeStatus]) -> None:
+        """The directory's history has the roles from before the last take-over or recovery."""
+        if not removed:
+            return
+        with contextlib.suppress(Unavailable):  # no state yet
+            rows = await self._edge.reads.in_thread(
+                lambda: self._directory.read(lambda state: configurations(state, HISTORY_ROWS_MAX))
+            )
+            for alone, before in itertools.pairwise(row.configuration for row in rows):
+                if alone.actor.startswith(("promote:", "recover:")):
+                    learners = {one.node for one in before.replicas if not one.votes}
+                    was_learner = alone.replicas[0].node in learners
+                    for node in removed:
+                        node.of_other_site = (node.name in learners) != was_learner
+                    return
 
     async def _registered(self) -> list[NodeRow]:
         try:

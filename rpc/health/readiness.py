@@ -67,6 +67,7 @@ class Readiness:
                 status = await self._edge.core.status(CORE_TIMEOUT_S, this_node_only=True)
                 self._edge.push_slots.drained = status.draining
                 self._edge.old_reads.is_learner = status.kept_learner
+                self._edge.old_reads.is_superseded = bool(status.condition.superseded_by)
                 await report_to_core(self._edge, status)
                 ready = status.ready
             if ready and not self._caught_up:
@@ -102,6 +103,8 @@ class Readiness:
     async def _service(self, name: str) -> Service:
         await self.look()
         own = await self._edge.picture.own_node()
+        if own.condition.superseded_by:  # it answers clones, but no balancer may send them here
+            return Service(name, clones=False, pushes=False, why="its cluster was superseded")
         found = service_of(own, self.clock_offset_s)
         if not found.clones or own.serves_without_majority:
             return found

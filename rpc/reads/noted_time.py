@@ -9,10 +9,11 @@ from pathlib import Path
 
 from quorepo.storage.logs import fields
 
-__all__ = ["NotedTime"]
+__all__ = ["MAJORITY_SEEN", "NotedTime"]
 
 log = logging.getLogger(__name__)
 
+MAJORITY_SEEN = "majority-seen"  # in the data directory: the node has all writes from before
 _DIGITS = 16  # the file is overwritten in place and never cut
 
 

@@ -118,6 +118,9 @@ def test_a_follower_without_any_room_lags_and_catches_up(
     for number in range(5):
         work.commit(f"without {full} {number}", {f"large{number}": os.urandom(MIB)})
         assert _push(disks, work, leader, path)
+    refused = git("ls-remote", disks.url(full, path), check=False).stderr
+    assert "the disk of this node is full" in refused
+    assert "leader" not in refused
     disks.make_room(full)
     eventually(
         lambda: git("ls-remote", disks.url(full, path), check=False).returncode == 0,

@@ -6,7 +6,9 @@ import pytest
 from support.git import git, refs_of
 from support.raw_http import request
 from support.ssh import needs_openssh, running_ssh, with_key
+from support.waiting import eventually
 
+from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.fetch.old_reads import age_text
 
 WARNING = "remote: warning: no majority of this cluster answers: what you get may be "
@@ -52,6 +54,28 @@ def test_over_ssh_ls_remote_says_so_too(ssh, lost, tmp_path):
     assert listed.stderr.count(WARNING) == 1
     cloned = git("clone", "--quiet", ssh.url(lost), str(tmp_path / "clone"), environment=reader)
     assert cloned.stderr.count(WARNING) == 1
+
+
+@needs_openssh
+def test_a_superseded_cluster_warns_and_is_kept_from_balancers(ssh, work, path, tmp_path):
+    server, warning = ssh.server, "remote: warning: this cluster was superseded"
+    work.commit("first")
+    work.git("push", "--quiet", server.url(path), "main")
+    assert git("clone", "--quiet", server.url(path), str(tmp_path / "cached")).stderr == ""
+
+    def readiness():
+        return request(server, "GET", "/readyz?service=git-upload-pack")
+
+    server.core.condition = core_pb2.CoreCondition(superseded_by=2)
+    try:
+        eventually(lambda: b"superseded" in readiness().body)
+        assert readiness().status == 503
+        assert warning in git("clone", "--quiet", server.url(path), str(tmp_path / "old")).stderr
+        reader = with_key(ssh.keys["read"])
+        assert warning in git("ls-remote", ssh.url(path), environment=reader).stderr
+    finally:
+        server.core.condition = None
+        eventually(lambda: b"superseded" not in readiness().body)
 
 
 def test_nobody_is_warned_once_a_majority_is_back(server, lost, tmp_path):

@@ -160,7 +160,13 @@ def test_a_dry_run_tells_and_writes_nothing(lost, heir, app, tmp_path):
     before = contents(tmp_path)
     assert heir.restore("--dry-run")["refs"] == {"app": {"refs/heads/main": oid(1).hex()}}
     text = heir.run("--dry-run").stdout
-    for part in ("app: refs/heads/main", "supersedes", "cannot know", "MiB needed", "about"):
+    for part in (
+        "app: refs/heads/main",
+        "supersedes",
+        "lost: only what was pushed after",
+        "MiB needed",
+        "about",
+    ):
         assert part in text
     assert contents(tmp_path) == before
     shutil.rmtree(lost.root / "packs")

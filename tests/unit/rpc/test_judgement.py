@@ -204,19 +204,21 @@ SITUATIONS = {
     ),
     "a disk below its reserve": (
         condition(2, disk_lacks="bytes", disk_free_bytes=50 * 2**20), "degraded", {"disk_full"},
-        "pushes and clones at n1, n2; clones only at n3 (its disk is full: too few free bytes)",
-        ONE_MAY_FAIL, ["the disk of n3 is full (50 MiB free): n3 takes no pushes", "df;"],
+        "pushes and clones at n1, n2; clones only at n3 (its disk is full: fewer free bytes than "
+        "its reserve)",
+        ONE_MAY_FAIL, ["n3 is full (50 MiB free, less than storage.reserve_bytes)", "df;"],
     ),
     "a disk that stores nothing": (
         condition(2, disk_lacks="bytes", disk_full=True), "degraded", {"disk_full", "next_failure"},
-        "pushes and clones at n1, n2; nothing at n3 (its disk is full: no free bytes)",
+        "pushes and clones at n1, n2; nothing at n3 (its disk is full: fewer free bytes than half "
+        "of its reserve)",
         NONE_MAY_FAIL,
         ["n3 takes no pushes, and is no part of a majority",
          "(3 voters, 3 reachable, n3 stores nothing, majority 2)"],
     ),
     "no inodes": (
         condition(2, disk_lacks="inodes", disk_free_inodes=3, disk_full=True), "degraded",
-        {"disk_full", "next_failure"}, None, NONE_MAY_FAIL, ["(3 inodes free)", "df -i"],
+        {"disk_full", "next_failure"}, None, NONE_MAY_FAIL, ["(3 inodes free,", "df -i"],
     ),
     "a disk that hangs": (
         condition(2, write_stalled_ms=12_000), "degraded", {"disk_stalled", "next_failure"},
@@ -250,7 +252,8 @@ SITUATIONS = {
     ),
     "removed members serve on": (
         old_ones_run, "degraded", {"next_failure", "second_cluster"}, None, None,
-        ["n2 was removed from this cluster, and serves another one (c2)", "stop n2 now"],
+        ["n2 was removed from this cluster, and serves another one (c2)",
+         "stop n2, run quorepo node export"],
     ),
     "superseded": (
         superseded, "degraded", {"next_failure", "second_cluster"}, None, NONE_MAY_FAIL,
@@ -275,13 +278,64 @@ def test_each_situation_has_its_verdict(name):
     assert all(problem.next_step for problem in found.problems)
 
 
-def test_a_removed_member_is_never_to_be_started():
+def test_a_removed_member_is_never_to_be_started_as_it_is():
     for change in (recovered, old_ones_run):
         status = picture()
         change(status)
         text = " ".join(p.next_step.lower() for p in judge(status).problems)
         assert "start it" not in text
         assert "systemctl start" not in text
+        assert text.index("node export") < text.index("empty") < text.index("start n2")
+
+
+def steps(status, kind):
+    return " ".join(p.next_step for p in judge(status).problems if p.kind == kind)
+
+
+def second_site(status):
+    """n1 and n2 are learners, and the only voter is gone."""
+    all_of(down(2), leaderless)(status)
+    for position in (0, 1):
+        all_of(node(position, member="learner"), replica(position, votes=False))(status)
+
+
+def test_the_survivor_with_the_longest_log_goes_on():
+    all_of(second_site, replica(1, match_index=5001))(status := picture())
+    assert "stop n2; on n2: quorepo cluster take-over" in steps(status, "no_majority")
+    assert "promote" not in steps(status, "learner")
+    all_of(down(2, 3, 4), replica(1, match_index=5001))(status := picture(5))
+    assert "stop n1, n2; on n2: quorepo cluster recover" in steps(status, "no_majority")
+
+
+@pytest.mark.parametrize(
+    "sign", [condition(0, superseded_by=2), node(1, other_cluster_removed_us=True)]
+)
+def test_a_second_learner_is_not_told_to_take_over_too(sign):
+    all_of(second_site, node(1, other_cluster_id=OTHER, peer_address="n2:7423"), sign)(
+        status := picture()
+    )
+    first, *rest = (problem.next_step for problem in judge(status).problems)
+    assert "stop n1, run quorepo node export" in first
+    assert 'cluster.join = ["n2:7423"]' in first
+    assert "--learner" not in first  # it is at the site that goes on
+    assert set(rest) == {"nothing: another cluster goes on"}
+
+
+@pytest.mark.parametrize(("voters", "verdict"), [(1, "healthy"), (3, "degraded")])
+def test_a_restored_node_is_told_how_to_add_nodes(voters, verdict):
+    status = picture(1)
+    status.restored_voters, status.joins_by = voters, "token"
+    assert judge(status).verdict == verdict
+    assert "quorepo node token" in steps(status, "next_failure")
+    status.joins_by = "peers"
+    assert "set cluster.peers" in steps(status, "next_failure")
+
+
+def test_a_superseded_cluster_serves_clones_only_with_a_leader():
+    condition(0, superseded_by=2)(status := picture(1))
+    assert judge(status).served.startswith("clones only at n1 (its cluster was superseded")
+    all_of(leaderless, node(0, ready=False, phase="superseded"))(status)
+    assert judge(status).served.startswith("nothing at n1")
 
 
 def test_nodes_of_the_version_before_are_judged_without_their_condition():

@@ -1,8 +1,9 @@
-"""`quorepo cluster promote`: a learner at the second site takes over. Offline."""
+"""`quorepo cluster take-over`: a learner at the second site takes over. Offline."""
 
 from __future__ import annotations
 
 import asyncio
+import copy
 import shlex
 from typing import TYPE_CHECKING
 
@@ -14,8 +15,10 @@ from quorepo.rpc.cli.shared_options import config_option, output_option
 from quorepo.rpc.cli.takeover_dialog import (
     access_line,
     after_claim,
+    next_steps,
     report_lines,
     stopped_node,
+    takeover_loss,
     takeover_settings,
     without_archive_option,
 )
@@ -25,10 +28,10 @@ if TYPE_CHECKING:
     from quorepo.cluster.site.takeover import Report
     from quorepo.rpc.config.node_config import NodeConfig
 
-__all__ = ["promote"]
+__all__ = ["promote", "take_over"]
 
 
-@click.command("promote")
+@click.command("take-over")
 @config_option()
 @click.option(
     "--planned",
@@ -40,34 +43,33 @@ __all__ = ["promote"]
 @click.option("--dry-run", is_flag=True, help="Show what would be lost, change nothing.")
 @click.option("--yes", "-y", is_flag=True, help="Do not ask.")
 @output_option
-def promote(config: str, output: str, **flags: bool) -> None:
+def take_over(config: str, output: str, **flags: bool) -> None:
     """Makes a learner at the second site the only voter, in place of the old site.
 
     Stop one learner, run this on its machine as the user that runs the node, and start it again.
     The command supersedes the old site in the archive, waits until its lease has ended, takes from
     the archive what the learner lacks, and says what is lost. If it is interrupted, run it again.
 
-    All other nodes of both sites come back with empty data directories. To give a learner a vote
-    in a cluster that goes on, use `quorepo node promote`.
+    Afterwards `quorepo cluster health` names the commands that add the other nodes of both sites
+    again. To give a learner a vote in a cluster that goes on, use `quorepo node promote`.
 
     \b
     Examples:
-      quorepo cluster promote --dry-run
-      quorepo cluster promote --yes
-      quorepo cluster promote --planned
+      quorepo cluster take-over --dry-run
+      quorepo cluster take-over --yes
+      quorepo cluster take-over --planned
     """
     from quorepo.rpc.cli.output import emit, note
 
     if flags["planned"] and (flags["force"] or flags["without_archive"]):
         raise click.UsageError("--planned excludes --force and --without-archive")
     with stopped_node(config) as node:
-        report = _promote(node, config, flags)
+        report = _take_over(node, config, flags)
+    report["lost"] = takeover_loss(report, is_planned=flags["planned"])
     lines = _lines(report, node, is_planned=flags["planned"])
     if not flags["dry_run"]:
         name, new_id = node.node.name, report["new_cluster_id"]
-        report["next"] = _next_steps(node, config)
-        if flags["planned"]:
-            lines.append("every write that the old site acknowledged is here")
+        report["next"] = next_steps(node, config)
         lines.append(f"done: {name} is the only member of the new cluster {new_id}")
         lines += [f"next: {step}" for step in report["next"]]
     emit(report, output, lambda: click.echo("\n".join(lines)))
@@ -75,7 +77,11 @@ def promote(config: str, output: str, **flags: bool) -> None:
         note("dry run: nothing was changed")
 
 
-def _promote(node: NodeConfig, config: str, flags: dict[str, bool]) -> Report:
+promote = copy.copy(take_over)  # its former name
+promote.name, promote.hidden = "promote", True
+
+
+def _take_over(node: NodeConfig, config: str, flags: dict[str, bool]) -> Report:
     from quorepo.cluster.core import GROUPS
     from quorepo.cluster.members.lost_majority import look
     from quorepo.cluster.site.old_site import OldSite
@@ -103,7 +109,7 @@ def _promote(node: NodeConfig, config: str, flags: dict[str, bool]) -> Report:
     confirm(
         f"Give up all other nodes for good, and go on with {survivor.node}?",
         yes=flags["yes"],
-        again=f"quorepo cluster promote --config {shlex.quote(config)}{given} --yes",
+        again=f"quorepo cluster take-over --config {shlex.quote(config)}{given} --yes",
     )
     takeover.claim(note)
     with after_claim():
@@ -117,7 +123,7 @@ def _check(old: OldSite, node: NodeConfig, flags: dict[str, bool]) -> None:
         if not node.backup.url:
             raise _refused(
                 "--planned needs backup.url",
-                "move the votes instead: quorepo node promote, then quorepo node remove",
+                "move the votes instead: quorepo node promote, then quorepo node demote",
             )
         if old.silent:
             raise _refused(
@@ -142,14 +148,3 @@ def _lines(report: Report, node: NodeConfig, *, is_planned: bool) -> list[str]:
         if report["leaders"]:
             lines.append(f"the old site answered, led by {', '.join(report['leaders'])}")
     return lines
-
-
-def _next_steps(node: NodeConfig, config: str) -> list[str]:
-    name, own = node.node.name, node.advertise
-    return [
-        f"start {name}: systemctl start quorepo, or quorepo serve --config {shlex.quote(config)}",
-        f"send clients to {own.http_url}",
-        f"on each other node: stop it, empty its data directory, name {name} ({own.peer_address}) "
-        "in cluster.peers or cluster.join, and start it",
-        "quorepo node add NAME --peer-address HOST:PORT, with --learner for the old site",
-    ]

@@ -1,0 +1,52 @@
+"""Every command of docs/second-site.md runs, in the page's order, and prints what the page shows.
+
+`pytest -s` prints the transcript.
+"""
+
+import re
+
+import pytest
+from support.empty_machines import can_make_empty_machines, empty_machines, run_shell
+from support.manual_pages import page, run_page
+
+pytestmark = pytest.mark.skipif(
+    not can_make_empty_machines(),
+    reason="needs root, namespaces and a Python that all can run",
+)
+
+BACKUP = """
+install -D -m 0600 /dev/null /etc/quorepo/backup.env
+cd /var/lib/quorepo
+printf %064d 1 | install -o quorepo -m 0600 /dev/stdin secrets/backup-key
+printf '[backup]\\nurl = "file:///run/shared/archive"\\nkey_file = "secrets/backup-key"\\n' >> quorepo.toml
+"""  # noqa: E501
+
+
+def with_git1_alone(text):
+    """The same commands for a first site of one node."""
+    for pattern, replacement in (
+        (r"for node in git2 git3;", "for node in;"),
+        (r"git1,? git2,? git3", "git1"),
+        (r" --(join|endpoint) git[23]\S+", ""),
+        (r"--bootstrap-expect 3", "--bootstrap-expect 1"),
+        (r"next failure: .*", "…"),
+        (r"git3", "git1"),
+    ):
+        text = re.sub(pattern, replacement, text)
+    return text
+
+
+@pytest.mark.parametrize("count", [1, pytest.param(3, marks=pytest.mark.slow)])
+def test_the_page_leads_from_an_empty_machine_to_the_second_site_and_back(tmp_path, count):
+    nodes = ["git1", "git2", "git3"][:count]
+    groups = {"nodes": nodes, "all": [*nodes, "laptop"]}
+    fit = with_git1_alone if count == 1 else str
+    first_site = fit(page("deployment.md")).partition("## Add a user")[0]
+    configuring, _, starting = first_site.partition("## 3. Start the nodes")
+    with empty_machines(tmp_path / "m", [*nodes, "far1", "laptop"]) as machines:
+        run_page(machines, configuring, groups)
+        for name in nodes:
+            run_shell(machines, name, BACKUP)
+        run_shell(machines, "git1", "install -d -m 0777 /run/shared/archive")
+        run_page(machines, starting, groups)
+        run_page(machines, fit(page("second-site.md")), groups)

@@ -1,0 +1,63 @@
+"""All advice to empty a data directory names the export first, on the same line."""
+
+import ast
+import re
+from pathlib import Path
+
+import pytest
+
+from quorepo.storage.emptying import emptying
+
+ROOT = Path(__file__).resolve().parents[3]
+ADVICE = re.compile(
+    r"(?<!create )\b(empty|wipe|erase) (it|them|its|their|this|that|these|the|each|every|all)\b"
+    r"|\b(remove|delete|discard) (\w+ ){1,2}(data director|disk\b)"
+    r"|\bmove (\w+ ){1,3}away|\bgive \w+ (\w+ )?an empty|\brejoin with an empty|\bto be emptied"
+    r"|\brm -r\w* \S*data\b",
+    re.IGNORECASE,
+)
+
+
+def messages(path):
+    """The strings of a module; of its docstrings, only those that become a command's help."""
+    tree = ast.parse(path.read_text(encoding="utf-8"))
+    statements = () if path.parent.name == "cli" else ast.walk(tree)
+    docstrings = {id(node.value) for node in statements if isinstance(node, ast.Expr)}
+    for node in ast.walk(tree):
+        if isinstance(node, ast.JoinedStr):
+            yield "".join(p.value if isinstance(p, ast.Constant) else "it" for p in node.values)
+        elif isinstance(node, ast.Constant) and id(node) not in docstrings:
+            yield " ".join(str(node.value).split())
+
+
+def test_only_one_function_words_the_advice():
+    paths = [path for name in ("storage", "cluster", "rpc") for path in (ROOT / name).rglob("*.py")]
+    worded = {p.relative_to(ROOT) for p in paths if any(map(ADVICE.search, messages(p)))}
+    assert worded == {Path("storage/emptying.py")}
+    assert re.search(r"quorepo node export .*, then empty", emptying("n1"))
+
+
+def test_docs_and_alerts_name_the_export_first():
+    paths = [ROOT / "README.md", *ROOT.glob("docs/*.md"), *ROOT.glob("deploy/**/*.md")]
+    unsafe = [
+        f"{path.name}: {line}"
+        for path in [*paths, *ROOT.glob("deploy/**/*.yml")]
+        for line in path.read_text(encoding="utf-8").splitlines()
+        if (found := ADVICE.search(line)) and "quorepo node export" not in line[: found.start()]
+    ]
+    assert unsafe == []
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "Empty the node's data directory",
+        "the directory was put together of parts: empty it",
+        "move this data directory away",
+        "give this node an empty disk",
+        "delete its data directory",
+        "rm -rf /var/lib/quorepo/data",
+    ],
+)
+def test_other_wordings_are_recognised(text):
+    assert ADVICE.search(text)
