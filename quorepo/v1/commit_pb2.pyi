@@ -61,7 +61,11 @@ class Signature(_message.Message):
     email: _builtins.bytes
     utc_offset_minutes: _builtins.int
     @_builtins.property
-    def time(self) -> _timestamp_pb2.Timestamp: ...
+    def time(self) -> _timestamp_pb2.Timestamp:
+        """A new one is in the years 1970 to 9999. A stored time beyond the year 9999 is read as its end,
+        and a broken one as 1970.
+        """
+
     def __init__(
         self,
         *,

@@ -361,9 +361,9 @@ class AddKeyRequest(_message.Message):
     request_id: _builtins.str
     user: _builtins.str
     public_key: _builtins.str
-    """a line as in ~/.ssh/id_ed25519.pub"""
+    """as in ~/.ssh/id_ed25519.pub, or in the format of RFC 4716"""
     label: _builtins.str
-    """empty: the comment of that line"""
+    """empty: the comment of that key"""
     def __init__(
         self,
         *,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorepo.rpc.cli.durations import Duration
+from quorepo.rpc.cli.durations import TIMEOUT
 from quorepo.rpc.cli.failures import EXIT_FOUND
 from quorepo.rpc.cli.shared_options import config_option, output_option, resolve_settings
 
@@ -29,7 +29,7 @@ __all__ = ["command"]
 @click.option(
     "--timeout",
     "timeout_s",
-    type=Duration(min_s=0.1, or_never=True),
+    type=TIMEOUT,
     default="3s",
     show_default=True,
     help="How long to wait for each other node.",

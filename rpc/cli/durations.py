@@ -8,7 +8,7 @@ import click
 
 from quorepo.rpc.units import DAY_S, parse_seconds, refuse_unclear_minutes
 
-__all__ = ["Duration", "Retention", "duration_text", "is_bare_number"]
+__all__ = ["TIMEOUT", "Duration", "Retention", "duration_text", "is_bare_number"]
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
@@ -66,6 +66,10 @@ class Retention(Duration):
                 )
             click.echo(f"warning: {text} means {text} seconds; days are written {text}d", err=True)
         return length_s
+
+
+# gRPC takes a deadline after the year 2262 for one that has passed.
+TIMEOUT = Duration(min_s=0.1, max_s=100 * 365 * DAY_S)
 
 
 def is_bare_number(length: str) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta
+from datetime import MAXYEAR, MINYEAR, UTC, datetime, timedelta
 from typing import TYPE_CHECKING
 
 import click
@@ -86,7 +86,7 @@ def parse_moment(text: str, now: datetime | None = None, *, deletes: bool = Fals
 
 def moment_line(value: datetime) -> str:
     """The line of a plan that shows how a time was understood."""
-    here = value.astimezone()
+    here = value.astimezone() if MINYEAR < value.year < MAXYEAR else value
     local = f" ({here:%Y-%m-%d %H:%M:%S %z} in local time)" if here.utcoffset() else ""
     return f"the moment is {moment(value)}{local}"
 

@@ -16,7 +16,7 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.durations import Duration
+from quorepo.rpc.cli.durations import TIMEOUT
 from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
 from quorepo.rpc.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
 from quorepo.rpc.node.places import DEFAULT_CONFIG
@@ -148,7 +148,7 @@ def common_options(
     @click.option(
         "--timeout",
         "timeout_s",
-        type=Duration(min_s=0.1, or_never=True),
+        type=TIMEOUT,
         default=f"{_DEFAULT_TIMEOUT_S:g}s",
         show_default=True,
         help="How long to wait for an answer.",

@@ -8,6 +8,7 @@ is storage/history/revisions.py's matter.
 from __future__ import annotations
 
 import dataclasses
+import re
 
 from dulwich.errors import ObjectFormatException
 from dulwich.objects import Commit, parse_tree
@@ -34,6 +35,7 @@ __all__ = [
 TREE_MODE = 0o040000
 GITLINK_MODE = 0o160000
 _PATH_BYTES_MAX = 65_536
+_PERSON = re.compile(rb"^(author|committer) (.*)", re.MULTILINE)
 
 
 class MalformedObject(Rejected):
@@ -152,10 +154,10 @@ def read_blob(view: RepositoryView, oid: bytes) -> bytes:
 
 
 def _parse_commit(view: RepositoryView, oid: bytes) -> Commit:
+    headers, gap, message = view.packs.get(oid)[1].partition(b"\n\n")
+    content = _PERSON.sub(_with_readable_date, headers) + gap + message
     try:
-        commit = Commit.from_raw_string(
-            COMMIT, view.packs.get(oid)[1], object_format=view.object_format.dulwich
-        )
+        commit = Commit.from_raw_string(COMMIT, content, object_format=view.object_format.dulwich)
         if not isinstance(commit, Commit) or len(commit.tree) != view.object_format.hex_bytes:
             raise MalformedObject(f"commit {oid.hex()} is malformed: no tree")
         # dulwich parses lazily; a half-parsed commit must not fail later.
@@ -163,6 +165,18 @@ def _parse_commit(view: RepositoryView, oid: bytes) -> Commit:
     except (ObjectFormatException, ValueError, AttributeError) as error:
         raise MalformedObject(f"commit {oid.hex()} is malformed: {error}") from error
     return commit
+
+
+def _with_readable_date(line: re.Match[bytes]) -> bytes:
+    """Like git, reads a broken time as 1970 and a broken zone as UTC; dulwich would refuse both."""
+    person, end, rest = line[2].rpartition(b">")
+    seconds, zone, *_ = *(rest.split() if end else ()), b"", b""
+    return b"%b %b> %b %b" % (
+        line[1],
+        person if end else rest,
+        seconds if re.fullmatch(rb"[0-9]{1,19}|-[0-9]{1,18}", seconds) else b"0",
+        zone if re.fullmatch(rb"[-+][0-9]{1,6}", zone) else b"+0000",
+    )
 
 
 def _check_tree(history: History, tree: bytes) -> None:

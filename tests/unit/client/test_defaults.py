@@ -42,3 +42,17 @@ def test_the_name_of_an_archive_chooses_its_format(run, client, path, tmp_path):
     refused = run("repo", "archive", path, str(tmp_path / "a.tar.xz"))
     assert (refused.exit_code, "the format xz" in refused.stderr) == (2, True)
     assert not (tmp_path / "a.tar.xz").exists()
+
+
+def test_the_name_of_a_debug_bundle_chooses_its_format(run, tmp_path):
+    run("cluster", "debug-bundle", "--file", str(tmp_path / "a.tar"), "--timeout", "300ms")
+    assert (tmp_path / "a.tar").read_bytes().startswith(b"quorepo-debug/")
+    assert run("cluster", "debug-bundle", "--file", str(tmp_path / "a.zip")).exit_code == 2
+
+
+def test_the_plan_of_an_undeletion_shows_its_moment(run, client, path):
+    client.repositories.create(path)
+    client.repositories.delete(path)
+    plan = run("repo", "undelete", "--below", "client/", "--since", "@60", "--dry-run").stdout
+    assert plan.startswith("the moment is 1970-01-01T00:01:00Z")
+    assert path in plan

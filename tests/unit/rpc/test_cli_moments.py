@@ -115,6 +115,13 @@ def test_a_plan_shows_the_moment_in_utc_and_in_local_time(local_zone):
     assert moment_line(parse_moment("2030-10-27 02:30 CET")) == (
         "the moment is 2030-10-27T01:30:00Z (2030-10-27 02:30:00 +0100 in local time)"
     )
+    assert moment_line(parse_moment("9999-12-31T23:59Z")) == "the moment is 9999-12-31T23:59:00Z"
+
+
+@pytest.mark.parametrize("text", ["inf", "1e30"])
+def test_a_timeout_that_grpc_cannot_keep_is_refused(text):
+    result = CliRunner().invoke(root, ["repo", "list", "--timeout", text])
+    assert (result.exit_code, f"'--timeout': '{text}' is" in result.output) == (2, True)
 
 
 def test_lengths_of_time_and_sizes_are_understood():
