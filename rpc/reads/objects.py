@@ -170,7 +170,8 @@ def _parse_commit(view: RepositoryView, oid: bytes) -> Commit:
 def _with_readable_date(line: re.Match[bytes]) -> bytes:
     """Like git, reads a broken time as 1970 and a broken zone as UTC; dulwich would refuse both."""
     person, end, rest = line[2].rpartition(b">")
-    seconds, zone, *_ = [*(rest.split() if end else []), b"", b""]
+    words = rest.split() if end else []
+    seconds, zone = [*words, b"", b""][:2]
     return b"%b %b> %b %b" % (
         line[1],
         person if end else rest,
