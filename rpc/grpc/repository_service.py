@@ -292,7 +292,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 )
                 with contextlib.suppress(Unavailable):  # it would say that nothing happened
                     await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-                    done = await self._edge.reads.in_thread(lambda: self._deleted_by(origin))
+                    own = partial(self._deleted_by, origin, view.repository_id)
+                    done = await self._edge.reads.in_thread(own)
                 done = done or repository_pb2.DeleteRepositoryResponse(
                     revision=revision_message(view), repository_id=view.repository_id
                 )
@@ -330,7 +331,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             path = normalize_path(request.path or row.deleted_path or "")
             await self._edge.guard.authorize("create", path)
             place = Reservation(path, wanted, GROUP_STORAGE)
-            repository_rules.check_undeletion(self._edge, row.deleted_path or path, path)
+            repository_rules.check_undeletion(self._edge, row, path)
             result = await self._edge.repositories.reservations.take_back(
                 place, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
             )
@@ -642,9 +643,11 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         place = Place(normalize_path(path))
         return await Minting.prepare(self._edge, caller(), place, request.mint)
 
-    def _deleted_by(self, origin: Origin) -> repository_pb2.DeleteRepositoryResponse | None:
+    def _deleted_by(
+        self, origin: Origin, repository_id: str | None = None
+    ) -> repository_pb2.DeleteRepositoryResponse | None:
         """Returns the first answer to this request, or None if the request deleted nothing."""
-        result = self._storage.result_of(origin.step("delete").request_id)
+        result = self._storage.result_of(origin.step("delete").request_id, repository_id)
         if result is None or result.WhichOneof("kind") != "repository":
             return None
         return _deleted(result.repository)

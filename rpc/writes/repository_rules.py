@@ -10,10 +10,12 @@ import re
 from collections.abc import Callable, Iterable
 
 from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.ref_rules import RULE, RefRule, rules_for
 from quorepo.rpc.access.rights import Place
 from quorepo.rpc.access.visible_refs import shown_to
+from quorepo.rpc.access.visible_repositories import former_role
 from quorepo.rpc.access.visits import Visit, current_visit
 from quorepo.rpc.callbacks.beside_the_gate import (
     ask_about_arrival,
@@ -63,14 +65,18 @@ def check_deletion(edge: EdgeContext, view: RepositoryView) -> None:
     _check_vacating(edge, view.path, f"delete {view.path!r}")
 
 
-def check_undeletion(edge: EdgeContext, path: str, new_path: str) -> None:
+def check_undeletion(edge: EdgeContext, row: RepositoryRow, new_path: str) -> None:
     """A deleted repository cannot be examined, so it enters rules only as it leaves them.
 
     Raises: PermissionDenied.
     """
+    path = row.deleted_path or new_path
     crossed = set(Place(path).scopes) ^ set(Place(new_path).scopes)
     what = f"restore {path!r} as {new_path!r}"
     _check_crossing(edge, crossed, what)
+    # Its grants ended with it, also one that hid it in a public folder.
+    old, new = former_role(edge, "", row), edge.guard.role("", Place(new_path))
+    edge.guard.require_no_more_public(_visit().identity, old, new, what)
     if path != new_path:  # after a deletion, this would be a rename that nobody was asked about
         for callback in callbacks_at_rename(edge, Place(path), new_path):
             _require_admin(edge, callback.scope, f"the callback on {callback.scope!r}", what)

@@ -37,6 +37,7 @@ class World:
         users = [access.add_user(api, "write", self.folders[0]), access.add_user(api)]
         self.tokens = {user.user: user.token for user in users}
         self.deleted = []
+        self.ended = {}  # the roles of `@anyone` on deleted repositories, by id
         self.model = Model(
             {path: access.create(api, path) for path in self.paths[1::2]},
             {user: {user, "@anyone"} for user in self.tokens},
@@ -106,11 +107,16 @@ class World:
         is_done = self.works(self.has(user, ADMIN, path), user, access.delete, self.api, path)
         if is_done or access.outcome(access.delete, self.api, path) == "OK":
             self.deleted.append((gone := self.model.ids.pop(path), path))
+            # An earlier `none` stays until another grant ends in its place.
+            before = None if self.ended.get(gone) else self.ended.get(gone)
+            self.ended[gone] = self.model.grants.get(("@anyone", gone), before)
             self.model.grants = {k: role for k, role in self.model.grants.items() if k[1] != gone}
 
     def undelete(self, user, path, _other):
         for gone, was in self.deleted[-1:]:
             may = self.model.role(user, was, is_new=True) == ADMIN and self.may_create(user, path)
+            former = self.public(was) if self.ended[gone] is None else self.ended[gone]
+            may = may and self.public(path) <= former
             is_done = self.works(may, user, access.undelete, self.api, gone, path)
             if is_done or access.outcome(access.undelete, self.api, gone, path) == "OK":
                 self.model.ids[path] = self.deleted.pop()[0]

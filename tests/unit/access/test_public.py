@@ -6,6 +6,7 @@ import pytest
 from support.access import (
     add_user,
     create,
+    delete,
     grant,
     listed,
     mint,
@@ -13,6 +14,7 @@ from support.access import (
     reading,
     rename,
     revoke,
+    undelete,
     unique,
 )
 from support.git import refs_of
@@ -107,6 +109,20 @@ def test_no_move_and_no_fork_publishes_a_repository(api, team):
     grant(api, "@anyone", "none", app, lead)
     rename(api, app, f"{public}app", lead)
     assert listed(api, add_user(api).token, path_prefix=team) == [f"{public}copy"]
+
+
+def test_no_undeletion_publishes_a_repository(api, team):
+    lead, public = add_user(api, "admin", f"{team}/").token, f"{team}/public/"
+    paths = (f"{team}/private", f"{public}hidden", f"{public}shown")
+    private, hidden, shown = (create(api, path) for path in paths)
+    grant(api, "@anyone", "read", public)
+    grant(api, "@anyone", "none", paths[1])
+    for path in paths:
+        delete(api, path)
+    assert outcome(undelete, api, private, f"{public}private", lead) == DENIED
+    assert outcome(undelete, api, hidden, "", lead) == DENIED
+    undelete(api, hidden, f"{team}/hidden", lead)
+    undelete(api, shown, "", lead)
 
 
 def test_an_empty_token_opens_nothing(api, team):
