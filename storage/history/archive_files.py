@@ -66,30 +66,27 @@ class ArchiveFiles:
     def __iter__(self) -> Iterator[tuple[Listed, bytes]]:
         waiting: list[Listed] = []  # git writes a folder when it meets a file in it
         ignored: tuple[bytes, ...] = ()
+        attributes = self._attributes
         for entry in list_tree(self._history, self._tree, recursive=True, with_folders=True):
             if self._paths and not any(_is_on_the_way(entry, path) for path in self._paths):
                 continue
             self._count(_HEADER_BYTES)
-            if entry.path.startswith(ignored):
+            if ignored and entry.path.startswith(ignored):
                 continue
             while waiting and not entry.path.startswith(waiting[-1].path + b"/"):
                 waiting.pop()
-            values = self._values(entry)
+            path, is_blob = self._folder + entry.path, entry.is_blob
+            values = attributes.of(path, is_of_folder=not is_blob) if attributes else {}
             is_ignored = values.get(b"export-ignore") is True
             if entry.mode != _FOLDER:
-                yield from ((folder, b"") for folder in waiting)
-                waiting.clear()
+                while waiting:
+                    yield waiting.pop(0), b""
                 if not is_ignored:
-                    yield entry, self._content(entry, values) if entry.is_blob else b""
+                    yield entry, self._content(entry, values) if is_blob else b""
             elif is_ignored:
                 ignored = (entry.path + b"/",)
             else:
                 waiting.append(entry)
-
-    def _values(self, entry: Listed) -> Values:
-        if self._attributes is None:
-            return {}
-        return self._attributes.of(self._folder + entry.path, is_of_folder=not entry.is_blob)
 
     def _content(self, entry: Listed, values: Values) -> bytes:
         self._count(size := self._history.size(entry.oid))

@@ -89,9 +89,9 @@ class Attributes:
     def of(self, path: bytes, *, is_of_folder: bool = False) -> Values:
         """The path need not exist. Raises TooMuchWork."""
         start = path.rfind(b"/") + 1
-        name = path[start:]
         values: dict[bytes, bool | bytes | None] = {}
         for length, file in self._files_for(path[:start]):
+            name = path[start:]
             rules = file.candidates(name)
             comparisons = len(path) * sum(len(rule.pattern) for rule in rules)
             self._history.spend(comparisons // _COMPARISONS_PER_STEP)
@@ -108,6 +108,8 @@ class Attributes:
 
     def _files_for(self, folder: bytes) -> tuple[tuple[int, _File], ...]:
         """`folder` is empty or ends with a slash. Not recursive: trees may be very deep."""
+        if known := self._folders.get(folder):
+            return known[1]
         unknown = []
         while folder not in self._folders:
             unknown.append(folder)

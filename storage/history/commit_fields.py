@@ -95,9 +95,45 @@ def _dates(seconds: int, zone: int) -> dict[bytes, bytes]:
     except (OverflowError, OSError):
         return _dates(0, 0)  # as git does
     parts = {"day": moment.tm_mday, "zone": f"{zone:+05}", "minutes": minutes}
+    now = int(time.time())
+    ago = _ago(now - seconds)
+    forms = {**_DATES, b"r": ago, b"h": _human(moment, time.gmtime(now), zone) or ago}
     return {
-        key: time.strftime(form.format(**parts), moment).encode() for key, form in _DATES.items()
+        key: time.strftime(form.format(**parts), moment).encode() for key, form in forms.items()
     }
+
+
+def _ago(seconds: int) -> str:
+    """`--date=relative`, with git's rounding."""
+    if seconds < 0:
+        return "in the future"
+    minutes = (seconds + 30) // 60
+    hours = (minutes + 30) // 60
+    days = (hours + 12) // 24
+    years, months = divmod((days * 24 + 365) // 730, 12)
+    choices = [
+        (seconds < 90, {"second": seconds}),
+        (minutes < 90, {"minute": minutes}),
+        (hours < 36, {"hour": hours}),
+        (days < 14, {"day": days}),
+        (days < 70, {"week": (days + 3) // 7}),
+        (days < 365, {"month": (days + 15) // 30}),
+        (days < 1825, {"year": years, "month": months} if months else {"year": years}),
+        (True, {"year": (days + 183) // 365}),
+    ]
+    counts = next(counts for fits, counts in choices if fits)
+    return (
+        ", ".join(f"{count} {unit}{'s' * (count != 1)}" for unit, count in counts.items()) + " ago"
+    )
+
+
+def _human(moment: time.struct_time, now: time.struct_time, zone: int) -> str:
+    """The form of `--date=human` for a reader in UTC; empty for today."""
+    if moment.tm_year != now.tm_year:
+        return "%b {day} %Y"
+    if moment.tm_mon != now.tm_mon or not 0 <= now.tm_mday - moment.tm_mday < 5:
+        return "%a %b {day} %H:%M"
+    return "" if moment.tm_mday == now.tm_mday else "%a %H:%M" + " {zone}" * bool(zone)
 
 
 def trailers(body: bytes, keys: Sequence[bytes], options: Mapping[bytes, bytes | bool]) -> bytes:

@@ -15,6 +15,7 @@ from quorepo.storage.history.conversion import Conversion
 from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.revisions import shown
 from quorepo.storage.history.trees import lfs_pointer, list_tree
+from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import Entry
 from quorepo.storage.verify.fsck_names import Name, classify_name
 
@@ -33,14 +34,14 @@ _INCOMPLETE = (
 )
 
 
-def check_checkout(history: History, changed: Changed) -> None:
+def check_checkout(objects: NewObjects, changed: Changed) -> None:
     """Raises Rejected if git could not check out one of the files."""
     for path, entry in changed.items():
-        if entry is not None and (problem := _problem(history, path, *entry)):
+        if entry is not None and (problem := _problem(objects, path, *entry)):
             raise Rejected(f"path {shown(path)} would break every clone: {problem}")
 
 
-def _problem(history: History, path: bytes, mode: int, oid: bytes) -> str:
+def _problem(objects: NewObjects, path: bytes, mode: int, oid: bytes) -> str:
     names = path.split(b"/")
     if len(path) > _PATH_BYTES_MAX:
         return f"it has more than {_PATH_BYTES_MAX} bytes"
@@ -51,7 +52,7 @@ def _problem(history: History, path: bytes, mode: int, oid: bytes) -> str:
         if flags and (flags & _REFUSED_NAMES or (mode == _LINK and flags & Name.GITMODULES)):
             return f"git refuses the name {shown(name)}" + " for a link" * (mode == _LINK)
     if mode == _LINK and not (
-        0 < history.size(oid) <= _PATH_BYTES_MAX and b"\0" not in history.blob(oid)
+        0 < objects.size(oid) <= _PATH_BYTES_MAX and b"\0" not in objects.get(oid)[1]
     ):
         return f"the target of a symbolic link needs 1 to {_PATH_BYTES_MAX} bytes, none of them NUL"
     return ""

@@ -95,7 +95,7 @@ def edit(
     given = {_apply(objects, root, action) for action in actions}
     new = root.write() or objects.add(TREE, b"")
     changed = _changed(objects, root, actions)
-    check_checkout(objects.history, changed)
+    check_checkout(objects, changed)
     meets_attributes = any(FILE_NAME in folder.entries for folder in root.opened())
     if not meets_attributes and not any(path.endswith(FILE_NAME) for path in changed):
         return new, []

@@ -285,7 +285,7 @@ def _combine(merger: _Merger, spec: Merge | Pick | Rebase) -> _Made | Conflicts:
             change.path: (change.new.mode, change.new.oid) if change.new else None
             for change in changed_paths(history, objects.tree_of(start), tree)
         }
-        check_checkout(history, changed)
+        check_checkout(objects, changed)
         if warnings := dirty_files(history, tree, changed):
             answer["warnings"] = warnings
     objects.keep_only(tip)

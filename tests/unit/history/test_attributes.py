@@ -231,6 +231,18 @@ def test_describe_names_the_tag_that_git_names(tmp_path, options):
     assert ours == gits
 
 
+@pytest.mark.parametrize("hours", [-50, 5, 60, 500, 5000, 20_000, 90_000])
+def test_relative_dates_are_those_of_git(tmp_path, monkeypatch, hours):
+    now = 1_700_000_000
+    project = Project(tmp_path)
+    files = {".gitattributes": b"f export-subst\n", "f": b"$Format:%ar|%ch$"}
+    project.commit(files, when=b"%d +0100" % (now - hours * 3600))
+    monkeypatch.setattr(time, "time", lambda: now)
+    clock = {"GIT_TEST_DATE_NOW": str(now), "TZ": "UTC"}
+    gits = project.work.git("log", "--format=format:%ar|%ch", environment=clock).stdout
+    assert dict(project.archives()[0])["f"].decode() == gits
+
+
 def test_expansions_count_against_the_limit(tmp_path):
     project = Project(tmp_path)
     project.commit({".gitattributes": b"f export-subst\n", "f": b"$Format:%<(9999)%h$" * 100})
