@@ -112,6 +112,7 @@ class Preview:
             row = dataclasses.replace(row, forked_from=real.repository_id)
         view = reads.apart(path, RepositorySnapshot(row, rows, packs, 0, 0), layout)
         view.history_id = history_id
+        view.is_preview = True
         return view
 
     def _row(self, before: RepositorySnapshot, detached: bytes | None) -> RepositoryRow:

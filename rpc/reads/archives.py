@@ -50,7 +50,7 @@ class Archive:
         elif self.is_own_tree:
             export = Export(tree)
         else:
-            root = tree_of(history, view, self.revision, b"")[1]
+            root = tree_of(history, view, self.revision, b"")[1] if self.folder else tree
             export = Export(root, self.folder, commit, _refs(view, root))
         return streams.Archive(
             tree, self.kind, self.prefix, int(moment), comment, bytes_max, self.paths, export

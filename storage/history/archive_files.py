@@ -89,13 +89,12 @@ class ArchiveFiles:
                 waiting.append(entry)
 
     def _content(self, entry: Listed, values: Values) -> bytes:
-        self._count(size := self._history.size(entry.oid))
         content = self._history.blob(entry.oid)
-        if not values or entry.mode == _LINK:
-            return content
-        content = Conversion.of(values).to_work_tree(content, entry.oid)
-        self._count(len(content) - size)
-        if self._substitution and values.get(b"export-subst") is True:
+        is_converted = bool(values) and entry.mode != _LINK
+        if is_converted:
+            content = Conversion.of(values).to_work_tree(content, entry.oid)
+        self._count(len(content))
+        if is_converted and self._substitution and values.get(b"export-subst") is True:
             return self._substitution.expand(content)
         return content
 

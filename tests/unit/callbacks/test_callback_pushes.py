@@ -20,7 +20,7 @@ import quorepo
 from quorepo import errors
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.types import FileAction, RefTransaction, RefUpdate, Signature
+from quorepo.types import DiffOptions, FileAction, RefTransaction, RefUpdate, Signature
 
 MAIN = "refs/heads/main"
 ANN = Signature("Ann", "ann@example.org")
@@ -341,3 +341,20 @@ def test_a_callback_that_is_set_while_head_is_judged_is_asked_too(admin, team, a
     with pytest.raises(errors.PermissionDenied):
         admin.refs.set_default_branch(app, "other")
     assert admin.repositories.get(app).head == b"refs/heads/main"
+
+
+def test_attributes_hide_nothing_from_a_callback(hook, work, push, app):
+    work.commit("second", {".gitattributes": "secret export-ignore binary\n", "secret": "needle\n"})
+    seen = []
+
+    def answer(asked):
+        with quorepo.Client(asked["endpoint"], token=asked["token"]) as client:
+            options = DiffOptions(apply_attributes=True)
+            patches = client.diffs.patches(app, "", "main", options=options)
+            seen.append(b"".join(file.patch for file in patches))
+            seen.append(b"".join(client.repositories.archive(app, "main")))
+        return YES
+
+    hook.answer = answer
+    push("main")
+    assert [b"needle" in data for data in seen] == [True, True]
