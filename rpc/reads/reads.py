@@ -19,7 +19,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visits import opened
-from quorepo.rpc.core.core_client import NO_MAJORITY_STEP, Core
+from quorepo.rpc.core.core_client import NO_MAJORITY_STEP, BehindFullDisk, Core
 from quorepo.rpc.reads.forks import Forks
 from quorepo.rpc.reads.glances import Glances
 from quorepo.rpc.reads.ref_tables import PeeledCache, RefTables, StoredTable
@@ -121,6 +121,8 @@ class Reads:
         """
         try:
             await self._rounds.ask(None, timeout_s)
+        except BehindFullDisk:
+            raise
         except (Unavailable, TimeoutError) as error:
             why = error.message if isinstance(error, Unavailable) else "no answer"
             raise Unavailable(
