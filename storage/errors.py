@@ -103,8 +103,10 @@ class NotFound(Rejected):
 class RepositoryNotFound(NotFound):
     """No repository has this path."""
 
-    def __init__(self, path: str) -> None:
-        super().__init__(f"repository {path!r} does not exist", missing="repository")
+    def __init__(self, path: str, *, next_step: str = "") -> None:
+        message = f"repository {path!r} does not exist"
+        super().__init__(message, next_step=next_step, missing="repository")
+        self.path = path
 
 
 class AlreadyExists(Rejected):

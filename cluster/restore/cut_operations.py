@@ -18,6 +18,7 @@ from typing import NamedTuple
 from quorepo.cluster.restore.draft import Draft
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.lookups import applied_index_in
 from quorepo.cluster.state.machine_repositories import load
 from quorepo.internal.v1 import access_pb2, log_pb2
 
@@ -54,6 +55,11 @@ class _Mender:
     def run(self) -> Iterator[Mended]:
         yield from self._free_paths()
         for group, state in self._draft.storage.items():
+            # Watchers would hold a rename back for entries that the new timeline lacks.
+            self._directory.execute(
+                "UPDATE path_changes SET after_index = ?1 WHERE after_index > ?1",
+                (applied_index_in(state),),
+            )
             imports = _last_written_by_import(state)
             query = "SELECT repository_id FROM repositories WHERE deleted_ms IS NULL"
             for (key,) in state.execute(query).fetchall():
@@ -125,7 +131,7 @@ class _Mender:
         path = next(filter(self._is_free, itertools.chain(wanted, spare)))
         self._draft.apply(
             DIRECTORY_GROUP,
-            log_pb2.RenamePath(path=old, new_path=path, repository_id=key)
+            self._rename(group, key, old, path)
             if old
             else log_pb2.ReservePath(path=path, repository_id=key, group=group),
         )
@@ -138,6 +144,18 @@ class _Mender:
             self._draft.apply(DIRECTORY_GROUP, access_pb2.ChangeAccess(set_grant=denial))
         why = f"{wanted[0]} is taken" if wanted else "its path is unknown"
         return Mended(path, key, f"{what}, but {why}")
+
+    def _rename(self, group: int, key: str, old: str, new: str) -> log_pb2.RenamePath:
+        state = self._draft.states[group]
+        repository = load(state, key)
+        assert repository is not None
+        return log_pb2.RenamePath(
+            path=old,
+            new_path=new,
+            repository_id=key,
+            tombstone=repository.counter + 1,
+            after_index=applied_index_in(state),
+        )
 
     def _is_free(self, path: str) -> bool:
         taken = self._directory.execute("SELECT 1 FROM paths WHERE path = ?", (path,)).fetchall()

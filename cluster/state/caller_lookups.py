@@ -12,7 +12,15 @@ from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.rows import PathRow
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["Kept", "Selection", "ended_grants", "granted_folders", "kept", "selected_paths"]
+__all__ = [
+    "Kept",
+    "Selection",
+    "ended_grants",
+    "granted_folders",
+    "granted_since",
+    "kept",
+    "selected_paths",
+]
 
 
 class Selection(NamedTuple):
@@ -81,6 +89,18 @@ def ended_grants(
         (json.dumps(subjects), repository_id),
     )
     return [GrantRow._make(row) for row in rows]
+
+
+def granted_since(
+    connection: Connection, subjects: tuple[str, ...], repository_id: str, log_index: int
+) -> list[str]:
+    """Those of the subjects that were given a grant on the repository after a log entry."""
+    rows = connection.execute(
+        "SELECT DISTINCT subject FROM access_history WHERE scope = ? AND log_index > ?"
+        " AND action = 'grant' AND subject IN (SELECT value FROM json_each(?))",
+        (repository_id, log_index, json.dumps(subjects)),
+    )
+    return [subject for (subject,) in rows]
 
 
 def kept(connection: Connection, request_id: bytes) -> list[Kept]:

@@ -21,7 +21,7 @@ import os
 import sqlite3
 from pathlib import Path
 
-from quorepo.cluster.state.recovery_schema import RECOVERY_FORMAT
+from quorepo.cluster.state.path_schema import PATH_FORMAT
 from quorepo.storage.errors import FatalError, Unavailable
 
 __all__ = [
@@ -38,7 +38,7 @@ __all__ = [
 ]
 
 _FORMAT_MIN = 2  # of schema.sql, and the first format that was released
-FORMAT_VERSION = RECOVERY_FORMAT  # the newest; a log entry migrates a group to it
+FORMAT_VERSION = PATH_FORMAT  # the newest; a log entry migrates a group to it
 _APPLICATION_ID = 0x71726570  # "qrep", shown by file(1)
 SQLITE_VERSION_MIN = (3, 37, 0)  # STRICT tables
 

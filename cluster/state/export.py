@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from quorepo.cluster.state.access_schema import has_access_tables
+from quorepo.cluster.state.path_schema import has_path_tables
 from quorepo.cluster.state.recovery_schema import has_recovery_tables
 
 __all__ = ["export_lines"]
@@ -111,6 +112,11 @@ _RECOVERY_QUERIES = (
     ("cut_repositories", "SELECT * FROM cut_repositories ORDER BY repository_id"),
     ("access_unused", "SELECT * FROM access_unused"),
 )
+_PATH_QUERIES = (
+    ("path_changes", "SELECT * FROM path_changes ORDER BY log_index"),
+    ("renames_cut", "SELECT * FROM renames_cut"),
+    ("old_paths", "SELECT * FROM old_paths ORDER BY path"),
+)
 
 
 def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
@@ -120,6 +126,7 @@ def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
         *_QUERIES,
         *(_ACCESS_QUERIES if has_access_tables(connection) else ()),
         *(_RECOVERY_QUERIES if has_recovery_tables(connection) else ()),
+        *(_PATH_QUERIES if has_path_tables(connection) else ()),
     ):
         for row in connection.execute(query):
             line = json.dumps([table, *row], default=_hex, separators=(",", ":"))

@@ -10,6 +10,7 @@ from __future__ import annotations
 from quorepo.cluster.state.commands import DIRECTORY_GROUP, rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.machine_access import end_grants, note_release, note_rename
+from quorepo.cluster.state.path_schema import has_path_tables, is_temporary
 from quorepo.internal.v1 import log_pb2
 
 __all__ = ["register_node", "release_path", "rename_path", "reserve_path"]
@@ -32,9 +33,11 @@ def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
         )
         # A deletion or an earlier attempt may have left a path; a revived repository would have
         # two.
-        context.connection.execute(
-            "DELETE FROM paths WHERE repository_id = ?", (command.repository_id,)
-        )
+        left = context.connection.execute(
+            "DELETE FROM paths WHERE repository_id = ? RETURNING path", (command.repository_id,)
+        ).fetchall()
+        if left:
+            _record_release(context, command, min(left)[0])
         end_grants(context, command.repository_id)
     elif holder is not None:
         return _path_result(command.path, *holder, created=False)
@@ -53,6 +56,7 @@ def release_path(context: Context, command: log_pb2.ReleasePath) -> Applied:
     context.connection.execute("DELETE FROM paths WHERE path = ?", (command.path,))
     end_grants(context, command.repository_id)
     note_release(context, command)
+    _record_release(context, command, command.path)
     return _path_result(command.path, *holder, created=False)
 
 
@@ -73,6 +77,7 @@ def rename_path(context: Context, command: log_pb2.RenamePath) -> Applied:
         "UPDATE paths SET path = ? WHERE path = ?", (command.new_path, command.path)
     )
     note_rename(context, command)
+    _record_rename(context, command)
     return _path_result(command.new_path, *holder, created=False)
 
 
@@ -95,6 +100,36 @@ def register_node(context: Context, command: log_pb2.RegisterNode) -> Applied:
         ),
     )
     return Applied(log_pb2.Result(node=log_pb2.NodeResult(name=command.name)))
+
+
+def _record_rename(context: Context, command: log_pb2.RenamePath) -> None:
+    """Leaves a row for watchers, and one for callers that still use the old path."""
+    old, new, key = command.path, command.new_path, command.repository_id
+    if not has_path_tables(context.connection) or (is_temporary(old) and is_temporary(new)):
+        return
+    _record(context, key, command.tombstone, command.after_index, old, new)
+    if not is_temporary(old):
+        context.connection.execute("INSERT OR REPLACE INTO old_paths VALUES (?, ?)", (old, key))
+
+
+def _record_release(
+    context: Context, command: log_pb2.ReleasePath | log_pb2.ReservePath, path: str
+) -> None:
+    """Keeps a deletion's path for watchers, because an undelete takes it from the tombstone. The
+    repository's old paths lead nowhere any more, and neither does this path."""
+    if has_path_tables(context.connection):
+        _record(context, command.repository_id, command.tombstone, 0, path, "")
+        context.connection.execute(
+            "DELETE FROM old_paths WHERE repository_id = ? OR path = ?",
+            (command.repository_id, path),
+        )
+
+
+def _record(context: Context, *change: str | int) -> None:
+    context.connection.execute(
+        "INSERT INTO path_changes VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
+        (context.log_index, context.time_ms, context.actor, context.request_id, *change),
+    )
 
 
 def _holder(context: Context, path: str) -> tuple[str, int] | None:

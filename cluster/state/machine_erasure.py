@@ -5,6 +5,7 @@ from __future__ import annotations
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
+from quorepo.cluster.state.path_schema import has_path_tables
 from quorepo.cluster.state.recovery_schema import add_recovery_tables, retention_horizon_ms
 from quorepo.internal.v1 import log_pb2
 
@@ -53,6 +54,7 @@ def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
     rows = 0
     for cut, horizon_ms in (
         (_cut_access, before_ms),
+        (_cut_path_changes, before_ms),
         (_cut_transactions, before_ms),
         (_cut_removed_packs, files_ms),
         (_empty_tombstones, files_ms),
@@ -73,6 +75,23 @@ def _cut_access(context: Context, before_ms: int, rows_max: int) -> int:
     for index, time_ms, request_id in rows:
         execute("DELETE FROM access_history WHERE log_index = ?", (index,))
         _note_cut(context, index, time_ms, request_id)
+    return len(rows)
+
+
+def _cut_path_changes(context: Context, before_ms: int, rows_max: int) -> int:
+    """The old paths stay: they are no history, and clones use them for years."""
+    if not has_path_tables(context.connection):
+        return 0
+    execute = context.connection.execute
+    oldest = execute(
+        "SELECT log_index, time_ms, new_path FROM path_changes ORDER BY log_index LIMIT ?",
+        (rows_max,),
+    )
+    rows = [row for row in oldest if row[1] < before_ms]
+    for index, _, new_path in rows:
+        execute("DELETE FROM path_changes WHERE log_index = ?", (index,))
+        if new_path:
+            execute("INSERT OR REPLACE INTO renames_cut VALUES (1, ?)", (index,))
     return len(rows)
 
 

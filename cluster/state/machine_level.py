@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
+from quorepo.cluster.state.path_schema import PATH_LEVEL, add_path_tables
 from quorepo.internal.v1 import log_pb2
 
 __all__ = ["level_reached", "raise_level"]
@@ -28,4 +29,6 @@ def raise_level(context: Context, command: log_pb2.RaiseLevel) -> Applied:
             " VALUES (1, ?, ?, ?)",
             (reached, context.log_index, context.time_ms),
         )
+    if reached >= PATH_LEVEL:
+        add_path_tables(context.connection)
     return Applied(log_pb2.Result(level=log_pb2.LevelResult(level=reached)))

@@ -117,6 +117,7 @@ class Event(_message.Message):
         DESCRIPTOR: _descriptor.EnumDescriptor
         KIND_UNSPECIFIED: Event._Kind.ValueType  # 0
         KIND_REPOSITORY_CREATED: Event._Kind.ValueType  # 1
+        """the refs of a push, an import or a restore follow it"""
         KIND_REFS_CHANGED: Event._Kind.ValueType  # 2
         KIND_REPOSITORY_DELETED: Event._Kind.ValueType  # 3
         KIND_REPOSITORY_UNDELETED: Event._Kind.ValueType  # 4
@@ -127,10 +128,12 @@ class Event(_message.Message):
         """its description or settings"""
         KIND_PACKS_CHANGED: Event._Kind.ValueType  # 8
         """consolidated or pruned; nothing that a client sees"""
+        KIND_REPOSITORY_RENAMED: Event._Kind.ValueType  # 9
 
     class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
     KIND_UNSPECIFIED: Event.Kind.ValueType  # 0
     KIND_REPOSITORY_CREATED: Event.Kind.ValueType  # 1
+    """the refs of a push, an import or a restore follow it"""
     KIND_REFS_CHANGED: Event.Kind.ValueType  # 2
     KIND_REPOSITORY_DELETED: Event.Kind.ValueType  # 3
     KIND_REPOSITORY_UNDELETED: Event.Kind.ValueType  # 4
@@ -141,6 +144,7 @@ class Event(_message.Message):
     """its description or settings"""
     KIND_PACKS_CHANGED: Event.Kind.ValueType  # 8
     """consolidated or pruned; nothing that a client sees"""
+    KIND_REPOSITORY_RENAMED: Event.Kind.ValueType  # 9
 
     @_typing.final
     class RefChange(_message.Message):
@@ -180,25 +184,31 @@ class Event(_message.Message):
     CONTINUED_FIELD_NUMBER: _builtins.int
     SOURCE_REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     HEAD_FIELD_NUMBER: _builtins.int
+    OLD_PATH_FIELD_NUMBER: _builtins.int
+    NEW_PATH_FIELD_NUMBER: _builtins.int
     kind: Global___Event.Kind.ValueType
     group: _builtins.int
+    """0 for a rename, and for a repository that got its path after it was filled"""
     index: _builtins.int
-    """of the log entry"""
+    """of the entry in that group's log"""
     actor: _builtins.str
     request_id: _builtins.str
     """the client's id, or an id derived from it if a request takes several commands"""
     repository_id: _builtins.str
     path: _builtins.str
-    """the repository's current path; empty: none"""
+    """the repository's current path; empty: none that the caller may read. A deletion has the last path then."""
     continued: _builtins.bool
     """more ref changes of the same transaction follow in the next message"""
     source_repository_id: _builtins.str
     """of a fork"""
     head: _builtins.bytes
     """of KIND_HEAD_CHANGED: the branch that HEAD points to now; empty: detached"""
+    old_path: _builtins.str
+    """Of a rename: the paths before and after it. Each is empty unless the caller may read it."""
+    new_path: _builtins.str
     @_builtins.property
     def time(self) -> _timestamp_pb2.Timestamp:
-        """log time, never goes back"""
+        """log time, never goes back within a group"""
 
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:
@@ -222,10 +232,12 @@ class Event(_message.Message):
         continued: _builtins.bool = ...,
         source_repository_id: _builtins.str = ...,
         head: _builtins.bytes = ...,
+        old_path: _builtins.str = ...,
+        new_path: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "continued", b"continued", "group", b"group", "head", b"head", "index", b"index", "kind", b"kind", "path", b"path", "ref_changes", b"ref_changes", "repository_id", b"repository_id", "request_id", b"request_id", "revision", b"revision", "source_repository_id", b"source_repository_id", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "continued", b"continued", "group", b"group", "head", b"head", "index", b"index", "kind", b"kind", "new_path", b"new_path", "old_path", b"old_path", "path", b"path", "ref_changes", b"ref_changes", "repository_id", b"repository_id", "request_id", b"request_id", "revision", b"revision", "source_repository_id", b"source_repository_id", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -36,7 +36,8 @@ class EventServiceStub:
     least once: a client that resumes, on any node, gets all events after its cursor again.
     OUT_OF_RANGE when the cursor is older than what is kept, newer than the log, or after the
     moment from which a restore or recovery went on. The stream has only the events of
-    repositories that the caller may read when they are sent.
+    repositories that the caller may read when they are sent. The readers of a path are also told
+    that a repository left it.
     """
 
 @_typing.type_check_only
@@ -47,7 +48,8 @@ class EventServiceAsyncStub(EventServiceStub):
     least once: a client that resumes, on any node, gets all events after its cursor again.
     OUT_OF_RANGE when the cursor is older than what is kept, newer than the log, or after the
     moment from which a restore or recovery went on. The stream has only the events of
-    repositories that the caller may read when they are sent.
+    repositories that the caller may read when they are sent. The readers of a path are also told
+    that a repository left it.
     """
 
 class EventServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -61,7 +63,8 @@ class EventServiceServicer(metaclass=_abc_1.ABCMeta):
         least once: a client that resumes, on any node, gets all events after its cursor again.
         OUT_OF_RANGE when the cursor is older than what is kept, newer than the log, or after the
         moment from which a restore or recovery went on. The stream has only the events of
-        repositories that the caller may read when they are sent.
+        repositories that the caller may read when they are sent. The readers of a path are also told
+        that a repository left it.
         """
 
 def add_EventServiceServicer_to_server(servicer: EventServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

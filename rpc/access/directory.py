@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 from quorepo.cluster.state.glance import Glance, Moment
 from quorepo.cluster.state.levels import cluster_level
 from quorepo.cluster.state.lookups import path_in
+from quorepo.cluster.state.path_lookups import renamed_from
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import uses_access
 from quorepo.rpc.access.rights import Place
@@ -108,6 +109,10 @@ class Directory:
     def place(self, path: str) -> Place:
         """What a normalized path names now."""
         return self.remembered(self._place, path)
+
+    def renamed_from(self, path: str) -> Place | None:
+        """Where the repository is now that a rename took from a normalized path."""
+        return self.remembered(self._renamed_from, path)
 
     @property
     def is_in_use(self) -> bool:
@@ -218,6 +223,10 @@ class Directory:
     def _place(self, path: str) -> Place:
         [row] = self._read(lambda connection: [path_in(connection, path)])
         return Place(path, "" if row is None else row.repository_id)
+
+    def _renamed_from(self, path: str) -> Place | None:
+        [found] = self._read(lambda connection: [renamed_from(connection, path)])
+        return found and Place(*found)
 
     def _rows(self, lookup: Callable[..., list[Any]], arguments: tuple[Any, ...]) -> list[Any]:
         if not self.remembered(self._uses_access):

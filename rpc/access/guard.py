@@ -7,7 +7,9 @@ HTTP routes or gRPC services.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
+import shlex
 from typing import TYPE_CHECKING
 
 from quorepo.cluster.state import access_lookups
@@ -91,7 +93,7 @@ class Guard:
                 place = directory.place(path)
             self.require(identity, action, place)
             if must_exist and not place.repository_id:
-                raise self._absent(path) if identity.user else no_credential()
+                raise self._absent(path) if identity.user else self._for_stranger(identity, place)
         if action != "create":
             visit.allowed.setdefault(path, {})[action] = place.repository_id
 
@@ -191,6 +193,16 @@ class Guard:
         """The role that those grants come to."""
         return highest(grant.role for grant in self.grants(account, place))
 
+    def tell_new_path(self, identity: Identity, error: object) -> None:
+        """Adds to the error for a renamed repository's old path where the repository is now, if
+        the caller may read it there."""
+        if isinstance(error, RepositoryNotFound) and (new := self._new_path(identity, error.path)):
+            error.metadata["renamed_to"] = new
+            error.next_step = (
+                f"it was renamed to {new!r}: use that path, or create another repository at the "
+                f"old path with: quorepo repo create {shlex.quote(error.path)}"
+            )
+
     async def watch(self) -> None:
         """Runs for ever, and ends the visits whose credential or right to read has ended."""
         while True:
@@ -213,6 +225,19 @@ class Guard:
                 if not self.may(visit.identity, "read", Place(now[0], repository_id)):
                     raise self._refusal(visit.identity, "read", Place(path))
 
+    def _new_path(self, identity: Identity, path: str) -> str:
+        with contextlib.suppress(Unavailable):  # the error is right without the advice
+            place = self.directory.renamed_from(path)
+            if place is not None and self.may(identity, "read", place):
+                return place.path
+        return ""
+
+    def _for_stranger(self, identity: Identity, place: Place) -> QuorepoError:
+        """Asks for a credential, except at the free old path of a public repository."""
+        if not place.repository_id and self._new_path(identity, place.path):
+            return RepositoryNotFound(place.path)
+        return no_credential()
+
     def _absent(self, path: str) -> QuorepoError:
         if not self.directory.is_cut_off:
             return RepositoryNotFound(path)
@@ -231,7 +256,7 @@ class Guard:
         if (visit := current_visit()) is not None:
             visit.lacked[place.path] = action
         if not identity.user:
-            return no_credential()
+            return self._for_stranger(identity, place)
         self._edge.metrics.access_refusals.labels(action).inc()
         if action == "create":
             place = Place(place.path)

@@ -82,7 +82,9 @@ class Visit:
         self._guard.visits.add(self)
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
+    def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
+        if exception:  # every protocol's errors pass here
+            self._guard.tell_new_path(self.identity, exception[0])
         self._guard.visits.discard(self)
         _current.reset(self._reset)
         if self.ended_by is not None and self._task is not None:

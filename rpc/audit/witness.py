@@ -72,7 +72,7 @@ class AuditedVisit(Visit):
                 self._refused(next(iter(self.used), ""), reason.reason, detail)
             elif self.used or kind is None:
                 self.note_read()
-        Visit.__exit__(self, kind)
+        Visit.__exit__(self, kind, *exception)
 
     def note_read(self) -> None:
         """Counts the read, once. A request that may last for days calls this at its start."""

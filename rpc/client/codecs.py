@@ -385,6 +385,8 @@ def event(cursor: bytes, message: event_pb2.Event) -> types.Event:
         head=message.head,
         group=message.group,
         index=message.index,
+        old_path=message.old_path,
+        new_path=message.new_path,
     )
 
 

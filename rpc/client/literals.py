@@ -51,6 +51,7 @@ EventKind = Literal[
     "head_changed",
     "repository_updated",
     "packs_changed",
+    "repository_renamed",
 ]
 JoinTokenState = Literal["open", "used", "expired"]
 MembershipKind = Literal["add", "promote", "demote", "remove", "replace"]

@@ -431,3 +431,5 @@ class Event:
     head: bytes = b""  # of "head_changed": where HEAD points now; empty: detached
     group: int = added(0)
     index: int = added(0)  # of the entry in the log of that group
+    old_path: str = added("")  # of "repository_renamed"; empty: the caller may not read it
+    new_path: str = added("")  # the same

@@ -7,12 +7,13 @@ or gRPC: a protocol's own preamble is given.
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Callable
 from typing import NamedTuple
 
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.reads.repository_view import RepositoryView
-from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.errors import RepositoryNotFound, Unavailable
 from quorepo.storage.git.advertise import (
     PushClient,
     RefsView,
@@ -28,6 +29,7 @@ __all__ = [
     "Advertisement",
     "advertise_fetches",
     "advertise_pushes",
+    "check_push_creates",
     "protocol_version",
     "push_client",
 ]
@@ -101,12 +103,16 @@ async def advertise_pushes(
         key = f"{RECEIVE_PACK} {spoken} {len(preamble)}"
         body = await _encoded(edge, view, key, encode_refs)
         return Advertisement(body, view)
-    if not edge.config.push.create_on_push:
-        raise NotFound(
-            f"repository {path!r} does not exist",
-            next_step=f"create it with: quorepo repo create {path}",
-        )
+    check_push_creates(edge, path)
     return Advertisement(preamble + advertise_unborn(spoken, client), None)
+
+
+def check_push_creates(edge: EdgeContext, path: str) -> None:
+    """Raises RepositoryNotFound unless a push may create a repository at this free path. A push to
+    the old path of a renamed repository is meant for that repository."""
+    if not edge.config.push.create_on_push or edge.guard.directory.renamed_from(path):
+        next_step = f"create it with: quorepo repo create {shlex.quote(path)}"
+        raise RepositoryNotFound(path, next_step=next_step)
 
 
 async def _encoded(

@@ -22,7 +22,7 @@ from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.grpc.applied_before import judged
 from quorepo.rpc.grpc.conversions import request_uuid, telling_request_id
 from quorepo.rpc.grpc.error_status import NameConflict, ReferencesMismatch, to_status
-from quorepo.rpc.grpc.interceptor import end_after_answer
+from quorepo.rpc.grpc.interceptor import caller, end_after_answer
 from quorepo.rpc.grpc.read_messages import ANSWER_BYTES_MAX
 from quorepo.rpc.reads.forks import unusable
 from quorepo.rpc.reads.objects import parse_oid
@@ -180,6 +180,7 @@ class RefUpdates:
     def _item(self, outcome: Outcome) -> ref_pb2.BatchUpdateRefsItem:
         item = ref_pb2.BatchUpdateRefsItem(request_id=outcome.request_id)
         if isinstance(outcome.answer, QuorepoError):
+            self._edge.guard.tell_new_path(caller(), outcome.answer)
             status = to_status(outcome.answer, self._edge.config)
             item.error.code, item.error.message = status.code, status.message
             item.error.details.extend(status.details)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
-import re
 import tempfile
 from collections.abc import Callable, Sequence
 from pathlib import Path
@@ -22,15 +21,10 @@ from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.git.refnames import check_new_name
 from quorepo.types import RefChange, RefUpdate, Revision
 
-__all__ = ["Restorer", "is_temporary"]
+__all__ = ["Restorer"]
 
 # After these errors the same command may succeed later.
 _BREAKS = (Unavailable, errors.Unavailable, errors.OutcomeUnknown, errors.Unauthenticated)
-
-
-def is_temporary(path: str) -> bool:
-    """Whether an unfinished import or restore uses the path."""
-    return bool(re.search(r"^\.importing/|(^|/)\.restoring-[0-9a-f]{12}-[0-9a-f]{12}$", path))
 
 
 @dataclasses.dataclass(slots=True)

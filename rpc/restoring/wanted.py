@@ -10,9 +10,9 @@ from pathlib import Path
 from quorepo.cluster.archive.replay import LATEST, Moment, refuse_too_old, timeline_at
 from quorepo.cluster.archive.timelines import timeline_numbers
 from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.rpc.restoring.past import Former, Past
 from quorepo.rpc.restoring.path_history import absence, before_revision
-from quorepo.rpc.restoring.restorer import is_temporary
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.names import normalize_path
 from quorepo.types import Revision

@@ -81,6 +81,7 @@ class GitCommand:
                 else:
                     await self._push(path, client, reply)
         except QuorepoError as error:
+            self._edge.guard.tell_new_path(self._identity, error)
             if (change := current_change()) is not None:
                 change.failed(error)
             metrics.errors.labels(error.reason).inc()

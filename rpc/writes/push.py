@@ -27,6 +27,7 @@ from quorepo.rpc.access.rights import Identity, Place
 from quorepo.rpc.core.core_batches import beside_the_log
 from quorepo.rpc.core.rejections import RequestExpired
 from quorepo.rpc.edge_context import EdgeContext
+from quorepo.rpc.fetch.advertisement import check_push_creates
 from quorepo.rpc.reads.reads import GROUP_STORAGE
 from quorepo.rpc.reads.repository_view import RepositoryView
 from quorepo.rpc.record import Change, current_change
@@ -45,7 +46,6 @@ from quorepo.storage.errors import (
     LimitExceeded,
     OutcomeUnknown,
     QuorepoError,
-    RepositoryNotFound,
     StorageFull,
     Unavailable,
 )
@@ -196,8 +196,8 @@ class _Push:
         except Unavailable as error:
             problem = error
             view = await self._edge.reads.find(self._path, consistency="local")
-        if view is None and not self._edge.config.push.create_on_push and problem is None:
-            raise RepositoryNotFound(self._path)
+        if view is None and problem is None:
+            check_push_creates(self._edge, self._path)
         return view, problem
 
     async def _parse(self, target: Target) -> Target:

@@ -37,7 +37,7 @@ class Repositories:
 
     def __init__(self, core: Core, reads: Reads, retention_s: float = 0.0) -> None:
         """`retention_s`: how long deleted repositories can be taken back, seconds."""
-        self.reservations = Reservations(core, self.resolve)
+        self.reservations = Reservations(core, self.resolve, reads.applied)
         self._reads = reads
         self._retention_ms = int(retention_s * 1000)
 

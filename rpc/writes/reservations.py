@@ -23,7 +23,7 @@ import itertools
 import logging
 import random
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S, Core, RepositoryDeleted
@@ -59,10 +59,17 @@ class Reservation:
 class Reservations:
     """Gives paths to new repositories, and frees the paths of deleted repositories."""
 
-    def __init__(self, core: Core, holder: Callable[[str], Awaitable[Reservation | None]]) -> None:
-        """`holder(path)` returns the path's reservation from a linearizable read."""
+    def __init__(
+        self,
+        core: Core,
+        holder: Callable[[str], Awaitable[Reservation | None]],
+        applied: Callable[[], Awaitable[Mapping[int, int]]],
+    ) -> None:
+        """`holder(path)` returns the path's reservation from a linearizable read. `applied()`
+        returns this node's last log index by group."""
         self._core = core
         self._holder = holder
+        self._applied = applied
 
     async def reserve(
         self, path: str, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
@@ -165,11 +172,13 @@ class Reservations:
             OutcomeUnknown: repeat it with the same request id.
         """
         async for attempt, left_s in _attempts(timeout_s):
+            after_index = (await self._applied())[place.group]
             command = (origin.step(f"rename {attempt}") if attempt else origin).command()
             command.rename_path.path = place.path
             command.rename_path.new_path = new_path
             command.rename_path.repository_id = place.repository_id
             command.rename_path.tombstone = counter + 1
+            command.rename_path.after_index = after_index
             try:
                 return await self._core.propose(GROUP_DIRECTORY, command, left_s)
             except Overtaken as error:

@@ -36,7 +36,7 @@ from quorepo.rpc.writes.ref_parts import Room
 from quorepo.rpc.writes.repository_paths import object_format_message
 from quorepo.rpc.writes.reservations import Reservation
 from quorepo.rpc.writes.transaction_gate import REFUSED_BEFORE, Gate, Proposal, Verdict
-from quorepo.storage.errors import AppliedBefore, NotFound, Unavailable
+from quorepo.storage.errors import AppliedBefore, NotFound, RepositoryNotFound, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 
 __all__ = ["Series", "Target", "Transactions", "Verified", "refusal_reason", "refusal_reasons"]
@@ -221,6 +221,8 @@ class Transactions:
                 view = await self._reads.find(verified.target.path)
                 if begun and (view is None or view.repository_id != begun):
                     raise _gone(verified.target) from None
+                if view is None and verified.target.view is not None:  # it must not be made again
+                    raise RepositoryNotFound(verified.target.path) from None
                 target = dataclasses.replace(verified.target, view=view)
                 verified = await verify(target)
             except RepositoryDeleted:

@@ -158,7 +158,9 @@ def test_events_go_on_after_a_cursor_of_the_release(upgraded: Upgraded) -> None:
     events = upgraded.stored.events
     assert len(events) > 3
     with upgraded.demo.client("n2") as client:
-        assert without_cursors(events_of(client, SMALL)) == without_cursors(events)
+        created, *rest = events_of(client, SMALL)
+        assert created.kind == "repository_created", "no release told that of a push"
+        assert without_cursors(rest) == without_cursors(events)
         later = events_of(client, SMALL, events[1].cursor)
     assert without_cursors(later) == without_cursors(events[2:])
 

@@ -50,7 +50,7 @@ class _World:
         self._clock = itertools.count()
         self._known: list[str] = []
         self._late: set[asyncio.Task[log_pb2.Result]] = set()
-        self._reservations = Reservations(self, self._holder)  # type: ignore[arg-type]
+        self._reservations = Reservations(self, self._holder, self._applied)  # type: ignore[arg-type]
 
     async def all(self, clients: int, calls: int) -> None:
         await asyncio.gather(*(self._client(calls) for _ in range(clients)))
@@ -155,6 +155,9 @@ class _World:
             "SELECT repository_id, group_id FROM paths WHERE path = ?", (path,)
         ).fetchone()  # fmt: skip
         return row and Reservation(path, *row)
+
+    async def _applied(self):
+        return {1: self.machines[1].connection.execute("SELECT * FROM position").fetchone()[2]}
 
     async def _find(self, path: str) -> tuple[Reservation, int]:
         """As readers do it, who see both states at once; with the revision."""

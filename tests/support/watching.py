@@ -68,21 +68,22 @@ class Watcher(threading.Thread):
         with grpc.insecure_channel(self._demo.nodes[node].grpc) as channel:
             stub = event_pb2_grpc.EventServiceStub(channel)
             call = self._call = stub.Watch(request, metadata=metadata, timeout=_LOST_S)
-            last = 0
+            last: dict[int, event_pb2.Event] = {}  # by group
             for message in call:
                 if not message.HasField("event"):
                     continue
                 self.streams += not last
-                if message.event.index <= last and not self.events[-1].continued:
-                    self.wrong.append(f"{node}: index {message.event.index} after {last}")
-                last = message.event.index
+                event, before = message.event, last.get(message.event.group)
+                if before is not None and event.index < before.index + _is_last_part(before):
+                    self.wrong.append(f"{node}: index {event.index} after {before.index}")
+                last[event.group] = event
                 self.events.append(message.event)
                 self.cursors.append(message.cursor)
 
     def wait_for(self, index: int) -> None:
         """Returns once it has seen the log entry `index`."""
         eventually(
-            lambda: bool(self.events) and max(e.index for e in self.events[-20:]) >= index,
+            lambda: any(e.group == _STORAGE and e.index >= index for e in self.events[::-1]),
             timeout_s=60,
             what=f"a watcher of {self._nodes} sees the log entry {index}",
         )
@@ -120,6 +121,11 @@ class Watcher(threading.Thread):
                 if change.new_oid:
                     mine[name] = change.new_oid
         return refs
+
+
+def _is_last_part(event: event_pb2.Event) -> bool:
+    """Of its log entry. A push that creates a repository has two events."""
+    return not event.continued and event.kind != event.KIND_REPOSITORY_CREATED
 
 
 def check_watchers(demo: Demo, watchers: Sequence[Watcher]) -> None:

@@ -922,6 +922,7 @@ class RenamePath(_message.Message):
     NEW_PATH_FIELD_NUMBER: _builtins.int
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     TOMBSTONE_FIELD_NUMBER: _builtins.int
+    AFTER_INDEX_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     new_path: _builtins.str
     repository_id: _builtins.str
@@ -930,6 +931,10 @@ class RenamePath(_message.Message):
     """The revision counter that the repository's tombstone would have had when the proposer saw it alive.
     Refused if a newer tombstone gave it the path. 0: not compared.
     """
+    after_index: _builtins.int
+    """The storage group's last entry as the proposer saw it. Watchers get the rename after that entry. Apply reads
+    this only once the directory has reached level 7, so the command needs no level.
+    """
     def __init__(
         self,
         *,
@@ -937,10 +942,11 @@ class RenamePath(_message.Message):
         new_path: _builtins.str = ...,
         repository_id: _builtins.str = ...,
         tombstone: _builtins.int = ...,
+        after_index: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["new_path", b"new_path", "path", b"path", "repository_id", b"repository_id", "tombstone", b"tombstone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_index", b"after_index", "new_path", b"new_path", "path", b"path", "repository_id", b"repository_id", "tombstone", b"tombstone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -17,7 +17,14 @@ from quorepo.v1 import event_pb2 as pb
 __all__ = ["Events"]
 
 _RESUME_DELAY_S = 0.2
-_NEW_AT_ITS_PATH = ("repository_created", "repository_forked", "repository_undeleted")
+# After these events, the revision that was seen at a path may be that of another repository.
+_MOVES = (
+    "repository_created",
+    "repository_forked",
+    "repository_deleted",
+    "repository_undeleted",
+    "repository_renamed",
+)
 
 
 class Events:
@@ -74,8 +81,9 @@ class Events:
                         request.cursor = message.cursor or request.cursor
                         if message.HasField("event"):
                             event = codecs.event(message.cursor, message.event)
-                            is_new = event.kind in _NEW_AT_ITS_PATH
+                            is_new = event.kind in _MOVES
                             self._session.heard(event.path, message.event.revision, is_new=is_new)
+                            self._session.heard(event.old_path, message.event.revision, is_new=True)
                             yield event
             except ApiError as error:
                 if deadline is not None and error.code == "DEADLINE_EXCEEDED":

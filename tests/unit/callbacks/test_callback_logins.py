@@ -117,7 +117,7 @@ def test_a_long_request_ends_with_the_yes(forge, client_of, app, how):
     forge.set(authenticates=True, remember_s=0.1)
     with client_of("w") as guest:
         events = guest.events.watch(app, from_beginning=True)
-        next(events)
+        next(event for event in events if event.kind == "refs_changed")
         if how == "no":
             forge.answer = lambda asked: NO
         else:

@@ -13,6 +13,7 @@ from support.access import add_user
 from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import serving_api
+from support.levels import raise_level
 from support.waiting import eventually
 
 import quorepo
@@ -20,9 +21,9 @@ from quorepo import errors
 from quorepo.cluster.state import machine_erasure
 from quorepo.rpc.fetch.purged_answers import drop_purged_answers
 from quorepo.rpc.grpc.conversions import PageKey
-from quorepo.rpc.grpc.event_cursors import WHOLE, cursor_at
+from quorepo.rpc.grpc.event_cursors import WHOLE, Cursor, Mark
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.rpc.upkeep.history_cuts import cut_regularly
+from quorepo.rpc.upkeep.history_cuts import cut_history, cut_regularly
 from quorepo.types import RefUpdate, Revision
 from quorepo.v1.repository_pb2 import GetRepositoryRequest
 
@@ -170,18 +171,32 @@ def test_only_revisions_before_the_branch_point_work(api, client, tag, run):
 
 
 def test_only_cursors_before_the_branch_point_go_on(api, client, tag):
-    (old,) = events(client, 1)
+    _created, old = events(client, 2)
     assert old.cursor.hex() == f"0100000001{old.index:016x}ffffffff", "the released form"
     begin_timeline(api, 3)
     tag("a")
     tag("b")
-    seen = events(client, 3)
+    _created, *seen = events(client, 4)
     assert [str(event.revision) for event in seen] == ["1.1", "3.2", "3.3"]
     assert events(client, 2, old.cursor) == seen[1:]
     assert events(client, 1, seen[1].cursor) == seen[2:]
     for timeline, index in (1, old.index + 1), (2, seen[1].index), (4, seen[1].index):
         with pytest.raises(errors.CursorOutOfRange, match=f"of timeline {timeline}"):
-            events(client, 1, cursor_at(timeline, index, WHOLE))
+            events(client, 1, Cursor(Mark(index, WHOLE, timeline)).packed())
+
+
+def test_a_cursor_before_a_rename_that_was_cut_is_refused(api, client, tag):
+    raise_level(api.under_test)
+    client.repositories.rename(APP, "team/moved")
+    _created, pushed, renamed = events(client, 3)
+    node = api.under_test
+    node.core.ahead_ms = 30 * DAY_S * 1000
+    node.edge.clock_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+    node.do(cut_history(node.edge, node.edge.origin("admin"), node.edge.clock_ms()))
+    node.do(node.edge.repositories.create("team/later", origin=node.edge.origin("admin")))
+    with pytest.raises(errors.CursorOutOfRange, match="history was cut"):
+        events(client, 1, pushed.cursor)
+    assert [events(client, 1, at)[0].path for at in (b"", renamed.cursor)] == ["team/later"] * 2
 
 
 @pytest.mark.usefixtures("long_ago")
@@ -195,7 +210,7 @@ def test_a_restore_starts_the_default_grace_again(api, client):
 @pytest.mark.usefixtures("long_ago")
 def test_every_reader_works_after_a_cut_or_names_it(client, run, monkeypatch):
     monkeypatch.setattr(machine_erasure, "_ROWS_MAX", 1)
-    first, second, third = events(client, 3)
+    _created, first, second, third = events(client, 4)
     assert "needs a yes" in run("cluster cut-history --before now", False)
     told = run("cluster cut-history --before now --yes")
     assert "removed 4 rows" in told

@@ -94,3 +94,16 @@ def test_an_import_is_whole_or_gone(lost, node, step, is_filled):
     lost.save()
     node.restore()
     assert set(node.paths()) == ({"big"} if is_filled else set())
+    if is_filled and step == "reserved":  # watchers get both parts when it has its path
+        assert node.rows("SELECT tombstone, new_path FROM path_changes") == [(3, "big")]
+
+
+def test_no_rename_waits_for_an_entry_that_was_lost(lost, node):
+    lost.directory.apply(log_pb2.RaiseLevel(level=7))
+    lost.create("a")
+    rename = log_pb2.RenamePath(path="a", new_path="b", repository_id=id_of("a"), after_index=999)
+    lost.directory.apply(rename)
+    lost.save()
+    node.restore()
+    assert node.rows("SELECT after_index < 99 FROM path_changes") == [(1,)]
+    assert node.rows("SELECT * FROM old_paths") == [("a", id_of("a"))]

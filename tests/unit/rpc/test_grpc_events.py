@@ -85,7 +85,7 @@ def test_event_tells_the_request_the_time_and_the_revision_of_its_write(
         answer = api.call(method, request)
         writes.append((request.request_id, answer.revision, began_ms, time.time_ns() // 1_000_000))
     with watching(api, repository=pushed, from_beginning=True) as call:
-        assert next_event(call).event.revision.counter < writes[0][1].counter, "the push"
+        assert [next_event(call).event.revision.counter for _ in range(2)] == [0, 1], "the push"
         for request_id, revision, began_ms, ended_ms in writes:
             event = next_event(call).event
             assert (event.request_id, event.revision) == (request_id, revision)
@@ -142,7 +142,7 @@ def test_beginning_has_the_first_push_and_deleted_repositories(api: Api, pushed:
                 kinds.append(KIND.Name(event.kind))
                 if event.kind == KIND.KIND_REPOSITORY_DELETED:
                     break
-    assert kinds == ["KIND_REFS_CHANGED", "KIND_REPOSITORY_DELETED"]
+    assert kinds == ["KIND_REPOSITORY_CREATED", "KIND_REFS_CHANGED", "KIND_REPOSITORY_DELETED"]
 
 
 @pytest.mark.parametrize(
@@ -183,10 +183,11 @@ def test_watchers_are_counted_and_logged(
 
     sent = number("quorepo_watch_events_total")
     with watching(api, repository=pushed, from_beginning=True) as call:
+        next_event(call)  # the push created it
         next_event(call)
         assert number("quorepo_watchers") == 1
     eventually(lambda: number("quorepo_watchers") == 0, what="the watcher is gone")
-    assert number("quorepo_watch_events_total") == sent + 1
+    assert number("quorepo_watch_events_total") == sent + 2
     assert number("quorepo_watch_lag_entries") == 0
     lines = [(r.message, r.__dict__["fields"]["path"]) for r in caplog.records]
     assert lines == [("watch begins", pushed), ("watch ends", pushed)]

@@ -17,6 +17,7 @@ MODULES = [
     FOLDER / "effects.py",
     FOLDER / "export.py",
     FOLDER / "levels.py",
+    FOLDER / "path_schema.py",
     FOLDER / "recovery_schema.py",
 ]
 IMPORTS = {
@@ -27,6 +28,7 @@ IMPORTS = {
     "hashlib",
     "json",
     "quorepo",
+    "re",
     "sqlite3",
     "typing",
 }
@@ -42,6 +44,7 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.machine_packs",
     "quorepo.cluster.state.machine_refs",
     "quorepo.cluster.state.machine_repositories",
+    "quorepo.cluster.state.path_schema",
     "quorepo.cluster.state.recovery_schema",
     "quorepo.internal.v1",
     "quorepo.storage.errors",

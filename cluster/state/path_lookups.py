@@ -1,0 +1,90 @@
+"""Queries of the directory's renames (path_schema.py). They only read, and find nothing before
+level 7."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.path_schema import has_path_tables
+
+__all__ = [
+    "PathChange",
+    "first_change",
+    "last_rename_before",
+    "release_after",
+    "renamed_from",
+    "renames_after",
+    "renames_cut",
+]
+
+
+class PathChange(NamedTuple):
+    """A row of `path_changes`."""
+
+    log_index: int
+    time_ms: int
+    actor: str
+    request_id: bytes
+    repository_id: str
+    tombstone: int
+    after_index: int
+    old_path: str
+    new_path: str
+
+
+def renamed_from(connection: Connection, path: str) -> tuple[str, str] | None:
+    """(present path, id) of the repository that a rename took from `path`."""
+    if not has_path_tables(connection):
+        return None
+    found: tuple[str, str] | None = connection.execute(
+        "SELECT paths.path, repository_id FROM old_paths JOIN paths USING (repository_id)"
+        " WHERE old_paths.path = ?1 AND paths.path != ?1",
+        (path,),
+    ).fetchone()
+    return found
+
+
+def renames_after(connection: Connection, log_index: int, limit: int) -> list[PathChange]:
+    """A page of the renames, in log order."""
+    return _changes(connection, "new_path != '' AND log_index > ?", (log_index,), limit)
+
+
+def first_change(connection: Connection, repository_id: str) -> PathChange | None:
+    """The change that took a repository from the first path that the history knows."""
+    return next(iter(_changes(connection, "repository_id = ?", (repository_id,), 1)), None)
+
+
+def release_after(connection: Connection, repository_id: str, counter: int) -> PathChange | None:
+    """The release of the path that a repository had at the deletion with this revision counter."""
+    wanted = "repository_id = ? AND new_path = '' AND tombstone >= ?"
+    return next(iter(_changes(connection, wanted, (repository_id, counter), 1)), None)
+
+
+def renames_cut(connection: Connection) -> int:
+    """The log index of the newest rename that was cut from the history; 0 if none was."""
+    if not has_path_tables(connection):
+        return 0
+    return connection.execute("SELECT max(log_index) FROM renames_cut").fetchone()[0] or 0
+
+
+def last_rename_before(connection: Connection, storage_index: int) -> int:
+    """The log index of the newest rename that precedes an entry of the storage group, or of the
+    newest rename that was cut; 0 without any."""
+    if not has_path_tables(connection):
+        return 0
+    row = connection.execute(
+        "SELECT log_index FROM path_changes WHERE new_path != '' AND after_index < ?"
+        " ORDER BY log_index DESC LIMIT 1",
+        (storage_index,),
+    ).fetchone()
+    return renames_cut(connection) if row is None else int(row[0])
+
+
+def _changes(
+    connection: Connection, wanted: str, values: tuple[object, ...], limit: int
+) -> list[PathChange]:
+    if not has_path_tables(connection):
+        return []
+    query = f"SELECT * FROM path_changes WHERE {wanted} ORDER BY log_index LIMIT ?"  # noqa: S608
+    return [PathChange._make(row) for row in connection.execute(query, (*values, limit))]

@@ -1,0 +1,61 @@
+"""The directory's tables for renames: state format 5. Pure, see machine.py.
+
+The entry that raises the cluster to level 7 adds them, so every replica records from the same index
+on. The storage groups never get them.
+"""
+
+from __future__ import annotations
+
+import re
+import sqlite3
+
+from quorepo.cluster.state.recovery_schema import add_recovery_tables
+
+__all__ = ["PATH_FORMAT", "PATH_LEVEL", "add_path_tables", "has_path_tables", "is_temporary"]
+
+PATH_FORMAT = 5
+PATH_LEVEL = 7
+
+_STATEMENTS = (
+    """CREATE TABLE path_changes (         -- history, for watchers
+        log_index      INTEGER PRIMARY KEY,
+        time_ms        INTEGER NOT NULL,
+        actor          TEXT NOT NULL,
+        request_id     BLOB NOT NULL,
+        repository_id  TEXT NOT NULL,
+        tombstone      INTEGER NOT NULL,   -- of the command; lower counters had the old path
+        after_index    INTEGER NOT NULL,   -- the entry of the storage group that a rename follows
+        old_path       TEXT NOT NULL,
+        new_path       TEXT NOT NULL       -- empty: a deleted repository gave up its path
+    ) STRICT""",
+    "CREATE INDEX path_changes_by_repository ON path_changes (repository_id, log_index)",
+    "CREATE INDEX renames ON path_changes (log_index) WHERE new_path != ''",
+    """CREATE TABLE renames_cut (          -- the newest rename that left the history
+        singleton  INTEGER PRIMARY KEY CHECK (singleton = 1),
+        log_index  INTEGER NOT NULL
+    ) STRICT""",
+    """CREATE TABLE old_paths (            -- the repository that a rename took from a path
+        path           TEXT PRIMARY KEY,
+        repository_id  TEXT NOT NULL
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX old_paths_by_repository ON old_paths (repository_id)",
+    f"PRAGMA user_version={PATH_FORMAT}",
+)
+
+
+def is_temporary(path: str) -> bool:
+    """Whether an unfinished import or restore uses the path. Apply asks, so this never changes."""
+    return bool(re.search(r"^\.importing/|(^|/)\.restoring-[0-9a-f]{12}-[0-9a-f]{12}$", path))
+
+
+def has_path_tables(connection: sqlite3.Connection) -> bool:
+    """Whether this state is a directory that has reached level 7."""
+    return bool(connection.execute("PRAGMA user_version").fetchone()[0] >= PATH_FORMAT)
+
+
+def add_path_tables(connection: sqlite3.Connection) -> None:
+    """Migrates a state of an older format, in the caller's transaction."""
+    if not has_path_tables(connection):
+        add_recovery_tables(connection)
+        for statement in _STATEMENTS:
+            connection.execute(statement)
