@@ -26,6 +26,7 @@ __all__ = [
     "command_kind",
     "command_scope",
     "decode_command",
+    "is_foreign",
     "malformed",
     "rejection",
 ]
@@ -128,6 +129,12 @@ def command_scope(command: log_pb2.Command) -> str:
             return command.purge_repository.repository_id
         case _:
             return ""
+
+
+def is_foreign(kept: log_pb2.Result, actor: str, request_digest: bytes) -> bool:
+    """Whether a kept result answers another request of another actor."""
+    asker = kept.asker
+    return asker.request_digest not in (b"", request_digest) and asker.actor != actor
 
 
 def malformed(command: log_pb2.Command, group: int) -> str | None:

@@ -21,6 +21,8 @@ answers are not kept: REQUEST_EXPIRED, and REVERIFY, so that a push whose object
 again can be proposed again under its request id; a late duplicate of the first attempt only meets
 REVERIFY again, because prune epochs never come back.
 
+A kept answer names its asker from level 7 on. Another actor gets it only for the same request.
+
 Log time is max(previous, the entry's): retention and expiry use nothing else.
 """
 
@@ -52,6 +54,7 @@ from quorepo.cluster.state.commands import (
     command_kind,
     command_scope,
     decode_command,
+    is_foreign,
     malformed,
     rejection,
 )
@@ -222,7 +225,11 @@ def _apply_command(
     scope = command_scope(command)
     known = batch.result(command.request_id, scope)
     if known is not None:
-        return Applied(result=log_pb2.Result.FromString(known))
+        first = log_pb2.Result.FromString(known)
+        if is_foreign(first, command.actor, command.request_digest):
+            problem = "the request id is that of another caller's request"
+            return Applied(result=rejection(log_pb2.REJECTION_REASON_FOREIGN_REQUEST, problem))
+        return Applied(result=first)
     problem = _outside_window(command, position.log_time_ms)
     if problem is not None:
         return Applied(result=rejection(log_pb2.REJECTION_REASON_REQUEST_EXPIRED, problem))
@@ -242,6 +249,9 @@ def _apply_command(
         batch.defer(on=True)
     assert applied.result is not None
     if applied.result.rejection.reason not in _NOT_KEPT:
+        if command.request_digest:
+            applied.result.asker.actor = command.actor
+            applied.result.asker.request_digest = command.request_digest
         age_ms = max(position.log_time_ms, command.first_seen_ms)
         kept = applied.result.SerializeToString(deterministic=True)
         batch.keep(command.request_id, scope, position.applied_index, age_ms, kept)

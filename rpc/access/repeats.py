@@ -1,6 +1,7 @@
 """Which caller may have the kept answer to a request.
 
-Events and logs show request ids, so an id proves nothing. The actor in the history decides.
+Events and logs show request ids, so an id proves nothing. The actor in the history decides, and
+from level 7 on the asker that is kept with the answer.
 """
 
 from __future__ import annotations
@@ -11,9 +12,10 @@ from sqlite3 import Connection
 from quorepo.cluster.state import caller_lookups
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.visible_repositories import may_read
+from quorepo.rpc.core.rejections import foreign_request
 from quorepo.rpc.edge_context import EdgeContext
 from quorepo.rpc.writes.origin import Origin
-from quorepo.storage.errors import OutcomeUnknown, Rejected, Unavailable
+from quorepo.storage.errors import OutcomeUnknown, Unavailable
 
 __all__ = ["check_answer", "foreign_request", "may_have_answer", "own_change"]
 
@@ -21,20 +23,16 @@ __all__ = ["check_answer", "foreign_request", "may_have_answer", "own_change"]
 _RETRIED = ("attempt", "create", "fork", "rename", "transaction")
 
 
-def foreign_request() -> Rejected:
-    """The answer to a caller that repeats the request of another caller."""
-    return Rejected(
-        "the request id is that of another caller's request; nothing was changed",
-        next_step="use a new request id",
-    )
-
-
 async def own_change(
     edge: EdgeContext, origin: Origin, repository_id: str = ""
 ) -> log_pb2.Result | None:
     """The kept answer, if this same actor changed that repository, or anything, with this id."""
+    found = await _kept(edge, origin, repository_id)
+    return next((kept.result for kept in found if kept.actor == origin.actor), None)
 
-    def look(connection: Connection) -> list[log_pb2.Result]:
+
+async def _kept(edge: EdgeContext, origin: Origin, repository_id: str) -> list[caller_lookups.Kept]:
+    def look(connection: Connection) -> list[caller_lookups.Kept]:
         steps = (origin, origin.step("delete"), origin.step("create 0"))
         found = [
             kept for step in steps for kept in caller_lookups.kept(connection, step.request_id)
@@ -45,13 +43,9 @@ async def own_change(
                 if not more:
                     break
                 found += more
-        return [
-            kept.result
-            for kept in found
-            if kept.actor == origin.actor and repository_id in ("", kept.repository_id)
-        ]
+        return [kept for kept in found if repository_id in ("", kept.repository_id)]
 
-    return next(iter(await edge.reads.in_every_group(look)), None)
+    return await edge.reads.in_every_group(look)
 
 
 async def may_have_answer(edge: EdgeContext, origin: Origin, repository_id: str) -> bool:
@@ -63,8 +57,12 @@ async def may_have_answer(edge: EdgeContext, origin: Origin, repository_id: str)
 
 
 async def check_answer(edge: EdgeContext, origin: Origin, repository_id: str) -> None:
-    """The same as a check, which may follow a write. Raises Rejected, OutcomeUnknown."""
+    """The same as a check, which may follow a write. It also refuses the answer to a different
+    request of another caller. Raises Rejected, OutcomeUnknown."""
     try:
+        found = await _kept(edge, origin, repository_id)
+        if origin.visit and found and all(origin.visit.is_foreign(kept.result) for kept in found):
+            raise foreign_request()
         if not await may_have_answer(edge, origin, repository_id):
             raise foreign_request()
     except Unavailable as error:  # as it is, this would say that nothing happened

@@ -8,18 +8,25 @@ protocol.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import contextvars
+import hashlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Self
 
 from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.commands import is_foreign
+from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.rights import ANYONE, Action, Identity, Place
-from quorepo.storage.errors import QuorepoError
+from quorepo.storage.errors import QuorepoError, Unavailable
 
 if TYPE_CHECKING:
     from quorepo.rpc.access.guard import Guard
 
 __all__ = ["Visit", "current_visit", "opened", "user_served"]
+
+_DIGEST_BYTES = 16
+_DIGEST_LEVEL = 7
 
 _current: contextvars.ContextVar[Visit | None] = contextvars.ContextVar("visit", default=None)
 
@@ -56,7 +63,7 @@ class Visit:
 
     __slots__ = (
         *("_close", "_guard", "_proposes", "_reset", "_task"),
-        *("allowed", "ended_by", "identity", "lacked", "messages", "used"),
+        *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
     )
 
     def __init__(
@@ -71,6 +78,7 @@ class Visit:
         self.messages: tuple[str, ...] = ()  # of callbacks, for the caller's terminal
         # What grants or a signed token allowed: by path and action, the repository that was judged.
         self.allowed: dict[str, dict[Action, str]] = {}
+        self.request_digest = b""  # of a request that may change something, as far as it was read
         self.ended_by: QuorepoError | None = None
         # For the audit, by path: the ids of the opened repositories, and the missing rights.
         self.used: dict[str, str] = {}
@@ -102,14 +110,28 @@ class Visit:
         paths = self._guard.directory.rows(access_lookups.paths_of, repository_id)
         return bool(paths) and path not in paths
 
-    def about_to_propose(self) -> None:
+    def note_request(self, part: bytes) -> None:
+        """Adds the next part of what the caller asks for to `request_digest`."""
+        digest = hashlib.sha256(self.request_digest)
+        digest.update(part)
+        self.request_digest = digest.digest()[:_DIGEST_BYTES]
+
+    def is_foreign(self, kept: log_pb2.Result) -> bool:
+        """Whether a kept result answers a different request of another caller."""
+        return is_foreign(kept, self.identity.user, self.request_digest)
+
+    def about_to_propose(self, command: log_pb2.Command) -> None:
         """From now on the visit is not interrupted: a refusal would claim that nothing happened.
 
+        Puts the request's digest into the command, once all members would keep it.
         Raises the reason of its end, if the caller was told that already.
         """
         if self.ended_by is not None:
             raise self.ended_by
         self._proposes = True
+        with contextlib.suppress(Unavailable):  # a node without state knows no level
+            if self._guard.directory.level >= _DIGEST_LEVEL:
+                command.request_digest, command.level = self.request_digest, _DIGEST_LEVEL
 
     def end(self, reason: QuorepoError) -> bool:
         """Interrupts the request or closes the connection. Returns whether it did."""

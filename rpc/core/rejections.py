@@ -26,6 +26,7 @@ __all__ = [
     "RetentionOver",
     "Reverify",
     "check_result",
+    "foreign_request",
 ]
 
 
@@ -105,6 +106,14 @@ class RepositoryDeleted(NotFound):
     reason = "REPOSITORY_DELETED"
 
 
+def foreign_request() -> Rejected:
+    """The answer to a caller that uses the request id of another caller."""
+    return Rejected(
+        "the request id is that of another caller's request; nothing was changed",
+        next_step="use a new request id",
+    )
+
+
 def check_result(result: log_pb2.Result) -> log_pb2.Result:
     """Gives a result back, or raises the error that its rejection stands for.
 
@@ -115,6 +124,8 @@ def check_result(result: log_pb2.Result) -> log_pb2.Result:
     if result.WhichOneof("kind") != "rejection":
         return result
     rejection = result.rejection
+    if rejection.reason == log_pb2.REJECTION_REASON_FOREIGN_REQUEST:
+        raise foreign_request()
     message = rejection.message or log_pb2.RejectionReason.Name(rejection.reason).lower()
     raise _REJECTIONS.get(rejection.reason, Rejected)(message)
 

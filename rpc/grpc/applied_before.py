@@ -38,7 +38,7 @@ async def judged(
     request_id = error.metadata.get("request_id")
     if not isinstance(error, RepositoryNotFound) or request_id is None:
         return error
-    origin = Origin("", uuid.UUID(request_id).bytes, 0)
+    origin = Origin("" if identity is None else identity.user, uuid.UUID(request_id).bytes, 0)
     for group in (GROUP_STORAGE, GROUP_DIRECTORY):
         try:
             is_applied = await _is_applied(edge, group, origin)
@@ -82,7 +82,7 @@ async def _is_applied(edge: EdgeContext, group: int, origin: Origin) -> bool:
     """By any of its attempts; after one that came too late there may be another."""
     for attempt in itertools.count():
         kept = await edge.reads.kept(group, origin.attempt(attempt).request_id, None)
-        if kept is None:
+        if kept is None or kept.asker.actor not in ("", origin.actor):
             return False
         if _changed_something(kept):
             return True

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import copy
 import logging
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, NoReturn
@@ -299,11 +300,23 @@ def _tell(change: Change) -> None:
     change.end()
 
 
-def _decoded(request: Any, _change: Change | None) -> Any:
+def _decoded(request: Any, change: Change | None) -> Any:
     """The message that arrived. Raises InvalidArgument."""
     if isinstance(request, _Undecodable):
         kind = request.method.rpartition("/")[2]
         raise InvalidArgument(f"what was sent is no {kind} request: it can't be decoded")
+    # A push notes its commands itself, which spares hashing its pack.
+    if change is not None and change.action != "push" and (visit := current_visit()):
+        visit.note_request(change.action.encode())
+        visit.note_request(_without_secret(request).SerializeToString(deterministic=True))
+    return request
+
+
+def _without_secret(request: Message) -> Message:
+    """A guessed password of an import's source could be tested against a stored digest."""
+    if "authorization" in request.DESCRIPTOR.fields_by_name:
+        request = copy.copy(request)
+        request.ClearField("authorization")
     return request
 
 

@@ -63,6 +63,7 @@ class Operation:
     end_ms: int = 0
     ended_at: float = 0.0  # monotonic
     proposed: bool = False
+    request_digest: bytes = b""  # of the request that began it
     share_of: str = dataclasses.field(default_factory=user_served)
     task: asyncio.Task[None] | None = None
 
@@ -113,6 +114,7 @@ class Imports:
             return known
         self._forget()
         operation = Operation(name, path, self._edge.clock_ms(), origin.actor)
+        operation.request_digest = origin.visit.request_digest if origin.visit else b""
         if made is not None:
             self._done(operation, made)
         else:
@@ -199,8 +201,10 @@ class Imports:
 
     def _repeated(self, name: str, origin: Origin) -> Operation | None:
         known = self._operations.get(name)
-        if known and origin.visit and not self._is_shown(known, origin.visit.identity):
-            raise foreign_request()
+        if known and origin.visit and known.actor != origin.actor:
+            is_same = known.request_digest == origin.visit.request_digest
+            if not (is_same and self._is_shown(known, origin.visit.identity)):
+                raise foreign_request()
         return known
 
     async def _run(self, operation: Operation, source: Source, origin: Origin) -> None:

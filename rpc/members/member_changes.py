@@ -360,7 +360,7 @@ class Members:
         """The change that this very request began before."""
         if not asked.request_id or asked.dry_run:
             return None
-        await self._confirm()
+        await self._kept(asked)  # waits for the read index, and refuses another caller's id
         return await self._read(GROUP_DIRECTORY, lambda c: change_by_id(c, asked.request_id))
 
     async def _kept(self, asked: Asked) -> log_pb2.Result | None:
@@ -375,8 +375,6 @@ class Members:
         request_id = asked.request_id or new_request_uuid().bytes
         if (change := current_change()) is not None:
             change.request_id = request_id
-        if (visit := current_visit()) is not None:
-            visit.about_to_propose()
         command = log_pb2.Command(
             version=COMMAND_VERSION,
             request_id=request_id,
@@ -384,6 +382,8 @@ class Members:
             actor=asked.actor,
             **kind,  # type: ignore[arg-type]
         )
+        if (visit := current_visit()) is not None:
+            visit.about_to_propose(command)
         return await self._edge.core.propose(GROUP_DIRECTORY, command, _PROPOSE_TIMEOUT_S)
 
     async def _confirm(self) -> None:

@@ -18,8 +18,9 @@ from quorepo.cluster.state.glance import Glance
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.access.visits import opened
+from quorepo.rpc.access.visits import current_visit, opened
 from quorepo.rpc.core.core_client import NO_MAJORITY_STEP, BehindFullDisk, Core
+from quorepo.rpc.core.rejections import foreign_request
 from quorepo.rpc.reads.forks import Forks
 from quorepo.rpc.reads.glances import Glances
 from quorepo.rpc.reads.ref_tables import PeeledCache, RefTables, StoredTable
@@ -257,11 +258,17 @@ class Reads:
 
         Args:
             scope: the repository id; None: of any.
+
+        Raises:
+            Rejected: another caller has used the id for a request that is not the current visit's.
         """
         try:
-            return self._glances.result(group, request_id, scope)
+            kept = self._glances.result(group, request_id, scope)
         except TooMuchWork:
-            return await self.in_thread(lambda: self._readers[group].result_of(request_id, scope))
+            kept = await self.in_thread(lambda: self._readers[group].result_of(request_id, scope))
+        if kept is not None and (visit := current_visit()) and visit.is_foreign(kept):
+            raise foreign_request()
+        return kept
 
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int

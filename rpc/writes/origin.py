@@ -76,12 +76,13 @@ class Origin:
 
         Raises why the visit was ended, if it was.
         """
-        if self.visit is not None:
-            self.visit.about_to_propose()
-        return log_pb2.Command(
+        command = log_pb2.Command(
             version=1,
             request_id=self.request_id,
             first_seen_ms=self.first_seen_ms,
             actor=self.actor,
             asked_as=self.asked_as,
         )
+        if self.visit is not None:
+            self.visit.about_to_propose(command)
+        return command

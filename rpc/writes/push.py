@@ -19,6 +19,8 @@ import dataclasses
 import logging
 from collections.abc import Callable, Mapping
 
+import msgspec
+
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.access_changes import make_creator_admin
 from quorepo.rpc.access.ref_rules import rules_for
@@ -222,6 +224,10 @@ class _Push:
         self._changes = [RefChange(c.name, c.new, c.old) for c in parser.commands]
         self._outcome.count = len(self._changes)
         self._push_options = list(parser.push_options)
+        if (visit := self._origin.visit) is not None:
+            refs = [(change.name, change.new, change.expected) for change in self._changes]
+            asked = (self._path, refs, self._push_options, parser.capabilities.atomic)
+            visit.note_request(msgspec.msgpack.encode(asked))
         self._is_shallow = bool(parser.shallow)
         self._expects_pack = parser.expects_pack
         self._parts = PushParts(

@@ -149,6 +149,8 @@ class _RejectionReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Rejec
     """the new path names another repository"""
     REJECTION_REASON_TOMBSTONE: _RejectionReason.ValueType  # 15
     """another request has a newer tombstone: look again"""
+    REJECTION_REASON_FOREIGN_REQUEST: _RejectionReason.ValueType  # 70
+    """another actor has used the request id for another request"""
     REJECTION_REASON_MEMBERSHIP_BUSY: _RejectionReason.ValueType  # 30
     """another change of the members is under way"""
     REJECTION_REASON_NODE_NOT_FOUND: _RejectionReason.ValueType  # 31
@@ -196,6 +198,8 @@ REJECTION_REASON_PATH_EXISTS: RejectionReason.ValueType  # 14
 """the new path names another repository"""
 REJECTION_REASON_TOMBSTONE: RejectionReason.ValueType  # 15
 """another request has a newer tombstone: look again"""
+REJECTION_REASON_FOREIGN_REQUEST: RejectionReason.ValueType  # 70
+"""another actor has used the request id for another request"""
 REJECTION_REASON_MEMBERSHIP_BUSY: RejectionReason.ValueType  # 30
 """another change of the members is under way"""
 REJECTION_REASON_NODE_NOT_FOUND: RejectionReason.ValueType  # 31
@@ -254,6 +258,7 @@ class Command(_message.Message):
     ACTOR_FIELD_NUMBER: _builtins.int
     ASKED_AS_FIELD_NUMBER: _builtins.int
     LEVEL_FIELD_NUMBER: _builtins.int
+    REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
     CREATE_REPOSITORY_FIELD_NUMBER: _builtins.int
     DELETE_REPOSITORY_FIELD_NUMBER: _builtins.int
     TRANSACTION_FIELD_NUMBER: _builtins.int
@@ -291,6 +296,8 @@ class Command(_message.Message):
     """The client's request where `request_id` is that of one of its steps. For log lines: apply does not read it."""
     level: _builtins.int
     """The level that the command's content needs, where an older release knows its kind but would ignore a part."""
+    request_digest: _builtins.bytes
+    """Level 7: a digest of what the client asked for. Apply keeps it with the result, see `Asker`."""
     @_builtins.property
     def create_repository(self) -> Global___CreateRepository:
         """storage groups"""
@@ -360,6 +367,7 @@ class Command(_message.Message):
         actor: _builtins.str = ...,
         asked_as: _builtins.bytes = ...,
         level: _builtins.int = ...,
+        request_digest: _builtins.bytes = ...,
         create_repository: Global___CreateRepository | None = ...,
         delete_repository: Global___DeleteRepository | None = ...,
         transaction: Global___Transaction | None = ...,
@@ -388,7 +396,7 @@ class Command(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
@@ -1288,6 +1296,7 @@ class Result(_message.Message):
     ACCESS_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     CUT_FIELD_NUMBER: _builtins.int
+    ASKER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def rejection(self) -> Global___Rejection: ...
     @_builtins.property
@@ -1308,6 +1317,10 @@ class Result(_message.Message):
     def done(self) -> Global___Done: ...
     @_builtins.property
     def cut(self) -> Global___CutResult: ...
+    @_builtins.property
+    def asker(self) -> Global___Asker:
+        """if the command had a `request_digest`"""
+
     def __init__(
         self,
         *,
@@ -1321,16 +1334,41 @@ class Result(_message.Message):
         access: _access_pb2.AccessResult | None = ...,
         done: Global___Done | None = ...,
         cut: Global___CutResult | None = ...,
+        asker: Global___Asker | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["rejection", "repository", "transaction", "path", "node", "membership", "level", "access", "done", "cut"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
 Global___Result: _TypeAlias = Result  # noqa: Y015
+
+@_typing.final
+class Asker(_message.Message):
+    """Whose request a kept result answers. A command with another actor and another digest does not get that result."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ACTOR_FIELD_NUMBER: _builtins.int
+    REQUEST_DIGEST_FIELD_NUMBER: _builtins.int
+    actor: _builtins.str
+    request_digest: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        actor: _builtins.str = ...,
+        request_digest: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "request_digest", b"request_digest"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Asker: _TypeAlias = Asker  # noqa: Y015
 
 @_typing.final
 class Done(_message.Message):
