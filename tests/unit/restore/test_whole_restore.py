@@ -12,6 +12,7 @@ from support.every_failpoint import at_every_failpoint
 from support.lost_cluster import LostCluster, NewNode, contents, id_of
 from support.state_log import command, oid
 
+from quorepo.cluster.archive.replay import time_text
 from quorepo.cluster.archive.timelines import read_timeline, timeline_numbers
 from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.raft.durable import DirectoryLock
@@ -40,6 +41,16 @@ def packs_of(node):
 def app(lost):
     lost.create("app")
     return lost.save()
+
+
+def test_an_idle_directory_does_not_cast_doubt_on_later_pushes(lost, node, app):
+    lost.storage.log.now_ms += 25_000
+    lost.push("app", 2)
+    lost.storage.write_segment()
+    report = node.restore()
+    last_push = time_text(lost.storage.log.entries[-1].time_ms)
+    assert report["lost"] == f"lost: only what was pushed after {last_push}, if anything was"
+    assert report["revocations_known_until"] < last_push
 
 
 def test_a_moment_comes_back_as_a_new_cluster(lost, node, app):
