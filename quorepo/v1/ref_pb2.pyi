@@ -871,12 +871,15 @@ class ListRefLogRequest(_message.Message):
     PAGE_SIZE_FIELD_NUMBER: _builtins.int
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    MARK_FORCED_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     name: _builtins.bytes
     """a full name, a branch, or `HEAD` for its detached values; empty: all refs"""
     page_size: _builtins.int
     """default 100, at most 1000"""
     page_token: _builtins.str
+    mark_forced: _builtins.bool
+    """set `forced` in the entries; that reads commits"""
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
     def __init__(
@@ -887,10 +890,11 @@ class ListRefLogRequest(_message.Message):
         page_size: _builtins.int = ...,
         page_token: _builtins.str = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        mark_forced: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "name", b"name", "page_size", b"page_size", "page_token", b"page_token", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "mark_forced", b"mark_forced", "name", b"name", "page_size", b"page_size", "page_token", b"page_token", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -906,12 +910,17 @@ class RefLogEntry(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     ACTOR_FIELD_NUMBER: _builtins.int
+    FORCED_FIELD_NUMBER: _builtins.int
     name: _builtins.bytes
     old_oid: _builtins.str
     """empty: created"""
     new_oid: _builtins.str
     """empty: deleted"""
     actor: _builtins.str
+    forced: _builtins.bool
+    """A tag moved, or another ref moved by anything but a fast-forward. Not set: not asked for, or
+    not known, because the commits were pruned, the node is busy or it has an older version.
+    """
     @_builtins.property
     def revision(self) -> _common_pb2.Revision:
         """the revision that this change made"""
@@ -927,12 +936,15 @@ class RefLogEntry(_message.Message):
         revision: _common_pb2.Revision | None = ...,
         time: _timestamp_pb2.Timestamp | None = ...,
         actor: _builtins.str = ...,
+        forced: _builtins.bool | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "time", b"time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_forced", b"_forced", "forced", b"forced", "revision", b"revision", "time", b"time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "name", b"name", "new_oid", b"new_oid", "old_oid", b"old_oid", "revision", b"revision", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_forced", b"_forced", "actor", b"actor", "forced", b"forced", "name", b"name", "new_oid", b"new_oid", "old_oid", b"old_oid", "revision", b"revision", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__forced: _TypeAlias = _typing.Literal["forced"]  # noqa: Y015
+    _WhichOneofArgType__forced: _TypeAlias = _typing.Literal["_forced", b"_forced"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__forced) -> _WhichOneofReturnType__forced | None: ...
 
 Global___RefLogEntry: _TypeAlias = RefLogEntry  # noqa: Y015
 

@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 
 __all__ = ["change_document", "change_lines", "log", "restore"]
 
+_PAGE_SIZE = 1000
+
 
 @click.command("log")
 @click.argument("repository", shell_complete=complete_repository)
@@ -40,7 +42,8 @@ __all__ = ["change_document", "change_lines", "log", "restore"]
 def log(repository: str, name: str, limit: int, settings: Settings) -> None:
     """Lists the changes of all refs or of one ref, the newest first.
 
-    NAME is a branch or a full name. Needs the right to write.
+    NAME is a branch or a full name. "forced" marks a change that was no fast-forward, and a tag
+    that moved. Needs the right to write.
 
     \b
     Examples:
@@ -48,17 +51,19 @@ def log(repository: str, name: str, limit: int, settings: Settings) -> None:
       quorepo ref log team/app main -o json
     """
     entries: list[RefLogEntry] = []
+    size = min(limit + 1, _PAGE_SIZE) if limit else _PAGE_SIZE
     with api_client(settings) as client:
-        for page in client.refs.log(repository, name).pages():
+        for page in client.refs.log(repository, name, page_size=size, mark_forced=True).pages():
             entries += page.items
             if has_more := 0 < limit < len(entries):
                 break
-    found = [
+    found: list[dict[str, Any]] = [
         {
             "revision": str(e.revision),
             "time": moment(e.time),
             "actor": e.actor,
             **change_document(e),
+            "forced": e.forced,
         }
         for e in entries[: limit or None]
     ]
@@ -70,15 +75,22 @@ def log(repository: str, name: str, limit: int, settings: Settings) -> None:
             e["name"],
             _short(e["old_oid"]),
             _short(e["new_oid"]),
+            _kind(e),
         ]
         for e in found
     ]
-    columns = ("revision", "time", "actor", "ref", "from", "to")
+    columns = ("revision", "time", "actor", "ref", "from", "to", "kind")
     emit(found, settings.output, lambda: print_table("", columns, rows))
     if has_more:
         note("there are older changes; --limit 0 lists all")
     elif page.cut_time:
         note(f"the history was cut up to {moment(page.cut_time)}")
+
+
+def _kind(entry: dict[str, Any]) -> str:
+    if entry["old_oid"] and entry["new_oid"]:
+        return {True: "forced", False: "fast-forward", None: "not known"}[entry["forced"]]
+    return "created" if entry["new_oid"] else "deleted"
 
 
 @click.command("restore")

@@ -5,11 +5,13 @@ from __future__ import annotations
 import dataclasses
 from datetime import datetime
 
+from quorepo.rpc.client.added_fields import added, with_added_fields
 from quorepo.rpc.client.types import RefChange, Revision
 
 __all__ = ["HistoryCut", "Purge", "RefLogEntry", "RefRestore", "SharingFork"]
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class RefLogEntry:
     """One change of a ref, and the revision that it made. An empty oid: the ref did not exist."""
@@ -20,6 +22,7 @@ class RefLogEntry:
     revision: Revision
     time: datetime
     actor: str
+    forced: bool | None = added(None)  # None: not asked for, or not known
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

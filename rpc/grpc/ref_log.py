@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Iterable
 from sqlite3 import Connection
 
 from quorepo.cluster.state.recovery_schema import repository_cut
@@ -15,10 +16,19 @@ from quorepo.rpc.grpc.conversions import PageKey, page_size, ref_name, revision_
 from quorepo.rpc.grpc.error_status import Context
 from quorepo.rpc.grpc.interceptor import caller
 from quorepo.rpc.grpc.listings import open_page
-from quorepo.rpc.grpc.read_messages import decoded_page, encoded_page, fitting
-from quorepo.storage.errors import InvalidArgument
+from quorepo.rpc.grpc.read_messages import decoded_page, encoded_page, fitting, read_timeout_s
+from quorepo.rpc.reads.history import HistoryReads
+from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.storage.errors import (
+    DamagedPack,
+    DeadlineExceeded,
+    InvalidArgument,
+    LimitExceeded,
+    Unavailable,
+)
+from quorepo.storage.history.questions import Forced
 from quorepo.v1.common_pb2 import Revision
-from quorepo.v1.ref_pb2 import ListRefLogRequest, ListRefLogResponse
+from quorepo.v1.ref_pb2 import ListRefLogRequest, ListRefLogResponse, RefLogEntry
 
 __all__ = ["full_name", "list_ref_log"]
 
@@ -33,7 +43,7 @@ def full_name(edge: EdgeContext, name: bytes) -> bytes:
 
 
 async def list_ref_log(
-    edge: EdgeContext, request: ListRefLogRequest, context: Context
+    edge: EdgeContext, history: HistoryReads, request: ListRefLogRequest, context: Context
 ) -> ListRefLogResponse:
     """Needs the right to write: an old value leads to what a force push took back."""
     await edge.guard.authorize("write", request.repository)
@@ -79,4 +89,27 @@ async def list_ref_log(
             page.next_page_token = encoded_page(key, starts[count], view)
         return page
 
-    return await edge.reads.in_group(view.group, read)
+    page = await edge.reads.in_group(view.group, read)
+    if request.mark_forced:
+        await _mark_forced(history, view, page.entries, read_timeout_s(edge, context))
+    return page
+
+
+async def _mark_forced(
+    history: HistoryReads, view: RepositoryView, entries: Iterable[RefLogEntry], timeout_s: float
+) -> None:
+    moves = []
+    for entry in entries:
+        if not (entry.old_oid and entry.new_oid):
+            entry.forced = False
+        elif entry.name.startswith(b"refs/tags/"):
+            entry.forced = True  # as in git, even if the new commit contains the old
+        else:
+            moves.append(entry)
+    question = Forced([(bytes.fromhex(one.old_oid), bytes.fromhex(one.new_oid)) for one in moves])
+    # The log leads back from a mistake, so it must not fail for the sake of its marks.
+    with contextlib.suppress(DamagedPack, DeadlineExceeded, LimitExceeded, Unavailable):
+        found = await history.ask(view, Forced, lambda _: question, lambda _, it: it, timeout_s / 2)
+        for entry, is_forced in zip(moves, found, strict=True):
+            if is_forced is not None:
+                entry.forced = is_forced

@@ -356,7 +356,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.ListRefLogRequest, context: Context
     ) -> ref_pb2.ListRefLogResponse:
         """Returns a page of the changes of refs."""
-        return await list_ref_log(self._edge, request, context)
+        return await list_ref_log(self._edge, self._history, request, context)
 
     async def RestoreRefs(
         self, request: ref_pb2.RestoreRefsRequest, context: Context

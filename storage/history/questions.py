@@ -25,6 +25,7 @@ from quorepo.storage.history.patterns import compile_pattern, sees_line_ends
 from quorepo.storage.history.renames import RenameOptions, find_renames
 from quorepo.storage.history.search import Match, search
 from quorepo.storage.history.trees import LfsPointer, Listed, lfs_pointer, list_tree
+from quorepo.storage.packs.pack_set import COMMIT
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
 
@@ -36,6 +37,7 @@ __all__ = [
     "Count",
     "DiffTotals",
     "Diverging",
+    "Forced",
     "Fsck",
     "IsAncestor",
     "LastCommits",
@@ -110,6 +112,25 @@ class IsAncestor(Question[bool]):
 
     def answer(self, history: History) -> bool:
         return merge_base.is_ancestor(history, self.ancestor, self.descendant)
+
+
+class Forced(Question[list[bool | None]]):
+    """For each (old, new): whether it is anything but a fast-forward. None: `new` was pruned."""
+
+    label = "forced"
+    moves: Sequence[tuple[bytes, bytes]]
+
+    def answer(self, history: History) -> list[bool | None]:
+        objects = history.objects
+
+        def is_forced(old: bytes, new: bytes) -> bool:
+            history.spend()
+            # A prune keeps the ancestors of all that it keeps.
+            if old not in objects or {objects.object_type(oid) for oid in (old, new)} != {COMMIT}:
+                return True
+            return not merge_base.is_ancestor(history, old, new)
+
+        return [is_forced(old, new) if new in objects else None for old, new in self.moves]
 
 
 class MergeBases(Question[list[bytes]]):

@@ -247,15 +247,23 @@ class Refs:
         *,
         page_size: int = 1000,
         consistency: Consistency | None = None,
+        mark_forced: bool = False,
     ) -> Listing[RefLogEntry]:
-        """The changes of all refs or of one ref, the newest first. Needs the right to write."""
+        """The changes of all refs or of one ref, the newest first. Needs the right to write.
+
+        Args:
+            mark_forced: tell in `forced` whether a change needed `git push --force`.
+        """
         call = PagedCall(
             self._transport,
             self._session,
             pb.ListRefLogResponse,
             "RefService/ListRefLog",
             lambda: pb.ListRefLogRequest(
-                repository=repository, name=codecs.to_bytes(name), page_size=page_size
+                repository=repository,
+                name=codecs.to_bytes(name),
+                page_size=page_size,
+                mark_forced=mark_forced,
             ),
             lambda answer: map(_log_entry, answer.entries),
             consistency,
@@ -371,4 +379,7 @@ class Refs:
 
 def _log_entry(entry: pb.RefLogEntry) -> RefLogEntry:
     revision, time = codecs.revision(entry.revision), entry.time.ToDatetime(UTC)
-    return RefLogEntry(entry.name, entry.old_oid, entry.new_oid, revision, time, entry.actor)
+    forced = entry.forced if entry.HasField("forced") else None
+    return RefLogEntry(
+        entry.name, entry.old_oid, entry.new_oid, revision, time, entry.actor, forced
+    )

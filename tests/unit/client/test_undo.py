@@ -106,6 +106,29 @@ def tick(api):
     api.under_test.core.ahead_ms += 2000
 
 
+def test_the_log_marks_forced_updates(api, repo, work, oids, run):
+    url = api.under_test.url(repo.path)
+    for value in ("main~2", "main~1", "main"):
+        work.git("push", "--force", url, f"{value}:refs/heads/main", f"{value}:refs/tags/moving")
+    work.git("push", url, ":refs/tags/moving")
+    assert [one["forced"] for one in run(f"ref log {repo.path} main -o json")] == [
+        False, False, True, False,
+    ]  # fmt: skip
+    rows = run(f"ref log {repo.path} refs/tags/moving").splitlines()
+    kinds = [row.split()[-1] for row in rows if "moving" in row]
+    assert kinds == ["deleted", "forced", "forced", "created"]
+
+
+def test_the_log_guesses_nothing_about_pruned_commits(api, repo, work, run):
+    url = api.under_test.url(repo.path)
+    for value in ("main~2", "main", "main~2"):
+        work.git("push", "--force", url, f"{value}:refs/heads/main")
+    tick(api)
+    repo.client.repositories.create(f"{repo.path}-tick")  # the grace is measured in log time
+    repo.client.repositories.prune(repo.path, grace_s=0)
+    assert [one["forced"] for one in run(f"ref log {repo.path} main -n 2 -o json")] == [True, None]
+
+
 def test_a_force_push_is_undone_and_so_is_the_restore(api, repo, work, oids, run, tmp_path):
     url, good = api.under_test.url(repo.path), repo.refs()
     work.git("push", "--force", url, "main~2:main", ":v1", "main~1:refs/heads/new")
