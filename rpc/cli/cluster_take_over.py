@@ -77,8 +77,14 @@ def take_over(config: str, output: str, **flags: bool) -> None:
         note("dry run: nothing was changed")
 
 
-promote = copy.copy(take_over)  # its former name
+promote = copy.copy(take_over)
 promote.name, promote.hidden = "promote", True
+promote.help = """The former name of `quorepo cluster take-over`.
+
+\b
+Example:
+  quorepo cluster promote --dry-run
+"""
 
 
 def _take_over(node: NodeConfig, config: str, flags: dict[str, bool]) -> Report:
