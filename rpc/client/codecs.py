@@ -310,6 +310,7 @@ def diff_options(
         rename_similarity=wanted.rename_similarity,
         context_lines=wanted.context_lines,
         find_copies=wanted.find_copies,
+        apply_attributes=wanted.apply_attributes,
     )
 
 
@@ -351,7 +352,9 @@ def expectation(oid: str | None) -> operation_pb2.BranchExpectation | None:
 
 def merge_result(message: operation_pb2.MergeResponse) -> types.MergeResult:
     outcome = _word(operation_pb2.MergeResponse.Outcome, message.outcome, "OUTCOME_")
-    return types.MergeResult(outcome, message.commit_oid, revision(message.revision))
+    return types.MergeResult(
+        outcome, message.commit_oid, revision(message.revision), tuple(message.warnings)
+    )
 
 
 def merge_check(message: operation_pb2.MergeCheckResponse) -> types.MergeCheck:
@@ -363,6 +366,8 @@ def merge_check(message: operation_pb2.MergeCheckResponse) -> types.MergeCheck:
         conflict_paths=tuple(conflict.path for conflict in message.conflicts),
         conflict_count=message.conflict_count,
         merge_base_oids=tuple(message.merge_base_oids),
+        refusal=message.refusal,
+        warnings=tuple(message.warnings),
     )
 
 

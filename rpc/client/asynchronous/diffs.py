@@ -48,7 +48,7 @@ class Diffs:
         request = pb.DiffRequest(
             repository=repository,
             range=codecs.diff_range(base, head, from_merge_base),
-            options=_options(options, paths),
+            options=codecs.diff_options(options, paths),
             format=pb.DIFF_FORMAT_PATCH,
             grouped=True,
             consistency=self._session.wanted(repository, consistency),
@@ -100,7 +100,7 @@ class Diffs:
         request = pb.DiffRequest(
             repository=repository,
             range=codecs.diff_range(base, head, from_merge_base),
-            options=_options(options, paths),
+            options=codecs.diff_options(options, paths),
             format=pb.DIFF_FORMAT_NUMSTAT,
             grouped=True,
             consistency=self._session.wanted(repository, consistency),
@@ -161,7 +161,7 @@ class Diffs:
             lambda: pb.ListChangedPathsRequest(
                 repository=repository,
                 range=codecs.diff_range(base, head, from_merge_base),
-                options=_options(options, paths),
+                options=codecs.diff_options(options, paths),
                 page_size=page_size,
             ),
             lambda answer: map(codecs.file_change, answer.changes),
@@ -184,7 +184,7 @@ class Diffs:
         request = pb.GetDiffStatsRequest(
             repository=repository,
             range=codecs.diff_range(base, head, from_merge_base),
-            options=_options(options, paths),
+            options=codecs.diff_options(options, paths),
             consistency=self._session.wanted(repository, consistency),
         )
         answer = await self._transport.unary(
@@ -199,9 +199,3 @@ class Diffs:
             deletions=answer.deletions,
             truncated_by=answer.truncated_by,
         )
-
-
-def _options(options: DiffOptions | None, paths: Sequence[str | bytes]) -> pb.DiffOptions:
-    message = codecs.diff_options(options, paths)
-    message.apply_attributes = options is not None and options.apply_attributes
-    return message

@@ -3,7 +3,6 @@
 
 from __future__ import annotations
 
-import dataclasses
 import hashlib
 from collections.abc import Iterator, Sequence
 
@@ -238,7 +237,7 @@ class Operations:
         )
         answer = self._transport.unary(pb.MergeResponse, "OperationService/Merge", request)
         self._session.saw(repository, answer.revision)
-        return dataclasses.replace(codecs.merge_result(answer), warnings=tuple(answer.warnings))
+        return codecs.merge_result(answer)
 
     def merge_check(
         self,
@@ -261,7 +260,7 @@ class Operations:
             pb.MergeCheckResponse, "OperationService/MergeCheck", request
         )
         self._session.saw(repository, answer.revision)
-        return _checked(answer)
+        return codecs.merge_check(answer)
 
     def cherry_pick(
         self,
@@ -361,11 +360,6 @@ class Operations:
             answer.commits_dropped,
             tuple(answer.warnings),
         )
-
-
-def _checked(answer: pb.MergeCheckResponse) -> MergeCheck:
-    more = {"refusal": answer.refusal, "warnings": tuple(answer.warnings)}
-    return dataclasses.replace(codecs.merge_check(answer), **more)  # type: ignore[arg-type]
 
 
 def _picked(answer: pb.CherryPickResponse | pb.RevertResponse) -> CommitResult:

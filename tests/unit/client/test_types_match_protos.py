@@ -12,7 +12,6 @@ from google.protobuf.message_factory import GetMessageClass
 
 from quorepo import errors, types
 from quorepo.rpc.client import access_types, cluster_types, codecs
-from quorepo.rpc.client.asynchronous.operations import _checked
 from quorepo.rpc.client.by_name import taken
 from quorepo.v1 import cluster_pb2
 
@@ -148,7 +147,7 @@ CODECS = {
     "Commit": codecs.commit,
     "Event": lambda message: codecs.event(b"cursor", message),
     "FileChange": codecs.file_change,
-    "MergeCheck": _checked,
+    "MergeCheck": codecs.merge_check,
     "Ref": codecs.ref,
     "TreeEntry": codecs.tree_entry,
 }
