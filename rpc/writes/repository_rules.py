@@ -6,10 +6,10 @@ rules or the callback of a path above it. All functions judge the current visit.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Callable, Iterable
 
 from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.access.ref_rules import RULE, RefRule, rules_for
@@ -34,7 +34,6 @@ __all__ = ["check_deletion", "check_fork", "check_head", "check_rename", "check_
 
 _HEAD = b"HEAD"
 _ROUNDS_MAX = 5
-_RESTORING = re.compile(r"(^|/)\.restoring-[0-9a-f]{12}-[0-9a-f]{12}$")
 
 
 def check_head(edge: EdgeContext, view: RepositoryView, command: log_pb2.SetHead) -> None:
@@ -182,7 +181,7 @@ def _check_move(edge: EdgeContext, source: Place, new_path: str) -> None:
     """The checks of a rename that wait for nothing."""
     _visit().require("admin", source)
     _visit().require("create", Place(new_path))
-    if not _RESTORING.search(source.path):  # nobody relies on the refs at such a path
+    if not is_temporary(source.path):  # nobody relies on the refs at such a path
         _check_vacating(edge, source.path, f"rename {source.path!r}")
     left = set(Place(source.path).scopes) - set(Place(new_path).scopes)
     _check_crossing(edge, left, f"move {source.path!r} out of it")

@@ -41,6 +41,7 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.machine_access",
     "quorepo.cluster.state.machine_batch",
     "quorepo.cluster.state.machine_level",
+    "quorepo.cluster.state.machine_membership",
     "quorepo.cluster.state.machine_packs",
     "quorepo.cluster.state.machine_refs",
     "quorepo.cluster.state.machine_repositories",
