@@ -10,7 +10,7 @@ import base64
 import codecs
 import re
 
-__all__ = ["openssh_line", "public_lines"]
+__all__ = ["CERTIFICATE", "openssh_line", "public_lines"]
 
 _PRIVATE = re.compile(r"PRIVATE KEY ?--|PuTTY-User-Key-File")
 _LINE = re.compile(r"((?:ssh|ecdsa|sk)-\S+)\s+AAAA[A-Za-z0-9+/]*=*(\s.*)?")
@@ -19,7 +19,7 @@ _RFC_4716 = re.compile(
     re.MULTILINE,
 )
 _WANTED = "give one key as in ~/.ssh/id_ed25519.pub, or as PuTTYgen's 'Save public key' writes it"
-_CERTIFICATE = (
+CERTIFICATE = (
     "is a certificate, which never logs in here; give the plain key, such as id_ed25519.pub "
     "beside id_ed25519-cert.pub"
 )
@@ -45,7 +45,7 @@ def openssh_line(content: str | bytes) -> str:
     text = "\n".join(line for line in public_lines(content, _WANTED) if not line.startswith("#"))
     text = _RFC_4716.sub(lambda block: _from_rfc_4716(block[1]), text)
     if text.startswith("-----BEGIN CERTIFICATE"):
-        raise ValueError(_CERTIFICATE)
+        raise ValueError(CERTIFICATE)
     if re.match("-----BEGIN (RSA )?PUBLIC KEY", text):
         raise ValueError(
             "is no public key for SSH but PEM; convert it: ssh-keygen -i -m PKCS8 -f FILE"
@@ -56,7 +56,7 @@ def openssh_line(content: str | bytes) -> str:
     if len(keys) > 1:
         raise ValueError(f"holds {len(keys)} keys; {_WANTED}")
     if "-cert-" in keys[0][1]:
-        raise ValueError(_CERTIFICATE)
+        raise ValueError(CERTIFICATE)
     return text
 
 

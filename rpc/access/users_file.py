@@ -10,6 +10,7 @@ import binascii
 import dataclasses
 import hashlib
 import hmac
+import logging
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
@@ -23,10 +24,13 @@ from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 from quorepo.cluster.peer.certificates import read_private
 from quorepo.rpc.access.rights import NAME, Identity, Proof, Role
 from quorepo.rpc.access.tokens import token_digest
-from quorepo.rpc.public_keys import openssh_line
+from quorepo.rpc.public_keys import CERTIFICATE, openssh_line
 from quorepo.storage.errors import ConfigError
+from quorepo.storage.logs import fields
 
 __all__ = ["FileUsers", "TokenDigest", "load_ssh_keys", "load_tokens", "load_users", "ssh_key"]
+
+log = logging.getLogger(__name__)
 
 _ROLES = ("read", "write", "admin")
 _TOKEN_CHARACTERS_MIN = 20
@@ -156,12 +160,23 @@ def _check(user: str, value: object) -> list[bytes]:
             raise ValueError(f"the sha256 of {user!r} must be 64 lowercase hex digits")
         if not isinstance(keys, list):
             raise ValueError(f"the ssh_keys of {user!r} must be a list of public keys")
-        return [ssh_key(key, f"SSH key {n} of {user!r}") for n, key in enumerate(keys, 1)]
+        return list(_ssh_keys(user, keys))
     if not isinstance(value, str) or len(value) < _TOKEN_CHARACTERS_MIN:
         raise ValueError(
             f"the token of {user!r} must be a string of at least {_TOKEN_CHARACTERS_MIN} characters"
         )
     return []
+
+
+def _ssh_keys(user: str, keys: list[object]) -> Iterator[bytes]:
+    for number, key in enumerate(keys, 1):
+        what = f"SSH key {number} of {user!r}"
+        if "-cert-" in str(key).strip().partition(" ")[0]:  # a node must still start with this file
+            log.warning(
+                "auth.tokens_file: a key is ignored", extra=fields(why=f"{what} {CERTIFICATE}")
+            )
+        else:
+            yield ssh_key(key, what)
 
 
 def ssh_key(content: object, what: str) -> bytes:

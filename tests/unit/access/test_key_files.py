@@ -54,7 +54,7 @@ def test_a_damaged_or_doubled_key_is_refused(files):
 
 
 @pytest.fixture(params=["command", "argument", "api", "users file", "demo"])
-def offer(request, api, tmp_path):
+def offer(request, api, tmp_path, caplog):
     """Gives a text to one of the places that take a key: its refusal, or None if it has the key."""
 
     def to_the_node(text):
@@ -86,9 +86,14 @@ def offer(request, api, tmp_path):
             else:
                 tokens.write_text(f'zoe = {{ role = "read", ssh_keys = [{json.dumps(text)}] }}')
                 tokens.chmod(0o600)
-            [key] = load_ssh_keys(tokens)
+            keys = load_ssh_keys(tokens)
         except ConfigError as error:
+            if request.param == "users file" and "-cert-" in text:
+                raise  # a node that started with this file must still start
             return str(error)
+        if not keys:
+            return str(vars(caplog.records[-1]))
+        [key] = keys
         assert base64.b64encode(key).decode() == request.getfixturevalue("files")["line"].split()[1]
         return None
 
