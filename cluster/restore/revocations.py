@@ -12,14 +12,13 @@ from google.protobuf.message import Message
 from quorepo.cluster.restore.draft import Draft, wrap
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import ID_BYTES
-from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.commands import DIRECTORY_GROUP, ROLES
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, add_recovery_tables, group_cut
 from quorepo.internal.v1 import access_pb2
 
 __all__ = ["Narrowing", "carry_revocations"]
 
-_ROLES = ("none", "read", "write", "admin")
 
 _Changes = Iterator[tuple[str, Message | None]]  # for people, and for the state machine
 
@@ -109,7 +108,7 @@ class _Comparison:
             ):
                 above = _folders_above(path)
                 scopes = [scope, *above]
-                role = min(_role(then, scopes), _role(since, scopes), key=_ROLES.index)
+                role = min(_role(then, scopes), _role(since, scopes), key=ROLES.index)
                 if role == _role(kept, scopes):
                     continue
                 kept[scope] = role

@@ -21,6 +21,7 @@ __all__ = [
     "COMMAND_VERSION",
     "DIRECTORY_GROUP",
     "REQUEST_ID_BYTES",
+    "ROLES",
     "CommandKind",
     "check_command",
     "command_kind",
@@ -34,6 +35,7 @@ __all__ = [
 COMMAND_VERSION = 1
 DIRECTORY_GROUP = 0
 REQUEST_ID_BYTES = 16
+ROLES = ("none", "read", "write", "admin")  # each allows more than those before it
 _REPOSITORY_ID_CHARS_MAX = 64
 
 CommandKind = Literal[
@@ -168,11 +170,21 @@ def check_command(data: bytes, group: int) -> log_pb2.Command:
         raise InvalidArgument(str(error)) from error
     if (problem := malformed(command, group)) is not None:
         raise InvalidArgument(problem)
-    if command.reserve_path.tombstone >> 63:
-        raise InvalidArgument("the tombstone's revision is above SQLite's largest integer")
-    if command.HasField("change_access") and not command.change_access.WhichOneof("kind"):
-        raise InvalidArgument("the change of access has no known kind")
+    if group == DIRECTORY_GROUP:
+        _check_for_directory(command)
     return command
+
+
+def _check_for_directory(command: log_pb2.Command) -> None:
+    """Apply stores these values as they are, and relies on them later."""
+    for field, value in getattr(command, command_kind(command)).ListFields():
+        if isinstance(value, int) and value >= 1 << 63:
+            raise InvalidArgument(f"{field.name} is above SQLite's largest integer")
+    access = command.change_access
+    if command.HasField("change_access") and not access.WhichOneof("kind"):
+        raise InvalidArgument("the change of access has no known kind")
+    if (role := access.set_grant.role or access.add_user.role) and role not in ROLES:
+        raise InvalidArgument(f"there is no role {role[:80]!a}")
 
 
 def rejection(reason: log_pb2.RejectionReason.ValueType, message: str) -> log_pb2.Result:

@@ -10,15 +10,13 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from quorepo.cluster.state.access_schema import ID_BYTES, add_access_tables, has_access_tables
-from quorepo.cluster.state.commands import rejection
+from quorepo.cluster.state.commands import ROLES, rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.recovery_schema import has_recovery_tables
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.errors import FatalError
 
 __all__ = ["change_access", "end_grants", "note_release", "note_rename"]
-
-_ROLES = ("none", "read", "write", "admin")
 
 
 def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied:
@@ -167,7 +165,7 @@ def _revoke_below(context: Context, command: access_pb2.RevokeBelow) -> Applied:
         is_below = top == "/" or (path.startswith(top) if top.endswith("/") else path == top)
         seen += is_below
         # A grant hides the grants above it, so its removal can widen a right.
-        if is_below and role != "none" and _inherited(staying, path) <= _ROLES.index(role):
+        if is_below and role != "none" and _inherited(staying, path) <= ROLES.index(role):
             query = "DELETE FROM grants WHERE subject = ? AND scope = ?"
             revoked += _write(context, query, subject, scope)
         else:
@@ -185,7 +183,7 @@ def _inherited(roles: Mapping[str, str], path: str) -> int:
     while path != "/":
         path = path[: path.rfind("/", 0, -1) + 1] or "/"
         if path in roles:
-            return _ROLES.index(roles[path])
+            return ROLES.index(roles[path])
     return 0
 
 

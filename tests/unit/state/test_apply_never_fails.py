@@ -25,7 +25,7 @@ from quorepo.storage.objectformat import ObjectFormat
 
 # Few values, so that commands meet each other's rows.
 VALUES = {
-    Field.TYPE_STRING: ["a", "a", "b", "b", "", "/", "a/", "@a", "a\0b", "é" * 5000],
+    Field.TYPE_STRING: ["a", "a", "b", "b", "", "/", "a/", "@a", "read", "a\0b", "é" * 5000],
     Field.TYPE_BYTES: [b"", oid(1), bytes(32), bytes(16), b"refs/heads/a", b"refs/heads/a/\xff"],
     Field.TYPE_BOOL: [False, True],
     Field.TYPE_ENUM: [0, 1, 1, 2, 3, 4, 99],
