@@ -12,6 +12,7 @@ __all__ = ["check_new_name", "check_ref_name"]
 
 # Control characters, DEL and the characters with a meaning in revisions, refspecs and patterns.
 _FORBIDDEN = re.compile(rb"[\x00-\x20\x7f~^:?*\[\\]")
+_PART_BYTES_MAX = 255 - len(".lock")  # a clone stores a ref as a file, which it locks first
 
 
 def check_ref_name(name: bytes) -> str | None:
@@ -43,7 +44,8 @@ def check_ref_name(name: bytes) -> str | None:
 
 
 def check_new_name(name: bytes) -> str | None:
-    """Why `git branch` or `git tag` refuses a full name that a push may still bring; else None.
+    """Why `git branch` or `git tag` refuses a full name that a push may still bring, or why no
+    clone could hold it; else None.
 
     Source: git's refs.c, check_branch_ref() and check_tag_ref().
     """
@@ -52,4 +54,10 @@ def check_new_name(name: bytes) -> str | None:
             return f"git allows no {kind} named 'HEAD', which stands for the default branch"
         if name.startswith(prefix + b"-"):
             return f"git allows no {kind} name that starts with '-'"
+        if name.startswith(prefix) and max(map(len, name.split(b"/"))) > _PART_BYTES_MAX:
+            return (
+                f"git allows no {kind} name with over {_PART_BYTES_MAX} bytes between two slashes"
+            )
+    if name.startswith(b"refs/heads/HEAD/"):
+        return "git allows no branch below 'HEAD/' in a clone, which has origin/HEAD"
     return None

@@ -1,7 +1,7 @@
 """The API makes no branch or tag with a name that `git branch` or `git tag` refuses."""
 
 import pytest
-from support.git import refs_of
+from support.git import clone, refs_of
 from support.operators import ADA
 
 from quorepo.errors import InvalidArgument
@@ -33,6 +33,15 @@ def test_no_call_makes_such_a_name(api, admin, team, app, work, tmp_path, name):
     assert refs_of(api.under_test.url(app)) == before
     assert not admin.repositories.exists(f"{team}new")
     admin.operations.create_branch(app, f"a/{name}", "main")
+
+
+@pytest.mark.parametrize("name", ["HEAD/x", "x" * 251, "é" * 130 + "/a"])
+def test_no_branch_gets_a_name_that_a_clone_cannot_hold(api, admin, app, tmp_path, name):
+    with pytest.raises(InvalidArgument, match="git allows no"):
+        commit(admin, app, name)
+    for longest in ("x" * 250, "HEADS/x"):
+        admin.operations.create_branch(app, longest, "main")
+    clone(api.under_test.url(app), tmp_path / "copy")
 
 
 def test_such_a_ref_that_a_push_made_can_be_changed_deleted_and_restored(admin, app, push):
