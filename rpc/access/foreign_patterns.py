@@ -14,7 +14,7 @@ _PATTERNS_MAX = 20
 _SEPARATOR = re.compile(r"[,;|\s]+")
 _GROUP = re.compile(r"\{([^{}()]*,[^{}()]*)\}|@?\((?:\?:)?([^{}()]*)\)([?*+]?)")
 # `v1.*` and `v[0-9].*` are wildcards after a dot; `rel-.*` is not.
-_REGULAR = re.compile(r"^/?\^|\$/?$|\\|\[\^|[.\])]\+|\]\{\d|\)[?*]|(?<![\d\]*?])\.\*")
+_REGULAR = re.compile(r"^/?\^|\$/?$|\\|[.\])]\+|\]\{\d|\)[?*]|(?<![\d\]*?])\.\*")
 _ATOM = re.compile(r"(\\.|\[[^\]]+\]|.)(?:([?*+])|\{(\d+)(?:,\d*)?\})?")
 _CLASSES = {r"\d": "[0-9]", r"\w": "?", r"\S": "?", "[^/]": "?"}
 
@@ -24,6 +24,8 @@ def translated(pattern: str) -> list[str]:
 
     They may still be no valid patterns.
     """
+    if re.search(r"\(\?(?!:)", pattern):  # no wildcard can look ahead or behind
+        return []
     text, is_regular = pattern.strip(), bool(_REGULAR.search(pattern))
     if is_regular:
         text = re.sub(r"^/(.*)/$", r"\1", text)
@@ -31,6 +33,7 @@ def translated(pattern: str) -> list[str]:
     choices = [each for whole in _without_groups(text) for each in _SEPARATOR.split(whole) if each]
     if is_regular:
         choices = [_ATOM.sub(_glob_of, _unanchored(each)) for each in choices]
+    choices = [each.replace("[^", "[!") for each in choices]
     globs = [re.sub(r"\*+", "*", each) for glob in choices for each in _without_any_folders(glob)]
     globs = list(dict.fromkeys(globs))
     is_same = globs == [re.sub(r"\*+", "*", pattern)]
@@ -68,7 +71,7 @@ def _glob_of(found: re.Match[str]) -> str:
         return "*"
     if atom == "." and (repeat or count):
         return "?*"
-    one = _CLASSES.get(atom) or atom.removeprefix("\\").replace("[^", "[!")
+    one = _CLASSES.get(atom) or atom.removeprefix("\\")
     return f"{one}*" if repeat or count else one
 
 

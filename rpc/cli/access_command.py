@@ -23,7 +23,7 @@ from quorepo.rpc.cli.api import api_client, moment
 from quorepo.rpc.cli.completers import complete_repository
 from quorepo.rpc.cli.confirm import confirm
 from quorepo.rpc.cli.groups import CommandGroup
-from quorepo.rpc.cli.output import emit_done
+from quorepo.rpc.cli.output import emit_done, note
 from quorepo.rpc.cli.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
@@ -71,6 +71,8 @@ def grant(name: str, role: Role, path: str, request_id: str | None, settings: Se
     """
     with api_client(settings) as client:
         change = client.access.grant(name, role, path, request_id=request_id)
+    if name == "@anyone" and role in ("write", "admin"):
+        note(f"warning: every user now has the role {role} on {path}; `read` makes it public")
     document = {"name": name, "role": role, "path": path}
     emit_change(change, document, settings.output, f"granted {role} on {path} to {name}")
 

@@ -53,6 +53,7 @@ _CLOCK = re.compile(
     r"(?: ?(?P<half>[AP])\.?M\b\.?)?",
     re.IGNORECASE,
 )
+_FULL_HOUR = re.compile(r"(?<!\S)([0-9]{1,2})(?= ?[AP]\.?M\b)", re.IGNORECASE)  # 2pm
 _OFFSET = re.compile(r"(?:UTC|GMT)?([-+])([0-9]{1,2})(?::?([0-5][0-9]))?", re.IGNORECASE)
 _COMMENT = re.compile(r" \([^()]*\)$| m=[-+][0-9.]+$")  # of RFC 2822 and JavaScript; of Go
 
@@ -81,6 +82,7 @@ def parse_date(text: str, today: date) -> datetime:
 
 def _read(text: str, today: date) -> tuple[datetime, str]:
     """The date and time, and the name of the zone if there is one. Words may have any order."""
+    text = _FULL_HOUR.sub(r"\1:00", text)
     clock = _CLOCK.search(text)
     rest = f"{text[: clock.start()]} {text[clock.end() :]}" if clock else text
     offsets, weekdays, names, day = [], [], [], []

@@ -13,7 +13,7 @@ _REFUSED = {"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-esca
 def codec_named(name: bytes) -> str | None:
     """Python's name of an encoding of text; None if it is unknown."""
     try:
-        codec = codecs.lookup(name.decode("ascii")).name
+        codec = codecs.lookup(name.decode("ascii").lower().replace("windows-", "cp")).name
         "".encode(codec)  # `zlib` and the like are codecs too
     except (LookupError, ValueError):
         return None

@@ -146,11 +146,12 @@ def test_random_attributes_do_what_they_do_in_git(tmp_path, seed):
 
 def test_encodings_are_those_of_git(tmp_path):
     names = "UTF-16 utf16 UTF-16LE UTF-16BE UTF-16LE-BOM UTF-16BE-BOM UTF-32 UTF-32BE UCS-2LE "
-    names += "ISO-8859-1 latin1 CP1252 windows-1251 SHIFT-JIS UTF-8 zlib unknown"
+    names += "ISO-8859-1 latin1 CP1252 windows-1251 windows-874 SHIFT-JIS UTF-8 zlib unknown"
     rules = [f"*.{name} eol=crlf working-tree-encoding={name}\n" for name in names.split()]
     texts = {
         "latin": "grün\n".encode(),
         "kana": "テスト\n".encode(),
+        "thai": "ก\n".encode(),
         "bad": b"\xff\n",
         "empty": b"",
     }

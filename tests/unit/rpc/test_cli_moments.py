@@ -35,6 +35,7 @@ def test_every_form_is_understood(local_zone):
         "1 week, 2 days ago": "22 12:00",
         "an hour ago": "31 11:00",
         "yesterday": "29 22:00",
+        "yesterday 2pm": "30 12:00",
         "Yesterday at 14:00": "30 12:00",
         "9:30 UTC": "31 09:30",
         "2030-01-10": "09 22:00",

@@ -47,6 +47,8 @@ def test_patterns(pattern, matched):
         (r"/^v\d{1,3}\.[^/]+$/", "v[0-9]*.?*"),
         ("^(main|dev)(-.*)?$", "main main-* dev dev-*"),
         ("^release/", "release/*"),
+        ("[^m]*", "[!m]*"),
+        ("^(?!main).*", ""),
         ("v1.*", ""),
         ("release/**", ""),
         ("{a,b}" * 50, ""),
@@ -94,6 +96,7 @@ def test_a_name_that_stands_for_nobody_gets_a_warning(api, admin, team, app, use
     assert "does not exist" in told("grant", group, "read", team)[0]
     admin.users.add_to_group(group, user.user)
     assert told("grant", group, "read", team) == []
+    assert "every user now" in told("grant", "@anyone", "admin", team)[0]
     known = ["admin", user.user, group, "@anyone", f"{issuer}:*"]
     assert admin.rules.set(app, "main", pushers=known).warnings == ()
     for name in ("nobody", "@nobody", group[1:], "nobody:*", f"{team}:ann"):
