@@ -38,6 +38,9 @@ def ask_standing(archive: Archive, known: Standing) -> Standing:
         if owner == known.cluster_id or (owner is None and was_seen):
             later = numbers[-1] if numbers[-1] > number else 0
             return Standing(known.cluster_id, location, number, later or known.superseded_by)
+    if known.location == location and numbers and 0 < known.timeline < numbers[0]:
+        # The archive was emptied, and a successor has filled it again.
+        return dataclasses.replace(known, superseded_by=numbers[-1])
     raise ArchiveUnavailable(f"{location} holds no timeline of this cluster")
 
 

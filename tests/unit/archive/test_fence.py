@@ -69,6 +69,14 @@ def test_only_the_own_archive_supersedes_and_that_is_final(start, archive):
     assert start(cluster="recovered").obstacle() is None
 
 
+def test_a_successor_that_refilled_an_emptied_archive_supersedes_too(start, archive):
+    assert asked(start()).obstacle() is None
+    archive.bucket.delete("timelines/1")
+    assert asked(start()).obstacle() is None
+    claim(archive, NEXT)
+    assert asked(start()).superseded_by == 2
+
+
 def test_a_peer_of_the_same_cluster_tells_it(start):
     for cluster, later in (("stranger", 0), ("old", 2)):
         start().hear([core_pb2.CoreStatus(cluster_id=cluster, condition={"superseded_by": 2})])
