@@ -113,6 +113,10 @@ def carry_out(
     from quorepo.v1 import cluster_pb2
 
     again = shlex.join(["quorepo", "node", request_words(method), request.node])
+    if address := getattr(request, "peer_address", ""):
+        again += f" --peer-address {shlex.quote(address)}"
+    if getattr(request, "keep_learner", False):
+        again += " --learner"
     with connected(settings) as client:
         begun = _begun_before(client, request_id)
         if begun is not None:

@@ -159,7 +159,8 @@ def _fence_lines(report: Report, node: NodeConfig) -> list[str]:
         else "the old members have no lease: if they run, they take writes for a few more seconds, "
         "or for as long as they cannot reach the archive",
         "to get back what they archive later: quorepo restore --from URL --timeline "
-        f"{report['timeline']} --repository PATH --as NEWPATH",
+        f"{report['timeline']} --repository PATH --as NEWPATH"
+        + (" --key-file FILE" if node.backup.key_file else ""),
     ]
 
 

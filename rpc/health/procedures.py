@@ -72,7 +72,8 @@ def _add(node: NodeStatus, member: NodeStatus, *, as_learner: bool) -> str:
 
 def add_new_node(status: GetStatusResponse) -> str:
     own = _asked(status)
-    start = "copy the [backup] section there; start NAME" if status.backup.enabled else "start NAME"
+    needed = "the [backup] section" + (" and its key_file" if status.backup.key_file else "")
+    start = f"copy {needed} there; start NAME" if status.backup.enabled else "start NAME"
     if status.joins_by == "token":
         return (
             "quorepo node token --node NAME --file join-token; on the new machine: quorepo init "

@@ -63,7 +63,9 @@ def test_a_learner_follows_purges_and_serves_reads_with_their_age(tmp_path, work
             purge_and_wait(demo, client, "first", "n1", "n2")  # so n3 gets a snapshot of format 4
             start_newcomer(demo, "n3", **LEARNER)
             wait_until_waiting(demo, "n3", "n1")
-            demo.cli(*add_command(demo, "n3", "--learner"), node="n1")
+            add = [word for word in add_command(demo, "n3", "--learner") if word != "--yes"]
+            unasked = demo.cli(*add, node="n1", check=False).stderr
+            demo.cli(*unasked.rpartition("next: quorepo")[2].split(), node="n1")
             eventually(lambda: client.cluster.nodes()[2].ready)
             purge_and_wait(demo, client, "second", "n3")  # that snapshot pins its sender's log
         lead(demo, "n1", "n1")
