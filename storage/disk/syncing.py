@@ -82,14 +82,12 @@ def sync_file_system(folder: Path) -> None:
 
 def fsync_dirs(*folders: Path) -> None:
     """Makes the entries of any number of folders durable."""
-    if len(folders) > _THREADS_MAX:
-        fsync_paths(folders)
-        return
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-    descriptors: list[int] = []
-    try:
-        descriptors.extend(os.open(folder, flags) for folder in folders)
-        fsync_together(descriptors)
-    finally:
-        for descriptor in descriptors:
-            os.close(descriptor)
+    for start in range(0, len(folders), _OPEN_MAX):
+        descriptors: list[int] = []
+        try:
+            descriptors.extend(os.open(one, flags) for one in folders[start : start + _OPEN_MAX])
+            fsync_together(descriptors)
+        finally:
+            for descriptor in descriptors:
+                os.close(descriptor)
