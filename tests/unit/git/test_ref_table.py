@@ -58,7 +58,7 @@ def test_patched_tables_say_what_a_look_at_every_ref_says(
     prefixes: list[bytes],
     data: st.DataObject,
 ) -> None:
-    with mock.patch.object(ref_table, "_BLOCK_ROWS", data.draw(st.integers(1, 4), "block")):
+    with mock.patch.object(ref_table, "_BLOCK_ROWS", data.draw(st.integers(1, 4), label="block")):
         table = RefTable.of(rows_of(refs), ObjectFormat.SHA1)
         for changes in steps:
             table = table.patched(changes)
@@ -67,10 +67,12 @@ def test_patched_tables_say_what_a_look_at_every_ref_says(
         assert list(table) == rows == table[:]
         assert len(table) == len(rows)
         assert [table[place] for place in range(len(rows))] == rows
-        low, high = sorted(data.draw(st.tuples(st.integers(0, 12), st.integers(0, 12)), "slice"))
+        low, high = sorted(
+            data.draw(st.tuples(st.integers(0, 12), st.integers(0, 12)), label="slice")
+        )
         assert table[low:high] == rows[low:high]
-        after = data.draw(st.just(b"") | NAMES, "after")
-        prefix = data.draw(st.sampled_from([b"", b"refs/a", b"refs/b", b"\xff"]), "prefix")
+        after = data.draw(st.just(b"") | NAMES, label="after")
+        prefix = data.draw(st.sampled_from([b"", b"refs/a", b"refs/b", b"\xff"]), label="prefix")
         found = [row for row in rows if row[0].startswith(prefix) and row[0] > after]
         assert table.page(prefix, after, 3) == found[:3]
         below = [row for row in rows if row[0].startswith(prefix)]
@@ -78,7 +80,7 @@ def test_patched_tables_say_what_a_look_at_every_ref_says(
         before = [row for row in below if not after or row[0] < after]
         assert table.page(prefix, after, 3, descending=True) == before[-3:]
         assert list(table.names(prefix)) == [r[0] for r in rows if r[0].startswith(prefix)]
-        names = {*refs, data.draw(NAMES, "name")}
+        names = {*refs, data.draw(NAMES, label="name")}
         known = RefMap(table)
         assert {name: known.get(name) for name in names} == {
             name: refs[name][0] if name in refs else None for name in names
@@ -89,7 +91,7 @@ def test_patched_tables_say_what_a_look_at_every_ref_says(
         }
         assert list(table.tips()) == list(dict.fromkeys(oid for _, oid, _ in rows))
         assert list(table.tags()) == [row for row in rows if row[2]]
-        hidden = data.draw(st.lists(NAMES, max_size=3), "hidden")
+        hidden = data.draw(st.lists(NAMES, max_size=3), label="hidden")
         below = tuple(name + b"/" for name in hidden)
         left = [row for row in rows if row[0] not in hidden and not row[0].startswith(below)]
         assert list(table.without(hidden)) == left
@@ -104,7 +106,7 @@ def test_advertisements_are_those_of_git(
     refs: dict[bytes, tuple[bytes, bytes | None]], data: st.DataObject
 ) -> None:
     rows = rows_of(refs)
-    head = data.draw(st.sampled_from([None, b"refs/unborn", *refs]), "head")
+    head = data.draw(st.sampled_from([None, b"refs/unborn", *refs]), label="head")
     view = RefsView(head, None, rows, ObjectFormat.SHA1)
     zero = b"0" * 40 + b" capabilities^{}"
     expected = [b"%b %b" % (oid.hex().encode(), name) for name, oid, _ in rows]

@@ -179,16 +179,18 @@ HISTORY = settings(
 @HISTORY
 def test_wants_and_haves(changes: list[Change], data: st.DataObject) -> None:
     number = st.integers(0, len(changes) - 1)
-    tagged = data.draw(st.lists(number, unique=True, max_size=2), "tagged")
+    tagged = data.draw(st.lists(number, unique=True, max_size=2), label="tagged")
     with ExitStack() as stack, stored(changes, tagged) as (repository, commits):
-        if data.draw(st.booleans(), "one pack"):
+        if data.draw(st.booleans(), label="one pack"):
             git("repack", "-adq", "--depth=20", cwd=repository.source)
             repository.refresh()
-        if data.draw(st.booleans(), "tables"):
+        if data.draw(st.booleans(), label="tables"):
             stack.enter_context(tables_of_changes(repository))
-        wants = [commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), "wants")]
-        haves = [commits[n] for n in data.draw(st.lists(number, max_size=3), "haves")]
-        ofs = data.draw(st.sampled_from(["", " ofs-delta"]), "capabilities")
+        wants = [
+            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="wants")
+        ]
+        haves = [commits[n] for n in data.draw(st.lists(number, max_size=3), label="haves")]
+        ofs = data.draw(st.sampled_from(["", " ofs-delta"]), label="capabilities")
         wanted = [f"want {oid}" for oid in wants]
         wanted[0] += " multi_ack_detailed" + ofs
         sent = oids_of(split(repository.answer(0, ask(wanted, haves)))[1], repository.out_folder)
@@ -218,13 +220,17 @@ def test_a_partial_clone_is_never_sent_a_delta_of_what_it_lacks(
 ) -> None:
     number = st.integers(0, len(changes) - 1)
     with ExitStack() as stack, stored(changes, []) as (repository, commits):
-        if data.draw(st.booleans(), "one pack"):
+        if data.draw(st.booleans(), label="one pack"):
             git("repack", "-adq", "--depth=20", cwd=repository.source)
             repository.refresh()
-        if data.draw(st.booleans(), "tables"):
+        if data.draw(st.booleans(), label="tables"):
             stack.enter_context(tables_of_changes(repository))
-        wants = [commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), "wants")]
-        haves = [commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), "haves")]
+        wants = [
+            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="wants")
+        ]
+        haves = [
+            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="haves")
+        ]
         lines = [f"want {oid}" for oid in [*wants, "filter blob:none"]]
         lines[-1] = lines[-1].removeprefix("want ")
         lines[0] += " multi_ack_detailed ofs-delta thin-pack filter"
@@ -260,20 +266,20 @@ def without_blobs(stored: StoredRepository, tips: list[str]) -> set[str]:
 @HISTORY
 def test_packs_sent_whole_show_nothing_hidden(changes: list[Change], data: st.DataObject) -> None:
     number = st.integers(0, len(changes) - 1)
-    tagged = data.draw(st.lists(number, unique=True, max_size=2), "tagged")
-    hidden = data.draw(st.lists(number, unique=True, max_size=len(changes) - 1), "hidden")
+    tagged = data.draw(st.lists(number, unique=True, max_size=2), label="tagged")
+    hidden = data.draw(st.lists(number, unique=True, max_size=len(changes) - 1), label="hidden")
     names = tuple(f"refs/heads/b{n}".encode() for n in hidden)
     with ExitStack() as stack, stored(changes, tagged, names) as (repository, _commits):
         for name, value in (("_OBJECTS_MIN", 1), ("_SHARE_MIN", 0), ("_WANTED_MIN", 0)):
             stack.enter_context(mock.patch.object(whole_pack, name, value))
         stack.enter_context(mock.patch.object(pack_writer, "_REFERENCE_BYTES_MIN", 0))
-        if data.draw(st.booleans(), "one pack"):
+        if data.draw(st.booleans(), label="one pack"):
             git("repack", "-adq", cwd=repository.source)
             repository.refresh()
         tips = [oid.hex() for oid in repository.view().tips()]
-        wants = data.draw(st.lists(st.sampled_from(tips), min_size=1, max_size=3), "wants")
+        wants = data.draw(st.lists(st.sampled_from(tips), min_size=1, max_size=3), label="wants")
         lines = [f"want {oid}" for oid in wants]
-        lines[0] += " ofs-delta" + data.draw(st.sampled_from(["", " include-tag"]), "tags")
+        lines[0] += " ofs-delta" + data.draw(st.sampled_from(["", " include-tag"]), label="tags")
         pack = split(repository.answer(0, ask(lines, [])))[1]
         sent = oids_of(pack, repository.out_folder)
         assert int.from_bytes(pack[8:12], "big") == len(sent)
@@ -298,14 +304,18 @@ FILTERS = st.one_of(
 @HISTORY
 def test_depths_and_filters_give_what_git_gives(changes: list[Change], data: st.DataObject) -> None:
     number = st.integers(0, len(changes) - 1)
-    tagged = data.draw(st.lists(number, unique=True, max_size=2), "tagged")
+    tagged = data.draw(st.lists(number, unique=True, max_size=2), label="tagged")
     with stored(changes, tagged) as (repository, commits):
-        wants = [commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), "wants")]
+        wants = [
+            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="wants")
+        ]
         lines = [f"want {oid}" for oid in wants]
-        lines[0] += " ofs-delta filter" + data.draw(st.sampled_from(["", " include-tag"]), "tags")
-        deepen = data.draw(st.one_of(st.just([]), DEEPEN), "deepen")
+        lines[0] += " ofs-delta filter" + data.draw(
+            st.sampled_from(["", " include-tag"]), label="tags"
+        )
+        deepen = data.draw(st.one_of(st.just([]), DEEPEN), label="deepen")
         filters = data.draw(
-            st.one_of(st.just([]), FILTERS.map(lambda f: [f"filter {f}"])), "filter"
+            st.one_of(st.just([]), FILTERS.map(lambda f: [f"filter {f}"])), label="filter"
         )
         if any(change.date % 100 or abs(change.date - 1_700_000_000) > 2000 for change in changes):
             # Where dates lie, git and we may draw another border in time; both are right.
@@ -330,13 +340,17 @@ def test_haves_filters_and_depths_together(changes: list[Change], data: st.DataO
     that part. What the part is git says, to a client that has nothing."""
     number = st.integers(0, len(changes) - 1)
     with ExitStack() as stack, stored(changes, []) as (repository, commits):
-        if data.draw(st.booleans(), "one pack"):
+        if data.draw(st.booleans(), label="one pack"):
             git("repack", "-adq", "--depth=20", cwd=repository.source)
             repository.refresh()
-        if data.draw(st.booleans(), "tables"):
+        if data.draw(st.booleans(), label="tables"):
             stack.enter_context(tables_of_changes(repository))
-        wants = [commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), "wants")]
-        haves = [commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), "haves")]
+        wants = [
+            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="wants")
+        ]
+        haves = [
+            commits[n] for n in data.draw(st.lists(number, min_size=1, max_size=3), label="haves")
+        ]
         depth = data.draw(st.one_of(st.just([]), st.integers(1, 5).map(lambda d: [f"deepen {d}"])))
         filters = data.draw(st.one_of(st.just([]), FILTERS.map(lambda f: [f"filter {f}"])))
         lines = [f"want {oid}" for oid in wants]
@@ -377,14 +391,14 @@ def test_a_clone_without_files_is_all_but_them_and_shows_nothing_hidden(
     changes: list[Change], data: st.DataObject
 ) -> None:
     number = st.integers(0, len(changes) - 1)
-    hidden = data.draw(st.lists(number, unique=True, max_size=len(changes) - 1), "hidden")
+    hidden = data.draw(st.lists(number, unique=True, max_size=len(changes) - 1), label="hidden")
     names = tuple(f"refs/heads/b{n}".encode() for n in hidden)
     with stored(changes, [], names) as (repository, _commits):
-        if data.draw(st.booleans(), "one pack"):
+        if data.draw(st.booleans(), label="one pack"):
             git("repack", "-adq", cwd=repository.source)
             repository.refresh()
         tips = [oid.hex() for oid in repository.view().tips()]
-        wants = data.draw(st.lists(st.sampled_from(tips), min_size=1, max_size=3), "wants")
+        wants = data.draw(st.lists(st.sampled_from(tips), min_size=1, max_size=3), label="wants")
         lines = [f"want {oid}" for oid in [*wants, "filter blob:none"]]
         lines[-1] = lines[-1].removeprefix("want ")
         lines[0] += " ofs-delta filter"

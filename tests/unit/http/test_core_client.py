@@ -235,7 +235,7 @@ async def test_a_refusal_keeps_its_next_step(socket_path):
     async with serving(ScriptedCore(), socket_path):
         client = CoreClient(socket_path)
         with pytest.raises(InvalidArgument) as refused:
-            await client.create_join_token("n4", 60, "admin", 30)
+            await client.create_join_token("n4", 60, "admin", 30, keep_learner=False)
         await client.close()
     assert refused.value.message == "no; not this one"
     assert refused.value.next_step == "take näme; or another"

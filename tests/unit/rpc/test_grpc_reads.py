@@ -573,7 +573,8 @@ def test_what_is_small_is_answered_at_once_and_still_new(
         in_thread = reads.in_thread
 
         async def counted(function: Callable[[], Any]) -> Any:
-            if function.__qualname__.startswith(("Reads.find", "HistoryReads.read")):
+            name = getattr(function, "__qualname__", "")  # a partial function has none
+            if name.startswith(("Reads.find", "HistoryReads.read")):
                 in_threads.append(function)
             return await in_thread(function)
 
