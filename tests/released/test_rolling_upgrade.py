@@ -12,6 +12,7 @@ from support.membership import lead, restart_log, wipe
 from support.pusher import RepeatingPusher
 from support.waiting import PATIENCE_S, eventually
 
+from quorepo.cluster.state.database import FORMAT_VERSION
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.storage.errors import FatalError
 from quorepo.types import FileAction, Signature
@@ -125,4 +126,4 @@ def test_nodes_of_both_programs_work_together_until_the_last_is_upgraded(
             demo.kill("n3")
             demo.start_node("n3", released)
             assert demo.process_of("n3").wait(timeout=PATIENCE_S) == FatalError.EXIT_CONFIG
-            assert f"this cluster is at level {LEVEL}" in restart_log(demo, "n3")
+            assert f"has the newer state format {FORMAT_VERSION}" in restart_log(demo, "n3")
