@@ -212,7 +212,7 @@ def test_commands_print_what_the_released_ones_did(
     expected = dict(upgraded.outputs)
     if not ours and upgraded.release.level < LEVEL:
         for command in [one for one in expected if one.startswith(APPLY_THE_LOG)]:
-            assert f"has level {LEVEL}" in outputs.pop(command)["text"]
+            assert "newer" in outputs.pop(command)["text"]
             del expected[command]
     assert lost(shape(expected), shape(outputs)) == []
     codes = {command: told["code"] for command, told in expected.items()}
