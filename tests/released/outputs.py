@@ -146,6 +146,7 @@ def write_secrets(folder: Path) -> None:
 def run(config: str, folder: str, prefix: str, level: str) -> dict[str, Any]:
     """Each command with its exit code and its document."""
     from quorepo.rpc.cli.main import root
+    from quorepo.storage.errors import FatalError
 
     Path(folder, "README").write_text("hello\n")
     write_secrets(Path(folder))
@@ -155,7 +156,11 @@ def run(config: str, folder: str, prefix: str, level: str) -> dict[str, Any]:
     words["archive"] = Path(folder).with_name("archive").as_uri()
     for line in commands_of(int(level)).strip().splitlines():
         words["now"] = datetime.now(UTC).isoformat()
-        result = CliRunner().invoke(root, [*shlex.split(line.format(**words)), "-o", "json"])
+        try:
+            result = CliRunner().invoke(root, [*shlex.split(line.format(**words)), "-o", "json"])
+        except FatalError as error:
+            told[line] = {"code": error.exit_code, "document": None, "text": str(error)}
+            continue
         try:
             document = json.loads(result.stdout)
         except ValueError:

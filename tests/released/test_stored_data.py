@@ -17,7 +17,6 @@ from support.ssh import make_key, needs_openssh, with_key
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.state.levels import LEVEL
 from quorepo.types import Event, NodeStatus
 from released.comparison import lost, shape
 from released.mixed import MixedDemo
@@ -27,8 +26,8 @@ from released.stored import ASKED, GONE, LARGE, SMALL, Stored, asked_again, even
 pytestmark = pytest.mark.system
 
 PUSHED = "team/pushed"
-# These commands apply the archived log themselves, so an older program refuses them as a node does.
-APPLY_THE_LOG = ("backup verify", "backup purge", "restore")
+# By a release's level: its commands that open a state themselves, and so refuse a newer format.
+OPEN_A_STATE = {4: ("doctor",), 6: ("backup verify", "backup purge", "restore")}
 HERE = Path(__file__).parent
 
 
@@ -210,8 +209,9 @@ def test_commands_print_what_the_released_ones_did(
     program = OURS if ours else released
     outputs = outputs_of(program, upgraded.release, upgraded.demo, f"after{ours:d}")
     expected = dict(upgraded.outputs)
-    if not ours and upgraded.release.level < LEVEL:
-        for command in [one for one in expected if one.startswith(APPLY_THE_LOG)]:
+    if not ours:
+        refusing = OPEN_A_STATE.get(upgraded.release.level, ())
+        for command in [one for one in expected if one.startswith(refusing)]:
             assert "newer" in outputs.pop(command)["text"]
             del expected[command]
     assert lost(shape(expected), shape(outputs)) == []
