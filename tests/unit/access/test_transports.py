@@ -119,6 +119,7 @@ def test_a_revocation_cuts_a_clone_off(api, team, work, monkeypatch):
         ask_for_clone(kept_alive, team, oid, user.token)
         assert len(kept_alive.getresponse().read()) > 2**21
         assert kept_alive.sock is not None
+        api.under_test.settle_requests()  # or the slow write would also catch this answer's end
         monkeypatch.setattr(HttpReply, "write", to_a_slow_client)
         ask_for_clone(slow, team, oid, user.token)
         begun = slow.getresponse()

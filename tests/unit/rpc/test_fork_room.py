@@ -70,10 +70,14 @@ def test_the_copy_must_fit_on_a_majority(api, client, template, monkeypatch):
     client.repositories.fork(template, f"{template}-1")
     free = {"n1": 10**12, "n2": PACK_BYTES, "n3": PACK_BYTES}
 
-    async def status():
-        return core_pb2.CoreStatus(
-            views=[{"node": name, "condition": {"disk_free_bytes": free[name]}} for name in free]
-        )
+    own_status = api.under_test.core.status
+
+    async def status(*arguments, **options):  # the edge's watches ask too
+        found = await own_status(*arguments, **options)
+        views = [{"node": name, "condition": {"disk_free_bytes": free[name]}} for name in free]
+        found.ClearField("views")
+        found.MergeFrom(core_pb2.CoreStatus(views=views))
+        return found
 
     monkeypatch.setattr(api.under_test.core, "status", status)
     assert "on n2, n3" in refusal(api, client, template)
