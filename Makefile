@@ -13,7 +13,7 @@ LOWEST := build/lowest
 # Together these files use every dependency.
 LOWEST_TESTS := $(addprefix tests/unit/, \
     rpc/test_cli.py rpc/test_cli_config.py rpc/test_cli_framework.py rpc/test_cli_nodes.py rpc/test_config.py \
-    rpc/test_grpc_every_method.py rpc/test_grpc_merges.py rpc/imports/test_imports.py client/test_endpoints.py \
+    rpc/test_grpc_every_method.py rpc/test_grpc_merges.py rpc/edge/imports/test_imports.py client/test_endpoints.py \
     http/test_edge_process.py http/test_git_push.py http/test_listener_tls.py http/test_smart_http.py \
     ssh/test_git_over_ssh.py ssh/test_ssh_logins.py peer/test_peer_certificates.py \
     history/test_hunks.py history/test_patterns.py access/test_signed_tokens.py)

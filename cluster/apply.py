@@ -38,8 +38,6 @@ from quorepo.storage.disk.unsynced_packs import spare_file, store_pack, sync_pac
 from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["AppliedCallback", "ApplyThread", "DiskActions"]
-
 log = logging.getLogger(__name__)
 
 # Entries per SQLite transaction: enough to share its cost, few enough to answer early.

@@ -10,8 +10,6 @@ from google.protobuf.message import DecodeError
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.logs import request_text
 
-__all__ = ["asked_as", "request_in"]
-
 
 def asked_as(command: log_pb2.Command) -> bytes:
     """The id of the client's request. A command that is a request by itself gives its own id."""

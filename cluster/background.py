@@ -9,8 +9,6 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from typing import Any
 
-__all__ = ["Background"]
-
 
 class Background:
     """The tasks of one event loop. A task that fails ends the process. So does a task that is

@@ -20,8 +20,10 @@ import uvloop
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.archive.core_feed import ArchiveFeed
 from quorepo.cluster.background import Background
+from quorepo.cluster.backup.archive.core_feed import ArchiveFeed
+from quorepo.cluster.backup.site.fence import Fence
+from quorepo.cluster.backup.site.standing import Standing
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.core_service import CoreService, serve_edge
 from quorepo.cluster.core_settings import CoreSettings
@@ -59,14 +61,10 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.self_view import SelfView
-from quorepo.cluster.site.fence import Fence
-from quorepo.cluster.site.standing import Standing
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.errors import FatalError, Unavailable
 from quorepo.storage.logs import fields
-
-__all__ = ["GROUPS", "GROUP_DIRECTORY", "GROUP_STORAGE", "run"]
 
 log = logging.getLogger(__name__)
 

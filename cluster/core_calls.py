@@ -29,8 +29,6 @@ from google.protobuf.message import DecodeError, Message
 
 from quorepo.internal.v1 import core_pb2
 
-__all__ = ["MESSAGE_BYTES_MAX", "NEXT_STEP_KEY", "NO_MAJORITY_STEP", "CoreCalls", "serve_calls"]
-
 log = logging.getLogger(__name__)
 
 NEXT_STEP_KEY = "next-step-bin"  # in the trailing metadata of a call that the core refuses

@@ -13,8 +13,6 @@ from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from quorepo.cluster.raft.interface import GroupStatus, LogExtent
 
-__all__ = ["ClusterMetrics", "PeerCounters"]
-
 _ROLES = ("leader", "candidate", "follower", "learner")
 _LATENCY_BUCKETS_S = (
     0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064,

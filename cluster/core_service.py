@@ -13,7 +13,8 @@ from typing import Any, NoReturn
 
 import grpc
 
-from quorepo.cluster.archive.core_feed import ArchiveFeed
+from quorepo.cluster.backup.archive.core_feed import ArchiveFeed
+from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.core_calls import (
     MESSAGE_BYTES_MAX,
     NEXT_STEP_KEY,
@@ -29,7 +30,6 @@ from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.proposals import Answer, ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome, PackNeed
-from quorepo.cluster.site.fence import Fence
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
@@ -41,8 +41,6 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.logs import Work, fields, work_for
-
-__all__ = ["CoreService", "serve_edge"]
 
 log = logging.getLogger(__name__)
 

@@ -6,16 +6,14 @@ import dataclasses
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
-from quorepo.cluster.archive.core_feed import FeedSettings
+from quorepo.cluster.backup.archive.core_feed import FeedSettings
+from quorepo.cluster.backup.site.fence import FenceSettings
 from quorepo.cluster.members.admission import AuthorityFiles
 from quorepo.cluster.members.formation import FormationPlan
 from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.cluster.site.fence import FenceSettings
 from quorepo.storage.limits import StorageLimits
-
-__all__ = ["CoreSettings"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True, kw_only=True)

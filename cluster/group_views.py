@@ -10,8 +10,6 @@ from collections.abc import Sequence
 from quorepo.cluster.raft.interface import GroupStatus
 from quorepo.internal.v1 import core_pb2
 
-__all__ = ["group_status_message", "merge_peers", "node_view"]
-
 
 def group_status_message(status: GroupStatus, me: str) -> core_pb2.CoreGroupStatus:
     """One group as the replica `me` sees it."""

@@ -27,8 +27,6 @@ from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import Work, fields, forget_work, work_for
 
-__all__ = ["Answer", "PackStager", "ProposalDriver", "ProposalObserver"]
-
 log = logging.getLogger(__name__)
 
 _RETRY_INTERVAL_S = 0.02

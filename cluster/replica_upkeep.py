@@ -29,8 +29,6 @@ from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
 
-__all__ = ["ReplicaUpkeep"]
-
 log = logging.getLogger(__name__)
 
 _APPLIED_EVERYWHERE_S = 2.0  # after one replica has applied an entry

@@ -1,1 +1,1 @@
-"""Everything a client talks to: smart HTTP, gRPC, the CLI; and the processes of a node."""
+"""The programs: the edge, the processes of a node, the command line and the client."""

@@ -15,8 +15,6 @@ from pathlib import Path
 
 from google.protobuf import descriptor_pb2
 
-__all__ = ["reference"]
-
 _PROTOS = Path(__file__).resolve().parents[1] / "protos"
 _PACKAGE = ".quorepo.v1."
 _INTRODUCTION = """\

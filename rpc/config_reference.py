@@ -16,8 +16,6 @@ from pydantic_core import PydanticUndefined
 
 from quorepo.rpc.config.node_config import NodeConfig, section_model
 
-__all__ = ["reference"]
-
 _INTRODUCTION = """\
 # The configuration file of a node
 

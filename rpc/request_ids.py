@@ -15,8 +15,6 @@ import os
 import time
 import uuid
 
-__all__ = ["made_at_ms", "new_request_uuid"]
-
 _RANDOM_A_MASK = 0x0FFF
 _RANDOM_B_MASK = 0x3FFF_FFFF_FFFF_FFFF
 

@@ -5,8 +5,6 @@ It compares blocks and bisects, so that the interpreter's native comparison does
 
 from __future__ import annotations
 
-__all__ = ["common_end", "common_start"]
-
 _PIECE_BYTES = 16 * 1024
 
 

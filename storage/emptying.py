@@ -6,8 +6,6 @@ the export always comes first. tests/unit/packaging/test_emptying_advice.py refu
 
 from __future__ import annotations
 
-__all__ = ["EXPORT_THEN_EMPTY", "emptying"]
-
 EXPORT_THEN_EMPTY = "run quorepo node export --config FILE DIR, then empty its data directory"
 
 

@@ -28,28 +28,6 @@ from __future__ import annotations
 import errno
 from typing import ClassVar, Literal, Self
 
-__all__ = [
-    "AlreadyExists",
-    "AppliedBefore",
-    "ConfigError",
-    "CorruptPack",
-    "DamagedPack",
-    "DeadlineExceeded",
-    "FatalError",
-    "InvalidArgument",
-    "LimitExceeded",
-    "NotFound",
-    "OutcomeUnknown",
-    "PermissionDenied",
-    "QuorepoError",
-    "Rejected",
-    "RepositoryNotFound",
-    "StaleReference",
-    "StorageFull",
-    "Unauthenticated",
-    "Unavailable",
-]
-
 
 class QuorepoError(Exception):
     """Base of all errors that a client may see."""

@@ -29,16 +29,6 @@ from typing import Literal, get_args
 
 from quorepo.storage.errors import FatalError
 
-__all__ = [
-    "ENVIRONMENT_VARIABLE",
-    "Action",
-    "disable_all",
-    "enable",
-    "enabled",
-    "failpoint",
-    "hit_count",
-]
-
 ENVIRONMENT_VARIABLE = "QUOREPO_FAILPOINTS"
 
 Action = Literal["kill", "error", "stop", "halt", "count"]

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import gc
 
-__all__ = ["spare_what_stays"]
-
 _NEW_OBJECTS_MAX = 50_000  # a few MB
 _YOUNGER_COLLECTIONS = 20
 

@@ -10,8 +10,6 @@ from pydantic import BaseModel, ConfigDict, Field
 
 from quorepo.storage.errors import LimitExceeded
 
-__all__ = ["StorageLimits", "exceeded", "exceeded_by_name"]
-
 KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB

@@ -18,22 +18,6 @@ import sys
 import time
 from typing import Any, Literal, TextIO, get_args
 
-__all__ = [
-    "FORMATS",
-    "LEVELS",
-    "LogFormat",
-    "LogLevel",
-    "Work",
-    "configure_logging",
-    "current_work",
-    "fields",
-    "forget_work",
-    "level_of_workers",
-    "pass_on",
-    "request_text",
-    "work_for",
-]
-
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["text", "json"]
 LEVELS: tuple[LogLevel, ...] = get_args(LogLevel)

@@ -10,8 +10,6 @@ import unicodedata
 
 from quorepo.storage.errors import InvalidArgument
 
-__all__ = ["COMPONENT_BYTES_MAX", "PATH_BYTES_MAX", "normalize_path"]
-
 PATH_BYTES_MAX = 1024
 COMPONENT_BYTES_MAX = 255
 

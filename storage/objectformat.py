@@ -20,8 +20,6 @@ from quorepo.storage.errors import InvalidArgument
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer
 
-__all__ = ["Hash", "ObjectFormat"]
-
 
 class Hash(Protocol):
     """What quorepo uses of a hashlib object."""

@@ -43,8 +43,6 @@ from quorepo.storage.workers.jobs import (
     encode,
 )
 
-__all__ = ["EXIT_OUT_OF_MEMORY", "INTERNAL_ERROR", "main", "out_of_memory"]
-
 EXIT_OUT_OF_MEMORY: Final = 77
 INTERNAL_ERROR: Final = "InternalError"  # the class name of what is no QuorepoError
 

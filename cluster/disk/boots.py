@@ -21,8 +21,6 @@ from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["FORMER_MAX", "Boot", "begin_boot"]
-
 # How many starts a peer may miss and still recognize the history.
 FORMER_MAX = 512
 _NONCE_BYTES = 8

@@ -20,8 +20,6 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.logs import fields
 
-__all__ = ["ArchivePin", "Compactor"]
-
 log = logging.getLogger(__name__)
 
 _LOOK_INTERVAL_S = 1.0

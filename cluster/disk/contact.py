@@ -25,8 +25,6 @@ from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields
 
-__all__ = ["Contact"]
-
 log = logging.getLogger(__name__)
 
 _ASK_TIMEOUT_S = 2.0

@@ -16,8 +16,6 @@ from pathlib import Path
 from quorepo.storage.errors import NO_ROOM
 from quorepo.storage.logs import fields
 
-__all__ = ["DiskProbe"]
-
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 2.0

@@ -19,8 +19,6 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.storage.disk.disk_space import INODES_KEY, RESERVE_KEY, DiskReserve
 from quorepo.storage.logs import fields
 
-__all__ = ["DiskWatch"]
-
 log = logging.getLogger(__name__)
 
 _LOOK_INTERVAL_S = 0.5

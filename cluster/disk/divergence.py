@@ -23,8 +23,6 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, Unavailable
 
-__all__ = ["FINGERPRINTS_MAX", "Doubts", "Place", "diverged", "fingerprints", "watch_divergence"]
-
 FINGERPRINTS_MAX = 50_000  # for a node of the version before, which asks for all at once
 
 Place = tuple[int, str]  # group, repository

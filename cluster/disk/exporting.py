@@ -34,8 +34,6 @@ from quorepo.storage.errors import NO_ROOM, FatalError, Rejected
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.verify.bare_check import first_fault
 
-__all__ = ["Export", "Exported", "export_node"]
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Exported:

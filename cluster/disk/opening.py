@@ -29,8 +29,6 @@ from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir
 from quorepo.storage.logs import fields
 
-__all__ = ["NodeDisk", "founding_configuration", "open_disk"]
-
 log = logging.getLogger(__name__)
 
 _UPLOAD_AGE_S_MIN = 3600.0

@@ -25,8 +25,6 @@ from quorepo.cluster.state.machine import apply_entries, load_position
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, Rejected
 
-__all__ = ["StoppedDisk", "kept_stopped"]
-
 _READ_BYTES = 4 * 1024 * 1024
 
 

@@ -17,8 +17,6 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Unavailable
 
-__all__ = ["StoredSizes"]
-
 _INTERVAL_S = 30.0
 _SHARE_OF_TIME_MAX = 0.01  # half a million packs take a third of a second
 # What is summed in the table's own order is read fast; few packs are in several repositories.

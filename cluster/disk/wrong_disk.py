@@ -19,15 +19,6 @@ from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError, Unavailable
 
-__all__ = [
-    "FILE_NAME",
-    "WrongDisk",
-    "next_step",
-    "read_wrong_disk",
-    "record_wrong_disk",
-    "refuse_wrong_disk",
-]
-
 FILE_NAME = "wrong-disk"
 
 

@@ -21,8 +21,6 @@ from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.logs import fields
 
-__all__ = ["announce_address", "find_moved", "living_twin", "move_replica"]
-
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 1.0

@@ -44,8 +44,6 @@ from quorepo.storage.errors import (
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
-__all__ = ["LIFETIME_MAX", "Admission", "AuthorityFiles"]
-
 log = logging.getLogger(__name__)
 
 LIFETIME_MAX = datetime.timedelta(days=7)

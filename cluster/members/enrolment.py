@@ -38,8 +38,6 @@ from quorepo.storage.errors import ConfigError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
-__all__ = ["TlsFiles", "enrol_founder", "enrol_with_secret", "own_key", "renew", "renewal_is_due"]
-
 log = logging.getLogger(__name__)
 
 _LOCK_WAIT_S = 5.0

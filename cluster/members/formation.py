@@ -39,8 +39,6 @@ from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
-__all__ = ["Formation", "FormationPlan", "PeerCalls", "remove_node", "replica_of", "voter"]
-
 log = logging.getLogger(__name__)
 
 _ASK_INTERVAL_S = 0.1

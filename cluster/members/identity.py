@@ -22,19 +22,9 @@ from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
-__all__ = [
-    "FORMAT_VERSION",
-    "RESTORED",
-    "RESTORING",
-    "WAITS_FOR_ADD",
-    "WAITS_FOR_REPLACE",
-    "NodeIdentity",
-    "restored_voters",
-]
-
 # Increased when a data directory written by this version can't be read by the previous version.
 FORMAT_VERSION = 1
-RESTORING = "restoring"  # a file in the data directory; see cluster/restore/target_disk.py
+RESTORING = "restoring"  # a file in the data directory; see cluster/backup/restore/target_disk.py
 RESTORED = "restored"
 # The phases of a node without a cluster that only an operator can take in.
 WAITS_FOR_ADD, WAITS_FOR_REPLACE = "waiting to be added", "waiting to be replaced"

@@ -16,8 +16,6 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 
-__all__ = ["CommittedMembers"]
-
 
 class CommittedMembers:
     """Lives in the core's event loop; `close` ends it."""

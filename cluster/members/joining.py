@@ -33,8 +33,6 @@ from quorepo.storage.errors import ConfigError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
-__all__ = ["JoinPlan", "enrol_with_token"]
-
 log = logging.getLogger(__name__)
 
 _CALL_TIMEOUT_S = 15.0

@@ -13,8 +13,6 @@ from collections.abc import Callable
 
 from quorepo.cluster.raft.interface import GroupStatus
 
-__all__ = ["ROUND_S_MAX", "Rounds"]
-
 # What a learner takes in so little time it will not hold up a majority with.
 ROUND_S_MAX = 2.0
 

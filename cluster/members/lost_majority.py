@@ -1,8 +1,8 @@
 """A majority that is lost for good: one survivor becomes the first node of a new cluster.
 
 Reads the data directory of a stopped node: what a survivor knows, and what it cannot know.
-cluster/site/takeover.py then changes the directory. It writes the file `recovering` first and
-removes it last, and no node starts while that file exists.
+cluster/backup/site/takeover.py then changes the directory. It writes the file `recovering` first
+and removes it last, and no node starts while that file exists.
 """
 
 from __future__ import annotations
@@ -33,17 +33,6 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import fsync_dir, write_durably
 from quorepo.storage.errors import FatalError, Rejected
-
-__all__ = [
-    "GroupLook",
-    "Pending",
-    "Recovering",
-    "Survivor",
-    "copy_states",
-    "furthest",
-    "look",
-    "refuse_unfinished",
-]
 
 _RECOVERING = "recovering"
 _ACTOR = "recover:"

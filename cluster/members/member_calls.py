@@ -22,8 +22,6 @@ from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
 
-__all__ = ["MemberCalls"]
-
 log = logging.getLogger(__name__)
 
 VerifyHere = Callable[[core_pb2.CoreVerifyRequest], Awaitable[core_pb2.CoreNodeVerification]]

@@ -15,8 +15,6 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
 
-__all__ = ["Held", "Levels", "refuse_older_program"]
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Held:

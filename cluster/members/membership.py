@@ -33,8 +33,6 @@ from quorepo.storage.errors import Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
-__all__ = ["Members", "Membership"]
-
 log = logging.getLogger(__name__)
 
 _LOOK_INTERVAL_S = 0.2

@@ -15,17 +15,6 @@ from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
 from quorepo.cluster.state.members import ChangeRow, Intentions
 from quorepo.internal.v1 import log_pb2
 
-__all__ = [
-    "PROMOTION_LAG_ENTRIES",
-    "Step",
-    "expects",
-    "is_done",
-    "majority_of",
-    "next_step",
-    "replica_of",
-    "without",
-]
-
 StepKind = Literal["add", "promote", "demote", "remove", "mark", "transfer", "wait"]
 
 # A learner this many entries behind the leader's log is close enough to be counted.

@@ -16,8 +16,6 @@ from quorepo.cluster.state.commands import COMMAND_VERSION
 from quorepo.cluster.state.levels import registered_version
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["Reachable", "form_before", "registration"]
-
 
 class Reachable(Protocol):
     """Where clients reach a node, and what its program is."""

@@ -13,8 +13,6 @@ from collections.abc import Awaitable, Callable
 from quorepo.cluster.packs.pack_files import PackWriter
 from quorepo.storage.errors import QuorepoError
 
-__all__ = ["Arrival"]
-
 
 class Arrival:
     """Collects chunks into batches; one batch is written while the next one comes in."""

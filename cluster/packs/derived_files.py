@@ -13,8 +13,6 @@ from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path
 from quorepo.storage.git.derived import stage_derived
 
-__all__ = ["IncomingDerived", "derived_chunks"]
-
 # The limit for all files of one pack, which both sides hold in memory. 80,000 commits take 14 MiB.
 _BYTES_MAX = 64 * 1024 * 1024
 

@@ -30,7 +30,6 @@ from quorepo.cluster.packs.pack_files import (
     PackWriter,
     check_header,
     is_on_disk,
-    sweep_temporary,
 )
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
 from quorepo.internal.v1 import peer_pb2
@@ -45,8 +44,6 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.logs import Work, fields, work_for
 from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
-
-__all__ = ["PackExchange", "PackLimits", "sweep_temporary"]
 
 log = logging.getLogger(__name__)
 

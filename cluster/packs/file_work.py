@@ -18,8 +18,6 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.logs import fields
 
-__all__ = ["FileWork"]
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")

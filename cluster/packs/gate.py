@@ -20,8 +20,6 @@ from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 from quorepo.storage.logs import Work, fields, work_for
 
-__all__ = ["PackFetcher", "StagedPackGate", "pack_header", "pack_needs", "packs_inside"]
-
 log = logging.getLogger(__name__)
 
 _RETRY_INTERVAL_S = 0.2

@@ -15,8 +15,6 @@ from quorepo.storage.disk.inventory import held_packs
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir
 from quorepo.storage.errors import Unavailable
 
-__all__ = ["HeldPacks", "PackLost"]
-
 _COMING_MAX = 100_000  # far more than a log has ahead of apply
 
 

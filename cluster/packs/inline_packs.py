@@ -28,8 +28,6 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout, write_durably
 from quorepo.storage.disk.unsynced_packs import store_pack, sync_packs
 
-__all__ = ["restore_packs", "sync_packs_now", "without_bytes"]
-
 _READ_BYTES = 1024 * 1024
 _ENTRY_BYTES_MIN = 1024  # a smaller one holds no index: that begins with 256 numbers
 

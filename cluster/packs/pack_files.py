@@ -27,14 +27,6 @@ from quorepo.storage.disk.syncing import fsync_together
 from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, QuorepoError
 from quorepo.storage.failpoints import failpoint
 
-__all__ = [
-    "PackReader",
-    "PackWriter",
-    "check_header",
-    "is_on_disk",
-    "sweep_temporary",
-]
-
 _DIGEST_BYTES = 32
 
 

@@ -33,8 +33,6 @@ from quorepo.storage.errors import NO_ROOM, QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
-__all__ = ["PackRepair"]
-
 log = logging.getLogger(__name__)
 
 _NAMED_MAX = 1000  # digests in a status

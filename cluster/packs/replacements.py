@@ -44,8 +44,6 @@ from quorepo.storage.upkeep.upkeep_jobs import (
 from quorepo.storage.workers.kept_worker import KeptWorker
 from quorepo.storage.workers.worker_pool import WorkerPool
 
-__all__ = ["Replacement", "ReplacementChecks", "replacement_of"]
-
 log = logging.getLogger(__name__)
 
 _PASSED_MAX = 4096

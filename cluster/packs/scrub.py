@@ -41,8 +41,6 @@ from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
-__all__ = ["Scrubber"]
-
 log = logging.getLogger(__name__)
 
 _READ_BYTES = 4 * 1024 * 1024

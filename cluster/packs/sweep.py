@@ -51,8 +51,6 @@ from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.disk.links import sweep_copies
 from quorepo.storage.logs import fields
 
-__all__ = ["Retention", "Sweeper", "sweep_uploads"]
-
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 600.0

@@ -34,16 +34,6 @@ from quorepo.cluster.peer.certificates import (
 )
 from quorepo.storage.errors import ConfigError
 
-__all__ = [
-    "LISTENER_LIFETIME",
-    "authority_of_secret",
-    "fingerprint",
-    "issue_listener_certificate",
-    "load_authority",
-    "make_bootstrap_secret",
-    "read_bootstrap_secret",
-]
-
 LISTENER_LIFETIME = datetime.timedelta(days=90)
 
 _SECRET_PREFIX = "quorepo-bootstrap-1:"  # noqa: S105 - not the secret

@@ -25,30 +25,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from quorepo.storage.errors import ConfigError
 
-__all__ = [
-    "EXPIRY_WARNING",
-    "MEMBER_DNS_NAME",
-    "NODE_LIFETIME",
-    "Credentials",
-    "Issued",
-    "as_file",
-    "authority_of_key",
-    "certificate_pem",
-    "check_dates",
-    "checked_key",
-    "issue_certificate",
-    "key_pem",
-    "load_credentials",
-    "make_authority",
-    "node_dns_name",
-    "node_of_names",
-    "read_certificates",
-    "read_private",
-    "sign_certificate",
-    "sign_node",
-    "way_to_privacy",
-]
-
 EXPIRY_WARNING = datetime.timedelta(days=30)
 
 _DOMAIN = ".node.quorepo"

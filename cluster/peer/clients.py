@@ -20,16 +20,6 @@ from quorepo.internal.v1 import core_pb2, peer_pb2, peer_pb2_grpc
 from quorepo.storage import errors
 from quorepo.storage.logs import fields
 
-__all__ = [
-    "Keepalive",
-    "PeerAddress",
-    "PeerClients",
-    "from_rpc_error",
-    "open_channel",
-    "server_options",
-    "tls_problem",
-]
-
 log = logging.getLogger(__name__)
 
 # The largest message is one log entry: raft.command_bytes_max (3 MiB) and its framing.

@@ -28,8 +28,6 @@ from quorepo.cluster.peer.sockets import connect, listening_sockets
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields
 
-__all__ = ["DirectConnections", "Expected"]
-
 log = logging.getLogger(__name__)
 
 _TOKEN_BYTES: Final = 16

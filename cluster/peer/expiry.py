@@ -17,8 +17,6 @@ from prometheus_client import Gauge
 from quorepo.cluster.peer.certificates import EXPIRY_WARNING, Credentials
 from quorepo.storage.logs import fields
 
-__all__ = ["watch_certificate"]
-
 log = logging.getLogger(__name__)
 
 _INTERVAL_S = 86_400.0

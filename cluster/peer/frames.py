@@ -22,8 +22,6 @@ from google.protobuf.message import DecodeError
 from quorepo.cluster.peer.clients import MESSAGE_BYTES_MAX
 from quorepo.internal.v1 import peer_pb2
 
-__all__ = ["FrameReader", "FrameWriter"]
-
 _LENGTH: Final = struct.Struct(">L")
 _RECORD_BYTES: Final = 16 * 1024  # of TLS: `recv` returns one record, and a full one has a next
 _READ_BYTES_MAX: Final = 1024 * 1024  # in one go: others have their turn then

@@ -19,8 +19,6 @@ from quorepo.cluster.peer.frames import FrameReader
 from quorepo.cluster.raft.poller import Connection
 from quorepo.internal.v1 import peer_pb2
 
-__all__ = ["Context", "Incoming", "RaftInbox"]
-
 Context: TypeAlias = aio.ServicerContext[Any, Any]
 
 

@@ -33,15 +33,6 @@ from quorepo.cluster.peer.certificates import (
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.errors import ConfigError
 
-__all__ = [
-    "JOINER_DNS_NAME",
-    "MintedToken",
-    "is_joiner",
-    "make_join_token",
-    "read_join_token",
-    "token_digest",
-]
-
 # The only name in a token's certificate; `certificates.node_of_names` finds no node in it.
 JOINER_DNS_NAME = "joining.quorepo"
 

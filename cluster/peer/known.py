@@ -44,8 +44,6 @@ from quorepo.storage.errors import NO_ROOM, FatalError, StorageFull
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
-__all__ = ["KnownDisks", "Verdict"]
-
 log = logging.getLogger(__name__)
 
 _FORMAT_VERSION = 1

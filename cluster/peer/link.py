@@ -34,8 +34,6 @@ from quorepo.cluster.peer.incoming import RaftInbox
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.logs import fields
 
-__all__ = ["WRONG_DISK_KEY", "LinkEvents", "PeerLink", "TransportLimits"]
-
 log = logging.getLogger(__name__)
 
 RAFT_METHOD = "/quorepo.internal.v1.Peer/Raft"

@@ -28,8 +28,6 @@ from quorepo.internal.v1 import core_pb2, peer_pb2, peer_pb2_grpc
 from quorepo.storage.errors import FatalError, QuorepoError
 from quorepo.storage.logs import fields
 
-__all__ = ["NodeHandler", "PeerServer", "SnapshotHandler"]
-
 log = logging.getLogger(__name__)
 
 

@@ -34,8 +34,6 @@ from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
 
-__all__ = ["PeerTransport", "RaftInbox", "TransportLimits"]
-
 log = logging.getLogger(__name__)
 
 _REFUSALS_TOLD_MAX = 100  # the words are the peer's

@@ -13,8 +13,6 @@ from collections.abc import Callable, Iterable
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.emptying import emptying
 
-__all__ = ["Roster", "node_of_replica"]
-
 
 def node_of_replica(replica_id: str) -> str:
     """The node's name in `<node>@<disk id>`; empty when it is no replica id."""

@@ -10,8 +10,6 @@ import asyncio
 import errno
 import socket
 
-__all__ = ["connect", "host_to_bind", "listening_sockets"]
-
 _NO_SUCH_FAMILY = frozenset((errno.EAFNOSUPPORT, errno.EADDRNOTAVAIL))
 
 

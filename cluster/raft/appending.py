@@ -28,8 +28,6 @@ from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["Appending"]
-
 # A fetch that failed is started again this often, for as long as the entry waits.
 _WANT_AGAIN_S = 0.2
 # Packs of later entries that are fetched while one entry waits.

@@ -12,8 +12,6 @@ from __future__ import annotations
 
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["ConfigurationHistory", "describe_change", "voters_of"]
-
 
 class ConfigurationHistory:
     """The configurations of one group from the newest committed one on, by the index of their

@@ -14,8 +14,6 @@ from typing import Any, Generic, TypeVar
 
 from quorepo.storage.errors import Unavailable
 
-__all__ = ["Deadlines", "Wait"]
-
 T = TypeVar("T")
 
 _COMPACT_ABOVE = 1024  # entries in the heap below which dead ones may stay

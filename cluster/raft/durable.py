@@ -26,16 +26,6 @@ from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import NO_ROOM, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 
-__all__ = [
-    "REPLACE_EDGES",
-    "TEMPORARY_SUFFIX",
-    "DirectoryLock",
-    "fatal_on_os_error",
-    "replace_durably",
-    "sync_directory",
-    "write_fully",
-]
-
 TEMPORARY_SUFFIX = ".tmp"
 # The failpoints of `replace_durably`, below its caller's prefix.
 REPLACE_EDGES = ("before_write", "before_fsync", "before_rename", "before_dir_fsync", "done")

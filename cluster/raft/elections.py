@@ -20,8 +20,6 @@ from quorepo.cluster.raft.wire import Message
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["Elections"]
-
 log = logging.getLogger(__name__)
 
 # A follower that lost its connection to the leader asks for votes early. It waits for one more

@@ -30,8 +30,6 @@ from quorepo.cluster.raft.wire import Message
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
-__all__ = ["CANDIDATE", "FOLLOWER", "LEADER", "Engine", "Hooks", "Node"]
-
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2  # pysyncobj's _RAFT_STATE
 
 _NEVER = math.inf

@@ -15,20 +15,6 @@ from google.protobuf.message import DecodeError
 from quorepo.cluster.raft.interface import Entry, EntryKind
 from quorepo.internal.v1 import log_pb2
 
-__all__ = [
-    "COMMAND",
-    "CONFIGURATION",
-    "FIRST_ENTRY",
-    "NO_OP",
-    "check_entry",
-    "decode_configuration",
-    "decode_entry",
-    "encode_entry",
-    "is_command",
-    "is_configuration",
-    "payload_of",
-]
-
 COMMAND = 0
 NO_OP = 1
 CONFIGURATION = 2

@@ -65,8 +65,6 @@ from quorepo.cluster.raft.snapshots import Snapshots
 from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
 
-__all__ = ["LeaderWait", "RaftGroup", "Transfer"]
-
 log = logging.getLogger(__name__)
 
 

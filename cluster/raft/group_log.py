@@ -14,8 +14,6 @@ from quorepo.cluster.raft.votes import VoteFile
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
-__all__ = ["FOUNDING_ENTRY", "GroupLog"]
-
 # What pysyncobj puts into an empty log: its NO_OP command, at index 1, of term 0.
 FOUNDING_ENTRY: LogEntry = (b"\x01", 1, 0)
 

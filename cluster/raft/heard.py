@@ -17,8 +17,6 @@ import dataclasses
 
 from quorepo.cluster.raft.engine import Engine, Node
 
-__all__ = ["Heard", "Promises"]
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Heard:

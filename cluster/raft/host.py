@@ -48,8 +48,6 @@ from quorepo.cluster.raft.wire import Message, WireError, decode_message, encode
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["Inbox", "RaftHost", "StatusBoard"]
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")

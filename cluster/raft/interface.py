@@ -15,26 +15,6 @@ from pydantic import BaseModel, ConfigDict, Field, model_validator
 
 from quorepo.internal.v1 import log_pb2, peer_pb2
 
-__all__ = [
-    "AmpleSpace",
-    "ApplySink",
-    "DiskSpace",
-    "Entry",
-    "EntryKind",
-    "GroupStart",
-    "GroupStatus",
-    "LogExtent",
-    "Outcome",
-    "PackGate",
-    "PackNeed",
-    "Proposal",
-    "RaftConfig",
-    "RaftTransport",
-    "ReplicaStatus",
-    "Role",
-    "SnapshotClient",
-]
-
 _ENTRY_BYTES_MAX = 7 * 1024**2  # nodes take messages of 8 MiB from each other (peer/clients.py)
 
 EntryKind = Literal["command", "noop", "configuration"]

@@ -42,8 +42,6 @@ from quorepo.cluster.raft.segment import (
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["Journal", "LogEntry"]
-
 # (data, index, term): the order that pysyncobj uses.
 LogEntry = tuple[bytes, int, int]
 

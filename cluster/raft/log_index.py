@@ -16,8 +16,6 @@ from dataclasses import dataclass
 
 from quorepo.cluster.raft.segment import RECORD_HEADER_BYTES, LogBounds
 
-__all__ = ["LogIndex", "Place"]
-
 # What an entry in memory costs beyond its data: the bytes object, its slot in the dict, its key.
 _CACHED_ENTRY_OVERHEAD_BYTES = 150
 

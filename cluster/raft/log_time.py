@@ -18,8 +18,6 @@ from collections.abc import Iterable
 
 from quorepo.cluster.raft.engine import Engine, Node
 
-__all__ = ["LogTime"]
-
 # Within this difference the leader uses its own clock, because reported clocks arrive late.
 _AGREED_MS = 1000
 

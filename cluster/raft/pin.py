@@ -19,17 +19,6 @@ from pathlib import Path
 
 from quorepo.storage.errors import FatalError
 
-__all__ = [
-    "PINNED_SHA256",
-    "PINNED_VERSION",
-    "Node",
-    "SyncObj",
-    "SyncObjConf",
-    "Transport",
-    "check_installed",
-    "check_source",
-]
-
 PINNED_VERSION = "0.3.17"
 
 # Every module that an import of pysyncobj.syncobj runs.
@@ -93,7 +82,7 @@ def _refusal(problem: str) -> FatalError:
 check_installed()
 
 # The one place that imports pysyncobj for the engine: nothing of it runs before the check.
-from pysyncobj.config import SyncObjConf  # noqa: E402
-from pysyncobj.node import Node  # noqa: E402
-from pysyncobj.syncobj import SyncObj  # noqa: E402
-from pysyncobj.transport import Transport  # noqa: E402
+from pysyncobj.config import SyncObjConf as SyncObjConf  # noqa: E402
+from pysyncobj.node import Node as Node  # noqa: E402
+from pysyncobj.syncobj import SyncObj as SyncObj  # noqa: E402
+from pysyncobj.transport import Transport as Transport  # noqa: E402

@@ -10,8 +10,6 @@ import select
 from collections.abc import Sequence
 from typing import Protocol
 
-__all__ = ["Connection", "Poller", "Stoppable"]
-
 
 class Stoppable(Protocol):
     """The host notifies this object when it ends."""

@@ -40,8 +40,6 @@ from quorepo.cluster.raft.replication import Replication
 from quorepo.cluster.raft.wire import Message, Refusal
 from quorepo.storage.errors import FatalError
 
-__all__ = ["Attempt", "Commands"]
-
 log = logging.getLogger(__name__)
 
 # Limits for one turn of the Raft thread. One fdatasync covers all appends of a turn.

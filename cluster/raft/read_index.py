@@ -38,8 +38,6 @@ from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.replication import Replication
 from quorepo.cluster.raft.wire import Message
 
-__all__ = ["Read", "ReadIndex"]
-
 # A leader queues at most this many questions of other replicas, and refuses the rest.
 _QUESTIONS_MAX = 4096
 # A leader begins no new round while this many are open.

@@ -19,8 +19,6 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
-__all__ = ["Membership"]
-
 _SCAN_BYTES = 1024 * 1024  # of the log read at a time when a group starts
 
 # A removed replica gets the log for at most this long, until it has the entry that removes it.

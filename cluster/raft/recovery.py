@@ -44,17 +44,6 @@ from quorepo.cluster.raft.segment import (
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
-__all__ = [
-    "CREATE",
-    "RECOVER",
-    "ROLL",
-    "Recovered",
-    "Segment",
-    "create_segment",
-    "damaged",
-    "recover",
-]
-
 # Failpoint prefixes of the files that are written here.
 CREATE = "journal.create"
 RECOVER = "journal.recover"

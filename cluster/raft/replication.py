@@ -24,8 +24,6 @@ from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.wire import Message
 
-__all__ = ["Flow", "Replication"]
-
 log = logging.getLogger(__name__)
 
 # Appends for one follower in one turn of the Raft thread: reading old entries back from the disk

@@ -54,29 +54,6 @@ import struct
 import zlib
 from collections.abc import Iterator, Mapping
 
-__all__ = [
-    "BATCH_BYTES",
-    "FORMAT_VERSION",
-    "RECORD_BYTES_MAX",
-    "RECORD_HEADER_BYTES",
-    "SALT_BYTES",
-    "Broken",
-    "HeaderError",
-    "Kind",
-    "LogBounds",
-    "Record",
-    "SegmentHeader",
-    "decode_header",
-    "decode_record",
-    "encode_batch",
-    "encode_header",
-    "encode_record",
-    "is_torn",
-    "scan",
-    "segment_name",
-    "segment_number",
-]
-
 FORMAT_VERSION = 1
 SALT_BYTES = 16
 # A length above this is not a record; far above the engine's limit on a command.

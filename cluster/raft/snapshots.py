@@ -25,8 +25,6 @@ from quorepo.cluster.raft.wire import Message
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
 
-__all__ = ["Snapshots"]
-
 log = logging.getLogger(__name__)
 
 

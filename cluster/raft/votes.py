@@ -23,8 +23,6 @@ from quorepo.cluster.raft.durable import (
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 
-__all__ = ["FORMAT_VERSION", "REPLACE", "VoteFile"]
-
 FORMAT_VERSION = 1
 REPLACE = "votes.replace"  # the prefix of its failpoints
 

@@ -31,8 +31,6 @@ from typing import Any
 from quorepo.cluster.raft.entries import check_entry
 from quorepo.internal.v1 import peer_pb2
 
-__all__ = ["Message", "Refusal", "WireError", "decode_message", "encode_message"]
-
 Message = dict[str, Any]
 
 

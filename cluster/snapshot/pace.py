@@ -6,8 +6,6 @@ import asyncio
 import time
 from collections.abc import Callable
 
-__all__ = ["Pace"]
-
 _BURST_S = 0.25  # what was not used for longer than this is lost
 
 

@@ -48,8 +48,6 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, InvalidArgument, QuorepoError, Unavailable
 from quorepo.storage.logs import fields
 
-__all__ = ["SnapshotReceiver"]
-
 log = logging.getLogger(__name__)
 
 _RETRY_INTERVAL_S = 1.0

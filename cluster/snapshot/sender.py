@@ -30,8 +30,6 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, NotFound, Unavailable
 from quorepo.storage.logs import fields
 
-__all__ = ["SnapshotSource", "remove_copies"]
-
 log = logging.getLogger(__name__)
 
 KEPT_S = 60.0  # after the last use; a puller says every quarter of this that it is still there

@@ -47,8 +47,6 @@ from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import CorruptPack, FatalError, InvalidArgument
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["FORMAT_VERSION", "StagedSnapshot", "finish_interrupted"]
-
 # The format of the manifest and of the files that it describes; a newer format is refused.
 FORMAT_VERSION = 1
 

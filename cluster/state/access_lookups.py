@@ -10,31 +10,6 @@ import json
 from sqlite3 import Connection
 from typing import NamedTuple
 
-__all__ = [
-    "CredentialRow",
-    "GrantRow",
-    "PolicyRow",
-    "UserRow",
-    "changes_of_request",
-    "credentials_of",
-    "grants_below",
-    "grants_on",
-    "groups",
-    "groups_of",
-    "issuer",
-    "issuers",
-    "owner_of",
-    "paths_of",
-    "policies_around",
-    "policies_on",
-    "policies_on_folders",
-    "revocations",
-    "signing_key",
-    "usable_credentials",
-    "user",
-    "users",
-]
-
 
 class UserRow(NamedTuple):
     """A row of `users`."""

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 import sqlite3
 
-__all__ = ["ACCESS_FORMAT", "ID_BYTES", "add_access_tables", "has_access_tables"]
-
 ACCESS_FORMAT = 3
 ID_BYTES = 8  # the start of a credential's digest names it among the credentials of its user
 

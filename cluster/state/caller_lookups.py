@@ -12,16 +12,6 @@ from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.rows import PathRow
 from quorepo.internal.v1 import log_pb2
 
-__all__ = [
-    "Kept",
-    "Selection",
-    "ended_grants",
-    "granted_folders",
-    "granted_since",
-    "kept",
-    "selected_paths",
-]
-
 
 class Selection(NamedTuple):
     """A set of repositories: the union of what the fields name."""

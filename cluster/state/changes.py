@@ -16,8 +16,6 @@ import mmap
 import os
 import threading
 
-__all__ = ["Changes"]
-
 _BYTES = 8
 
 

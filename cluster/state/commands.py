@@ -17,21 +17,6 @@ from google.protobuf.message import DecodeError
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError, InvalidArgument
 
-__all__ = [
-    "COMMAND_VERSION",
-    "DIRECTORY_GROUP",
-    "REQUEST_ID_BYTES",
-    "ROLES",
-    "CommandKind",
-    "check_command",
-    "command_kind",
-    "command_scope",
-    "decode_command",
-    "is_foreign",
-    "malformed",
-    "rejection",
-]
-
 COMMAND_VERSION = 1
 DIRECTORY_GROUP = 0
 REQUEST_ID_BYTES = 16

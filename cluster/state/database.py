@@ -24,19 +24,6 @@ from pathlib import Path
 from quorepo.cluster.state.path_schema import PATH_FORMAT
 from quorepo.storage.errors import FatalError, Unavailable
 
-__all__ = [
-    "FORMAT_VERSION",
-    "SQLITE_VERSION_MIN",
-    "check_format",
-    "connect_reader",
-    "connect_writer",
-    "create_schema",
-    "fatal_from_os",
-    "fatal_from_sqlite",
-    "initialize",
-    "reader_error",
-]
-
 _FORMAT_MIN = 2  # of schema.sql, and the first format that was released
 FORMAT_VERSION = PATH_FORMAT  # the newest; a log entry migrates a group to it
 _APPLICATION_ID = 0x71726570  # "qrep", shown by file(1)

@@ -18,15 +18,6 @@ from quorepo.storage.objectformat import ObjectFormat
 if TYPE_CHECKING:
     from quorepo.cluster.state.machine_batch import Batch
 
-__all__ = [
-    "UPDATE_REPOSITORY",
-    "Applied",
-    "Context",
-    "PackPromotion",
-    "PackStorage",
-    "next_checksum",
-    "object_format_of",
-]
 
 UPDATE_REPOSITORY = (
     "UPDATE repositories SET counter = ?, checksum = ?, head = ?, head_open = ?,"

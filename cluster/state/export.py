@@ -16,8 +16,6 @@ from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.cluster.state.path_schema import has_path_tables
 from quorepo.cluster.state.recovery_schema import has_recovery_tables
 
-__all__ = ["export_lines"]
-
 _QUERIES = (
     (
         "position",

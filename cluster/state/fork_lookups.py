@@ -6,8 +6,6 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.recovery_schema import repository_cut
 
-__all__ = ["pushed_packs", "ref_values"]
-
 
 def ref_values(connection: Connection, repository_id: str, after: int | None) -> set[bytes]:
     """The ids that refs and a detached HEAD have, or had as far as the history goes back.

@@ -28,8 +28,6 @@ from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["create_first", "current_generation", "install", "remove_stale", "state_path"]
-
 _CURRENT_PATTERN = re.compile(rb"state\.([1-9][0-9]{0,17})\.sqlite3\n")
 _STATE_PATTERN = re.compile(r"state\.([1-9][0-9]{0,17})\.sqlite3")
 _CURRENT_BYTES_MAX = 4096  # of a damaged one as much as says so

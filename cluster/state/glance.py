@@ -32,8 +32,6 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError
 from quorepo.storage.packs.patience import TooMuchWork
 
-__all__ = ["Glance", "Moment"]
-
 _Row = TypeVar("_Row")
 
 # Equal moments mean equal content. A moment is (how often a file was opened, SQLite's count of the

@@ -9,8 +9,6 @@ from typing import Literal
 
 from quorepo.cluster.state.access_schema import has_access_tables
 
-__all__ = ["former_paths", "history_from", "ref_changes"]
-
 _INDEX_MAX = 2**48
 _ROWS_AT_ONCE = 500
 

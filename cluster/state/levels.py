@@ -11,8 +11,6 @@ from collections.abc import Mapping
 
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["LEVEL", "LEVEL_MIN", "SINCE", "cluster_level", "level_of", "registered_version", "told"]
-
 LEVEL_MIN = 1  # of a new cluster, until all its members have registered
 LEVEL = 7  # of this program
 

@@ -14,20 +14,6 @@ from quorepo.cluster.state.rows import (
 )
 from quorepo.internal.v1 import log_pb2
 
-__all__ = [
-    "LIVE",
-    "REPOSITORY_COLUMNS",
-    "applied_index_in",
-    "lost_races_in",
-    "packs_in",
-    "path_in",
-    "paths_alike_in",
-    "refs_in",
-    "repository_in",
-    "result_in",
-    "snapshot_in",
-]
-
 _PACK_COLUMNS = (
     "digest, index_digest, pack_bytes, index_bytes, object_count, thin_bytes, thin_object_count,"
     " added_counter, arrived_ms"

@@ -63,16 +63,6 @@ from quorepo.cluster.state.machine_batch import Batch
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
 
-__all__ = [
-    "FIRST_SEEN_AHEAD_MS_MAX",
-    "REQUEST_WINDOW_MS",
-    "Applied",
-    "Position",
-    "apply_entries",
-    "apply_entry",
-    "load_position",
-]
-
 REQUEST_WINDOW_MS = 2 * 60 * 60 * 1000
 FIRST_SEEN_AHEAD_MS_MAX = 24 * 60 * 60 * 1000
 

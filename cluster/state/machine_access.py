@@ -16,8 +16,6 @@ from quorepo.cluster.state.recovery_schema import has_recovery_tables
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.errors import FatalError
 
-__all__ = ["change_access", "end_grants", "note_release", "note_rename"]
-
 
 def change_access(context: Context, command: access_pb2.ChangeAccess) -> Applied:
     """Makes one change and records it in the history."""

@@ -18,7 +18,6 @@ from quorepo.cluster.state.effects import UPDATE_REPOSITORY
 if TYPE_CHECKING:
     from quorepo.cluster.state.machine_repositories import Repository
 
-__all__ = ["Batch"]
 
 _Row = tuple[Any, ...]
 

@@ -21,8 +21,6 @@ from quorepo.cluster.state.effects import Applied, Context, next_checksum, objec
 from quorepo.cluster.state.machine_repositories import Repository
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["fork", "undelete"]
-
 _REFS_AT_ONCE = 10_000
 
 

@@ -13,8 +13,6 @@ from quorepo.cluster.state.machine_access import end_grants, note_release, note_
 from quorepo.cluster.state.path_schema import has_path_tables, is_temporary
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["register_node", "release_path", "rename_path", "reserve_path"]
-
 
 def reserve_path(context: Context, command: log_pb2.ReservePath) -> Applied:
     """Gives the path to the repository, or tells whose it is already (`created` false)."""

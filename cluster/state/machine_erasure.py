@@ -9,8 +9,6 @@ from quorepo.cluster.state.path_schema import has_path_tables
 from quorepo.cluster.state.recovery_schema import add_recovery_tables, retention_horizon_ms
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["HISTORY_KEPT_MS_MIN", "cut_history", "purge"]
-
 # The answer to a repeated request reads the history. See the two windows in machine.py.
 HISTORY_KEPT_MS_MIN = 26 * 60 * 60 * 1000
 _ROWS_MAX = 2000  # for one entry; only the ref changes of its last transaction may exceed it

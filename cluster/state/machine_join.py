@@ -7,8 +7,6 @@ from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.machine_membership import keep_learner
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["LEARNER_MARK", "add_join_token", "revoke_join_token", "use_join_token"]
-
 LEARNER_MARK = "+learner"  # ends the column `node` of a token whose node stays a learner
 _DIGEST_BYTES = 32
 # How long a token that is over is remembered, so that its use is answered with the reason.

@@ -7,8 +7,6 @@ from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.path_schema import PATH_LEVEL, add_path_tables
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["level_reached", "raise_level"]
-
 
 def level_reached(context: Context) -> int:
     """The cluster's level before this entry."""

@@ -11,19 +11,6 @@ from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.machine_level import level_reached
 from quorepo.internal.v1 import log_pb2
 
-__all__ = [
-    "CANCELLED",
-    "CANCELLING",
-    "DONE",
-    "HISTORY_ROWS_MAX",
-    "RUNNING",
-    "begin_change",
-    "end_change",
-    "keep_configuration",
-    "keep_learner",
-    "set_draining",
-]
-
 RUNNING, CANCELLING, DONE, CANCELLED = 1, 2, 3, 4
 
 # Ended changes, and configurations, that are remembered. Replicated: not to be configured.

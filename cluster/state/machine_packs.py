@@ -31,8 +31,6 @@ from quorepo.cluster.state.machine_repositories import Repository
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["add_packs", "pack_problem", "prune", "replace_packs"]
-
 _DIGEST_BYTES = 32
 _INTEGER_MAX = (1 << 63) - 1  # SQLite's
 

@@ -28,8 +28,6 @@ from collections.abc import Iterator, Sequence
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.refnames import check_ref_name
 
-__all__ = ["RefChange", "evaluate"]
-
 # Names that many refs have above them are short. All those above ten thousand long names take more
 # memory than a node may have.
 _REMEMBERED_BYTES_MAX = 128

@@ -20,24 +20,6 @@ from quorepo.cluster.state.recovery_schema import current_timeline
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.refnames import check_ref_name
 
-__all__ = [
-    "DEFAULT_HEAD",
-    "Repository",
-    "advance",
-    "bury",
-    "create",
-    "delete",
-    "deleted",
-    "insert",
-    "load",
-    "new_repository",
-    "not_found",
-    "read_only",
-    "record_transaction",
-    "repository_result",
-    "revision_of",
-]
-
 DEFAULT_HEAD = b"refs/heads/main"
 _RETENTION_MS_MAX = 100 * 366 * 86_400_000
 

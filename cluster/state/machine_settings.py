@@ -18,8 +18,6 @@ from quorepo.cluster.state.machine_repositories import Repository
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.refnames import check_ref_name
 
-__all__ = ["DESCRIPTION_BYTES_MAX", "set_head", "update"]
-
 DESCRIPTION_BYTES_MAX = 4096
 _HEAD = b"HEAD"
 

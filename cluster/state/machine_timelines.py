@@ -7,8 +7,6 @@ from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.recovery_schema import add_recovery_tables, current_timeline
 from quorepo.internal.v1 import log_pb2
 
-__all__ = ["begin_timeline"]
-
 
 def begin_timeline(context: Context, command: log_pb2.BeginTimeline) -> Applied:
     """Raises every incarnation, because the old timeline may have used the next counters."""

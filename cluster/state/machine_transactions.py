@@ -30,8 +30,6 @@ from quorepo.cluster.state.machine_repositories import Repository
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["first_head", "transact"]
-
 _ANSWER_BYTES_MAX = 64 * 1024
 _PREFERRED_HEADS = (b"refs/heads/main", b"refs/heads/master")
 

@@ -13,19 +13,6 @@ from quorepo.cluster.state.machine_join import LEARNER_MARK
 from quorepo.cluster.state.machine_membership import CANCELLING, RUNNING
 from quorepo.internal.v1 import log_pb2
 
-__all__ = [
-    "ChangeRow",
-    "ConfigurationRow",
-    "Intentions",
-    "JoinTokenRow",
-    "change_by_id",
-    "changes",
-    "configurations",
-    "intentions",
-    "join_tokens",
-    "running_change",
-]
-
 _COLUMNS = (
     "change_id, kind, node, replica_id, former_replica_id, peer_address, keep_learner, forced,"
     " actor, state, begun_index, started_ms, ended_ms"

@@ -13,8 +13,6 @@ from typing import NamedTuple
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["PackPlace", "count_live_packs", "live_additions", "live_packs", "pack_holders"]
-
 
 class PackPlace(NamedTuple):
     """One pack of one repository."""

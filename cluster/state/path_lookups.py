@@ -8,16 +8,6 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.path_schema import has_path_tables
 
-__all__ = [
-    "PathChange",
-    "first_change",
-    "last_rename_before",
-    "release_after",
-    "renamed_from",
-    "renames_after",
-    "renames_cut",
-]
-
 
 class PathChange(NamedTuple):
     """A row of `path_changes`."""

@@ -11,8 +11,6 @@ import sqlite3
 
 from quorepo.cluster.state.recovery_schema import add_recovery_tables
 
-__all__ = ["PATH_FORMAT", "PATH_LEVEL", "add_path_tables", "has_path_tables", "is_temporary"]
-
 PATH_FORMAT = 5
 PATH_LEVEL = 7
 

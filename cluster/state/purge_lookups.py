@@ -6,8 +6,6 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.recovery_schema import has_recovery_tables, purged_repositories
 
-__all__ = ["deleted_at_path", "last_purge_index", "purged_up_to", "sharing_repositories"]
-
 
 def deleted_at_path(connection: Connection, path: str) -> list[str]:
     """The ids of the tombstones at a path that are not purged, or else of the last one."""

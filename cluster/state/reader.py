@@ -53,8 +53,6 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, Unavailable
 
-__all__ = ["StateReader"]
-
 T = TypeVar("T")
 
 _IDLE_CONNECTIONS_MAX = 8

@@ -10,19 +10,6 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.access_schema import add_access_tables, has_access_tables
 
-__all__ = [
-    "FIRST_TIMELINE",
-    "RECOVERY_FORMAT",
-    "add_recovery_tables",
-    "current_timeline",
-    "group_cut",
-    "has_recovery_tables",
-    "purged_repositories",
-    "repository_cut",
-    "retention_horizon_ms",
-    "uses_access",
-]
-
 RECOVERY_FORMAT = 4
 FIRST_TIMELINE = 1
 

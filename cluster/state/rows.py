@@ -8,22 +8,6 @@ from typing import Any, NamedTuple
 
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = [
-    "NodeRow",
-    "PackRow",
-    "PackUse",
-    "PathRow",
-    "PruneNews",
-    "PruneRoots",
-    "RefChangeRow",
-    "RefRow",
-    "RepositoryChanges",
-    "RepositoryRow",
-    "RepositorySnapshot",
-    "TransactionRow",
-    "repository_row",
-]
-
 
 class RefRow(NamedTuple):
     """A ref. What an annotated tag peels to is not known here: it lies in the packs."""

@@ -55,8 +55,6 @@ from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["FileActions", "StateStore"]
-
 _BUSY_TIMEOUT_S = 5.0
 
 T = TypeVar("T")

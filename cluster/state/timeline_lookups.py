@@ -6,8 +6,6 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, has_recovery_tables
 
-__all__ = ["last_counters", "timeline_of_entry", "timeline_starts"]
-
 
 def timeline_starts(connection: Connection) -> dict[int, int]:
     """The first log index of this timeline and of each of its ancestors, by number."""

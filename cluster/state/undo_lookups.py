@@ -9,8 +9,6 @@ from sqlite3 import Connection, Cursor
 
 from quorepo.cluster.state.recovery_schema import repository_cut
 
-__all__ = ["changes_before", "counter_at", "first_counter", "former_values", "log_time_ms"]
-
 
 def log_time_ms(connection: Connection) -> int:
     """The log time of the last applied entry."""

@@ -8,13 +8,11 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.durations import Duration
-from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_USAGE, Failure
-from quorepo.rpc.cli.groups import CommandGroup
-from quorepo.rpc.cli.shared_options import config_option, output_option
-from quorepo.rpc.units import DAY_S
-
-__all__ = ["command"]
+from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.shared_options import config_option, output_option
+from quorepo.rpc.common.units import DAY_S
 
 
 @click.group("certificate", cls=CommandGroup)
@@ -41,7 +39,7 @@ def show(context: click.Context, /, config: str, output: str) -> None:
     Example:
       quorepo certificate show -o json
     """
-    from quorepo.rpc.cli.output import emit, print_table
+    from quorepo.rpc.cli.common.output import emit, print_table
     from quorepo.rpc.node.certificate_files import described_certificates
 
     with _told():
@@ -98,7 +96,7 @@ def renew(config: str, output: str) -> None:
       quorepo certificate renew
     """
     from quorepo.cluster.members.enrolment import renew as sign_again
-    from quorepo.rpc.cli.output import emit_done
+    from quorepo.rpc.cli.common.output import emit_done
     from quorepo.rpc.node.certificate_files import described_certificates
     from quorepo.rpc.node.enrol import tls_files
 
@@ -156,7 +154,7 @@ def issue(
       quorepo certificate issue --node n4 --out n4
       quorepo certificate issue --host git.example.com --out web
     """
-    from quorepo.rpc.cli.output import emit_done
+    from quorepo.rpc.cli.common.output import emit_done
     from quorepo.rpc.node.certificate_files import issue_files
 
     if bool(node) == bool(hosts):

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import click
 
-from quorepo.rpc.cli.groups import CommandGroup
-
-__all__ = ["command"]
+from quorepo.rpc.cli.common.groups import CommandGroup
 
 
 @click.group("completion", cls=CommandGroup)

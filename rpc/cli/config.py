@@ -8,11 +8,9 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.failures import EXIT_FOUND, Failure
-from quorepo.rpc.cli.groups import CommandGroup
-from quorepo.rpc.cli.shared_options import config_option, output_option
-
-__all__ = ["command"]
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
+from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.shared_options import config_option, output_option
 
 
 @click.group("config", cls=CommandGroup)
@@ -42,7 +40,7 @@ def show(config: str, changed: bool, output: str) -> None:
       quorepo config show
       quorepo config show --changed -o yaml
     """
-    from quorepo.rpc.cli.output import emit, print_table
+    from quorepo.rpc.cli.common.output import emit, print_table
     from quorepo.rpc.config.node_config import load_with_origins
     from quorepo.storage.errors import ConfigError
 
@@ -80,7 +78,7 @@ def validate(context: click.Context, /, config: str, files: bool, output: str) -
       quorepo config validate
       quorepo config validate --files -o json
     """
-    from quorepo.rpc.cli.output import emit
+    from quorepo.rpc.cli.common.output import emit
 
     found = _problems(config, files)
 
@@ -107,7 +105,7 @@ def schema(output: str) -> None:
     Example:
       quorepo config schema > quorepo.schema.json
     """
-    from quorepo.rpc.cli.output import print_json, print_yaml
+    from quorepo.rpc.cli.common.output import print_json, print_yaml
     from quorepo.rpc.config.node_config import NodeConfig
 
     document = {
@@ -123,9 +121,9 @@ def _how(config: str) -> str:
 
 
 def _problems(config: str, files: bool) -> list[str]:
-    from quorepo.rpc.access.users_file import load_users
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
-    from quorepo.rpc.ssh.credentials import load_ssh_credentials
+    from quorepo.rpc.edge.access.users_file import load_users
+    from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.storage.errors import ConfigError
 
     try:

@@ -6,12 +6,10 @@ from pathlib import Path
 
 import click
 
-from quorepo.rpc.cli.completers import complete_context
-from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.groups import CommandGroup
-from quorepo.rpc.cli.shared_options import addresses, output_option
-
-__all__ = ["command"]
+from quorepo.rpc.cli.common.completers import complete_context
+from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.shared_options import addresses, output_option
 
 
 @click.group("context", cls=CommandGroup)
@@ -40,8 +38,8 @@ def list_(output: str) -> None:
     Example:
       quorepo context list
     """
-    from quorepo.rpc.cli.contexts import load_contexts
-    from quorepo.rpc.cli.output import emit, note, print_table
+    from quorepo.rpc.cli.common.contexts import load_contexts
+    from quorepo.rpc.cli.common.output import emit, note, print_table
 
     contexts = load_contexts()
     documents = [
@@ -106,8 +104,8 @@ def add(
       quorepo context add demo --endpoint 127.0.0.1:7421 --endpoint 127.0.0.1:7431 \\
           --token-file demo-data/secrets/admin-token
     """
-    from quorepo.rpc.cli.contexts import Context, load_contexts
-    from quorepo.rpc.cli.output import emit_done
+    from quorepo.rpc.cli.common.contexts import Context, load_contexts
+    from quorepo.rpc.cli.common.output import emit_done
 
     endpoints = addresses(endpoints)
     contexts = load_contexts()
@@ -133,8 +131,8 @@ def use(name: str, output: str) -> None:
     Example:
       quorepo context use prod
     """
-    from quorepo.rpc.cli.contexts import load_contexts
-    from quorepo.rpc.cli.output import emit_done
+    from quorepo.rpc.cli.common.contexts import load_contexts
+    from quorepo.rpc.cli.common.output import emit_done
 
     contexts = load_contexts()
     entry = contexts.get(name)
@@ -152,8 +150,8 @@ def remove(name: str, output: str) -> None:
     Example:
       quorepo context remove test
     """
-    from quorepo.rpc.cli.contexts import load_contexts
-    from quorepo.rpc.cli.output import emit_done, note
+    from quorepo.rpc.cli.common.contexts import load_contexts
+    from quorepo.rpc.cli.common.output import emit_done, note
 
     contexts = load_contexts().without(name)
     contexts.save()

@@ -7,10 +7,8 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.completers import complete_repository
-from quorepo.rpc.cli.shared_options import Settings, common_options
-
-__all__ = ["command"]
+from quorepo.rpc.cli.common.completers import complete_repository
+from quorepo.rpc.cli.common.shared_options import Settings, common_options
 
 
 @click.command("diff")
@@ -45,9 +43,9 @@ def command(
       quorepo diff team/app v1 v2
       quorepo diff team/app main topic --merge-base --name-status
     """
-    from quorepo.rpc.cli.api import api_client
-    from quorepo.rpc.cli.failures import EXIT_FAILED, Failure
-    from quorepo.rpc.cli.output import emit, print_table
+    from quorepo.rpc.cli.common.api import api_client
+    from quorepo.rpc.cli.common.failures import EXIT_FAILED, Failure
+    from quorepo.rpc.cli.common.output import emit, print_table
     from quorepo.types import DiffOptions
 
     as_patch = settings.output == "table" and not name_status
@@ -74,7 +72,7 @@ def command(
 
 
 def _document(change: Any) -> dict[str, Any]:
-    from quorepo.rpc.cli.api import text
+    from quorepo.rpc.cli.common.api import text
 
     return {
         "status": change.status,

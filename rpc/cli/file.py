@@ -9,17 +9,16 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from quorepo.rpc.cli.api import parse_person, text
-from quorepo.rpc.cli.completers import complete_repository
-from quorepo.rpc.cli.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.groups import CommandGroup
-from quorepo.rpc.cli.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.api import parse_person, text
+from quorepo.rpc.cli.common.completers import complete_repository
+from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
     from quorepo import Client
     from quorepo.types import Signature
 
-__all__ = ["command"]
 
 _MODES = {"file": 0o100644, "executable": 0o100755, "link": 0o120000}
 
@@ -47,8 +46,8 @@ def get(repository: str, path: str, revision: str, settings: Settings) -> None:
       quorepo file get team/app README.md
       quorepo file get team/app src/main.py --revision v1 > main.py
     """
-    from quorepo.rpc.cli.api import api_client
-    from quorepo.rpc.cli.output import emit
+    from quorepo.rpc.cli.common.api import api_client
+    from quorepo.rpc.cli.common.output import emit
 
     with api_client(settings) as client:
         blob = client.blobs.file(repository, path, revision)
@@ -115,8 +114,8 @@ def put(
     Example:
       quorepo file put team/app README.md ./README.md --author "Ada <ada@example.org>"
     """
-    from quorepo.rpc.cli.api import api_client
-    from quorepo.rpc.cli.output import emit_done, note
+    from quorepo.rpc.cli.common.api import api_client
+    from quorepo.rpc.cli.common.output import emit_done, note
     from quorepo.types import FileAction
 
     if executable and mode not in (None, "executable"):

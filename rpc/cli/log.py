@@ -7,10 +7,8 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.completers import complete_repository
-from quorepo.rpc.cli.shared_options import Settings, common_options
-
-__all__ = ["command"]
+from quorepo.rpc.cli.common.completers import complete_repository
+from quorepo.rpc.cli.common.shared_options import Settings, common_options
 
 _PAGE_SIZE_MAX = 100
 
@@ -44,8 +42,8 @@ def command(
       quorepo log team/app
       quorepo log team/app v2 --exclude v1 --path src -n 100 -o json
     """
-    from quorepo.rpc.cli.api import api_client
-    from quorepo.rpc.cli.output import emit, print_table
+    from quorepo.rpc.cli.common.api import api_client
+    from quorepo.rpc.cli.common.output import emit, print_table
 
     with api_client(settings) as client:
         commits = client.commits.list(
@@ -68,7 +66,7 @@ def command(
 
 
 def _document(commit: Any) -> dict[str, Any]:
-    from quorepo.rpc.cli.api import text
+    from quorepo.rpc.cli.common.api import text
 
     return {
         "oid": commit.oid,
@@ -81,7 +79,7 @@ def _document(commit: Any) -> dict[str, Any]:
 
 
 def _person(signature: Any) -> dict[str, str]:
-    from quorepo.rpc.cli.api import moment, text
+    from quorepo.rpc.cli.common.api import moment, text
 
     return {
         "name": text(signature.name),

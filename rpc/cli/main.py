@@ -11,11 +11,9 @@ import sys
 import click
 
 from quorepo import __version__
-from quorepo.rpc.cli.failures import EXIT_CODES, EXIT_INTERRUPTED
-from quorepo.rpc.cli.groups import LazyGroup
-from quorepo.rpc.cli.shared_options import OUTPUT_FORMATS
-
-__all__ = ["main", "root"]
+from quorepo.rpc.cli.common.failures import EXIT_CODES, EXIT_INTERRUPTED
+from quorepo.rpc.cli.common.groups import LazyGroup
+from quorepo.rpc.cli.common.shared_options import OUTPUT_FORMATS
 
 _CODES = "\n".join(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODES.items())
 EPILOG = f"""\b
@@ -37,28 +35,34 @@ Results go to standard output, progress and messages to standard error.
 
 
 _COMMANDS = {
-    "demo": ("quorepo.rpc.cli.demo", "Run three nodes on localhost to try quorepo."),
-    "init": ("quorepo.rpc.cli.init_command", "Write the configuration and the secrets of a node."),
-    "serve": ("quorepo.rpc.cli.serve_command", "Run one node in the foreground."),
+    "demo": ("quorepo.rpc.cli.demo.command", "Run three nodes on localhost to try quorepo."),
+    "init": ("quorepo.rpc.cli.init", "Write the configuration and the secrets of a node."),
+    "serve": ("quorepo.rpc.cli.serve", "Run one node in the foreground."),
     "status": (
         "quorepo.rpc.cli.status",
         "Show nodes, groups, leaders and each replica's progress.",
     ),
     "certificate": ("quorepo.rpc.cli.certificate", "Show, renew and issue certificates."),
-    "node": ("quorepo.rpc.cli.node", "List, add, remove, replace and drain nodes."),
-    "repo": ("quorepo.rpc.cli.repo", "Create, list, inspect and delete repositories."),
-    "ref": ("quorepo.rpc.cli.ref", "List, look up, move, delete and restore refs."),
+    "node": ("quorepo.rpc.cli.node.command", "List, add, remove, replace and drain nodes."),
+    "repo": ("quorepo.rpc.cli.repo.command", "Create, list, inspect and delete repositories."),
+    "ref": ("quorepo.rpc.cli.ref.command", "List, look up, move, delete and restore refs."),
     "file": ("quorepo.rpc.cli.file", "Read and write single files without a clone."),
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
-    "transfer": ("quorepo.rpc.cli.transfer", "Connect git to the API, as git's core.sshCommand."),
-    "user": ("quorepo.rpc.cli.user_command", "Manage users, their tokens and keys, and groups."),
-    "access": ("quorepo.rpc.cli.access_command", "Control access to repositories."),
-    "audit": ("quorepo.rpc.cli.audit_command", "List the changes, refusals and reads of a path."),
-    "cluster": ("quorepo.rpc.cli.cluster_command", "Check and repair the whole cluster."),
-    "backup": ("quorepo.rpc.cli.backup_command", "Watch, verify and expire the backup."),
-    "restore": ("quorepo.rpc.cli.restore_command", "Bring data back from the backup."),
-    "doctor": ("quorepo.rpc.cli.doctor", "Check this machine and the links between the nodes."),
+    "transfer": (
+        "quorepo.rpc.cli.transfer.command",
+        "Connect git to the API, as git's core.sshCommand.",
+    ),
+    "user": ("quorepo.rpc.cli.user.command", "Manage users, their tokens and keys, and groups."),
+    "access": ("quorepo.rpc.cli.access.command", "Control access to repositories."),
+    "audit": ("quorepo.rpc.cli.audit", "List the changes, refusals and reads of a path."),
+    "cluster": ("quorepo.rpc.cli.cluster.command", "Check and repair the whole cluster."),
+    "backup": ("quorepo.rpc.cli.backup.command", "Watch, verify and expire the backup."),
+    "restore": ("quorepo.rpc.cli.restore.command", "Bring data back from the backup."),
+    "doctor": (
+        "quorepo.rpc.cli.doctor.command",
+        "Check this machine and the links between the nodes.",
+    ),
     "config": ("quorepo.rpc.cli.config", "Show, check and describe a node's configuration."),
     "context": ("quorepo.rpc.cli.context", "Choose the cluster that commands talk to."),
     "completion": (

@@ -9,9 +9,7 @@ from collections.abc import Iterator
 
 import click
 
-from quorepo.rpc.cli.failures import EXIT_CODES
-
-__all__ = ["reference"]
+from quorepo.rpc.cli.common.failures import EXIT_CODES
 
 _WIDTH = 100
 _INTRODUCTION = """\

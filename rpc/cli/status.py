@@ -10,12 +10,10 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.durations import Duration
-from quorepo.rpc.cli.failures import Failure
-from quorepo.rpc.cli.shared_options import OUTPUT_FORMATS, Settings, common_options
+from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.cli.common.shared_options import OUTPUT_FORMATS, Settings, common_options
 from quorepo.storage.emptying import EXPORT_THEN_EMPTY
-
-__all__ = ["ask_status", "command", "node_state", "status_document"]
 
 _WIDE = "wide"  # the table, with addresses
 _COLUMNS = 80  # of the narrowest terminal that people have
@@ -53,7 +51,7 @@ def command(watch: bool, interval_s: float, settings: Settings) -> None:
         return
     status = ask_status(settings)
     document = status_document(status)
-    from quorepo.rpc.cli.output import draw, emit, note
+    from quorepo.rpc.cli.common.output import draw, emit, note
 
     emit(document, settings.output, lambda: draw(_picture(document, settings.output)))
     for line in _warnings(status):
@@ -62,7 +60,7 @@ def command(watch: bool, interval_s: float, settings: Settings) -> None:
 
 def ask_status(settings: Settings) -> Any:
     """A node's GetStatusResponse. Raises Failure."""
-    from quorepo.rpc.cli.node_connection import connected
+    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
     with connected(settings) as client:
@@ -186,7 +184,7 @@ def _serving_lines(document: dict[str, Any]) -> str:
 
 
 def _ages(serving: dict[str, Any]) -> str:
-    from quorepo.rpc.fetch.old_reads import age_text
+    from quorepo.rpc.edge.fetch.old_reads import age_text
 
     text = ""
     if (state_age_ms := serving.get("state_age_ms")) is not None:
@@ -201,7 +199,7 @@ def _picture(document: dict[str, Any], output: str) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    from quorepo.rpc.cli.output import table, visible
+    from quorepo.rpc.cli.common.output import table, visible
 
     silent = {node["name"] for node in document["nodes"] if not node["reachable"]}
     cluster = document["cluster_id"] or "(not formed)"
@@ -283,7 +281,7 @@ def _member(node: dict[str, Any], document: dict[str, Any]) -> str:
 
 
 def _warnings(status: Any) -> list[str]:
-    from quorepo.rpc.health.judgement import judge
+    from quorepo.rpc.edge.health.judgement import judge
 
     lines = []
     for problem in judge(status).problems:
@@ -307,7 +305,7 @@ def _watch(settings: Settings, interval_s: float) -> None:
     """Until Ctrl-C, which is a clean end. A node that does not answer is asked again."""
     from rich.live import Live
 
-    from quorepo.rpc.cli.output import console
+    from quorepo.rpc.cli.common.output import console
 
     settings.token()  # without one, waiting is no use
     pause = threading.Event()
@@ -332,7 +330,7 @@ def _look(settings: Settings) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    from quorepo.rpc.cli.output import visible
+    from quorepo.rpc.cli.common.output import visible
 
     try:
         status = ask_status(settings)
@@ -346,7 +344,7 @@ def _look(settings: Settings) -> Any:
 
 def _print_once(settings: Settings) -> None:
     """One document per look: JSON on a line of its own, YAML documents apart with ---."""
-    from quorepo.rpc.cli.output import draw, note, print_json, print_yaml
+    from quorepo.rpc.cli.common.output import draw, note, print_json, print_yaml
 
     try:
         status = ask_status(settings)

@@ -7,9 +7,7 @@ import platform
 import click
 
 from quorepo import __version__
-from quorepo.rpc.cli.shared_options import output_option
-
-__all__ = ["command"]
+from quorepo.rpc.cli.common.shared_options import output_option
 
 
 @click.command("version")
@@ -21,7 +19,7 @@ def command(output: str) -> None:
     Example:
       quorepo version -o json
     """
-    from quorepo.rpc.cli.output import emit_done
+    from quorepo.rpc.cli.common.output import emit_done
 
     document = {"quorepo": __version__, "python": platform.python_version()}
     emit_done(document, output, f"quorepo {__version__}")

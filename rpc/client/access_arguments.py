@@ -12,10 +12,8 @@ from typing import get_args
 from quorepo.rpc.client.choices import choice
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Role
-from quorepo.rpc.public_keys import openssh_line, public_lines
+from quorepo.rpc.common.public_keys import openssh_line, public_lines
 from quorepo.v1 import access_pb2
-
-__all__ = ["lifetime_s", "mint_options", "pem_public_keys", "role_value", "ssh_public_key"]
 
 _ROLES = {role: access_pb2.Role.Value(f"ROLE_{role.upper()}") for role in get_args(Role)}
 _PEM_KEY = re.compile(r"-----BEGIN ((?:RSA )?PUBLIC KEY)-----[A-Za-z0-9+/=\s]+-----END \1-----")

@@ -5,8 +5,6 @@ from __future__ import annotations
 import dataclasses
 from typing import Any, TypeVar
 
-__all__ = ["added", "with_added_fields"]
-
 _Value = TypeVar("_Value")
 
 

@@ -29,8 +29,6 @@ from quorepo.rpc.client.errors import (
 )
 from quorepo.storage.certainty import Certainty
 
-__all__ = ["OF_ONE_NODE", "Attempts", "check_size"]
-
 _REQUEST_BYTES_MAX = 4 * 1024 * 1024  # of one message; a node refuses more without reading it
 _NEXT_NODE_DELAY_S = 0.02
 _DELAY_S_FIRST = 0.1

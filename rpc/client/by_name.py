@@ -13,8 +13,6 @@ from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
-__all__ = ["taken"]
-
 _Kind = TypeVar("_Kind")
 
 

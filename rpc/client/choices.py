@@ -11,8 +11,6 @@ from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Consistency, FileActionKind
 from quorepo.rpc.client.types import FileAction
 
-__all__ = ["check_action", "check_consistency", "check_not_emptied", "check_pushers", "choice"]
-
 _Value = TypeVar("_Value")
 
 _CONSISTENCIES = get_args(Consistency)

@@ -26,43 +26,6 @@ from quorepo.v1 import (
     repository_pb2,
 )
 
-__all__ = [
-    "batch_blob",
-    "batch_item",
-    "blame_hunk",
-    "blob_info",
-    "blob_oid",
-    "commit",
-    "commit_stats",
-    "deleted_repository",
-    "diff_options",
-    "diff_range",
-    "event",
-    "expectation",
-    "file_change",
-    "file_patch",
-    "found_object",
-    "fsck_report",
-    "limit_met",
-    "long_running_operation",
-    "merge_check",
-    "merge_result",
-    "pack_change",
-    "ref",
-    "ref_update",
-    "ref_update_result",
-    "repository",
-    "repository_size",
-    "request_uuid",
-    "revision",
-    "search_result",
-    "signature_message",
-    "tag",
-    "timestamp",
-    "to_bytes",
-    "tree_entry",
-]
-
 
 def to_bytes(value: str | bytes) -> bytes:
     """Names and paths may be given as text."""

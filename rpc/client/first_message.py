@@ -14,8 +14,6 @@ from typing import Any
 import grpc
 import grpc.aio
 
-__all__ = ["first_message", "first_message_sync"]
-
 
 async def first_message(
     call: Any,

@@ -9,11 +9,9 @@ from pathlib import Path
 
 import grpc
 
-from quorepo.rpc.access.loopback import stays_here
 from quorepo.rpc.client.errors import InvalidArgument
-from quorepo.rpc.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
-
-__all__ = ["CHANNEL_OPTIONS", "WORK_CHANNEL_OPTIONS", "ClientOptions", "make_options"]
+from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
+from quorepo.rpc.common.loopback import stays_here
 
 CHANNEL_OPTIONS: list[tuple[str, int]] = [
     # A proxy of the environment must not get to see the token, nor keep a node out of reach.

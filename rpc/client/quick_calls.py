@@ -7,8 +7,6 @@ again, so one attempt gets all the remaining time while its node is alive.
 
 from __future__ import annotations
 
-__all__ = ["QUICK_CALLS"]
-
 QUICK_CALLS = frozenset(
     {
         "AccessService/AddIssuer",

@@ -9,8 +9,6 @@ from collections.abc import Iterable, Iterator
 
 from google.protobuf.message import Message
 
-__all__ = ["SentMessages"]
-
 
 class SentMessages:
     """The messages of one attempt; the last one has the digest of the others.

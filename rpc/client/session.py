@@ -13,8 +13,6 @@ from collections import OrderedDict
 from quorepo.rpc.client.choices import check_consistency
 from quorepo.v1 import common_pb2
 
-__all__ = ["Session"]
-
 _PATHS_MAX = 10_000  # the least recently used is read linearizably again
 
 Consistency = common_pb2.Consistency

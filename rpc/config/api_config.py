@@ -10,8 +10,6 @@ from pydantic import Field
 
 from quorepo.rpc.config.config_types import Section
 
-__all__ = ["ApiSection"]
-
 KIB = 1024
 MIB = 1024 * KIB
 GIB = 1024 * MIB

@@ -6,8 +6,6 @@ from pydantic import Field
 
 from quorepo.rpc.config.config_types import Section
 
-__all__ = ["AuditSection"]
-
 
 class AuditSection(Section):
     """The refusals and reads that this node keeps for `quorepo audit`."""

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from pydantic import Field, field_validator
 
-from quorepo.cluster.archive.store_url import StoreUrl
+from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.rpc.config.config_types import AbsolutePath, Section
 from quorepo.storage.errors import InvalidArgument
-
-__all__ = ["BackupSection"]
 
 
 class BackupSection(Section):
@@ -70,7 +68,7 @@ class BackupSection(Section):
     def check_key(self) -> None:
         """Raises ConfigError if the backup cannot use its key_file."""
         if self.url and self.key_file:
-            from quorepo.cluster.archive.sealing import read_keys
+            from quorepo.cluster.backup.archive.sealing import read_keys
 
             read_keys(self.key_file)
 

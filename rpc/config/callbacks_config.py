@@ -6,8 +6,6 @@ from pydantic import Field
 
 from quorepo.rpc.config.config_types import AbsolutePath, Section
 
-__all__ = ["CallbacksSection"]
-
 
 class CallbacksSection(Section):
     """HTTP requests to a forge (`quorepo access callback set`). Use the same values on all

@@ -8,8 +8,6 @@ from __future__ import annotations
 from collections.abc import Iterable
 from pathlib import Path
 
-__all__ = ["CHECK_INTERVAL_S", "look_of"]
-
 CHECK_INTERVAL_S = 5.0  # between two looks at files that are taken while a node runs
 
 

@@ -9,8 +9,6 @@ from pydantic import Field, model_validator
 
 from quorepo.rpc.config.config_types import AbsolutePath, NodeName, ReachableAddress, Section
 
-__all__ = ["ClusterSection", "TlsSection"]
-
 
 class TlsSection(Section):
     """How this node proves its identity to the other nodes. A CA serves one cluster and no

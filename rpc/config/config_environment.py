@@ -17,8 +17,6 @@ from typing import Any
 
 from pydantic import BaseModel
 
-__all__ = ["HIDDEN", "apply_environment", "effective", "hidden_secrets"]
-
 HIDDEN = "(hidden)"
 _PREFIX, _SEPARATOR = "QUOREPO_", "__"
 _SECRET_KEY = re.compile(r"(^|_)(token|secret|password|passphrase|key)$")

@@ -12,19 +12,6 @@ from typing import Annotated
 
 from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo
 
-__all__ = [
-    "NODE_NAME",
-    "AbsolutePath",
-    "Address",
-    "NodeName",
-    "ReachableAddress",
-    "Section",
-    "is_wildcard",
-    "machine_host",
-    "machine_name",
-    "split_address",
-]
-
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 _WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - what a listener may be told
 

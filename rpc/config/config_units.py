@@ -8,9 +8,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
-from quorepo.rpc.units import parse_bytes, parse_seconds, refuse_unclear_minutes
-
-__all__ = ["convert_units", "takes_unit"]
+from quorepo.rpc.common.units import parse_bytes, parse_seconds, refuse_unclear_minutes
 
 _TAKES_UNIT = re.compile(r"(^|_)(bytes|s)(_|$)")
 _DELETES = re.compile("retention|grace")

@@ -15,8 +15,6 @@ from quorepo.storage.git.refnames import check_ref_name
 from quorepo.storage.names import normalize_path
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
-__all__ = ["GitSection", "is_hidden"]
-
 
 def _check_prefix(prefix: str) -> str:
     problem = check_ref_name(prefix.encode() + b"/x")

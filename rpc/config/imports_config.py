@@ -9,8 +9,6 @@ from pydantic import Field
 
 from quorepo.rpc.config.config_types import AbsolutePath, Section
 
-__all__ = ["ImportsSection"]
-
 MIB = 1024**2
 GIB = 1024**3
 

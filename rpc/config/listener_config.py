@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import Field, model_validator
 
-from quorepo.rpc.access.loopback import is_loopback
+from quorepo.rpc.common.loopback import is_loopback
 from quorepo.rpc.config.config_types import (
     AbsolutePath,
     Address,
@@ -13,16 +13,6 @@ from quorepo.rpc.config.config_types import (
     machine_host,
     split_address,
 )
-
-__all__ = [
-    "AdvertiseSection",
-    "GrpcSection",
-    "HttpSection",
-    "ListenSection",
-    "ListenerTls",
-    "MetricsSection",
-    "check_listeners",
-]
 
 
 class ListenSection(Section):

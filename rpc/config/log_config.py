@@ -7,8 +7,6 @@ from pydantic import Field
 from quorepo.rpc.config.config_types import Section
 from quorepo.storage.logs import LogFormat, LogLevel, configure_logging
 
-__all__ = ["LogSection", "start_logging"]
-
 
 class LogSection(Section):
     """The log lines of all processes of the node, on standard error."""

@@ -17,21 +17,20 @@ from typing import Any, get_args
 
 from pydantic import BaseModel, Field, ValidationError, model_validator
 
-from quorepo.cluster.archive.store_url import StoreUrl
+from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.config.audit_config import AuditSection
 from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.rpc.config.callbacks_config import CallbacksSection
-from quorepo.rpc.config.cluster_config import ClusterSection, TlsSection
+from quorepo.rpc.config.cluster_config import ClusterSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
 from quorepo.rpc.config.config_types import (
     AbsolutePath,
     NodeName,
     Section,
     machine_name,
-    split_address,
 )
 from quorepo.rpc.config.config_units import convert_units
 from quorepo.rpc.config.git_settings import GitSection
@@ -40,7 +39,6 @@ from quorepo.rpc.config.listener_config import (
     AdvertiseSection,
     GrpcSection,
     HttpSection,
-    ListenerTls,
     ListenSection,
     MetricsSection,
     check_listeners,
@@ -51,26 +49,6 @@ from quorepo.rpc.config.ssh_config import SshSection
 from quorepo.rpc.config.storage_config import StorageSection
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.limits import StorageLimits
-
-__all__ = [
-    "AdvertiseSection",
-    "AuthSection",
-    "ClusterSection",
-    "ListenSection",
-    "ListenerTls",
-    "NodeConfig",
-    "NodeSection",
-    "ProposalsSection",
-    "PushSection",
-    "StorageSection",
-    "TlsSection",
-    "WorkersSection",
-    "load_config",
-    "load_peer_credentials",
-    "load_with_origins",
-    "section_model",
-    "split_address",
-]
 
 
 class NodeSection(Section):

@@ -1,12 +1,11 @@
-"""The section [proposals] of a node's configuration: see node_config.py and core_batches.py."""
+"""The section [proposals] of a node's configuration: see node_config.py and
+edge/core_client/batches.py."""
 
 from __future__ import annotations
 
 from pydantic import Field
 
 from quorepo.rpc.config.config_types import Section
-
-__all__ = ["ProposalsSection"]
 
 KIB = 1024
 MIB = 1024 * KIB

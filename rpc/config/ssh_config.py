@@ -6,8 +6,6 @@ from pydantic import Field
 
 from quorepo.rpc.config.config_types import AbsolutePath, Section
 
-__all__ = ["SshSection"]
-
 
 class SshSection(Section):
     """git over SSH, where `listen.ssh` is set. Users are known by the `ssh_keys` of

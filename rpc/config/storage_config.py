@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pydantic import BaseModel, ConfigDict, Field
 
-__all__ = ["StorageSection"]
-
 
 class StorageSection(BaseModel):
     """Upkeep of what is stored. The node that leads a group consolidates and prunes its

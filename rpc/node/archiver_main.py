@@ -13,8 +13,6 @@ from pathlib import Path
 
 from quorepo.rpc.node.process import run_child
 
-__all__ = ["main"]
-
 _NICENESS = 5  # pushes come first, but a busy node must still get its backup
 
 
@@ -24,9 +22,9 @@ def _run() -> int:
     parser.add_argument("--runtime-dir", type=Path, required=True)
     arguments = parser.parse_args()
 
-    from quorepo.rpc.backup.archiver_node import OwnNode
-    from quorepo.rpc.backup.archiver_tasks import Archiver
-    from quorepo.rpc.backup.trial_schedule import TrialProcess, TrialSchedule
+    from quorepo.cluster.backup.archiver.archiver_node import OwnNode
+    from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
+    from quorepo.cluster.backup.archiver.trial_schedule import TrialProcess, TrialSchedule
     from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config
     from quorepo.storage.disk.disk_space import DiskReserve

@@ -28,8 +28,6 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
 
-__all__ = ["DescribedCertificate", "described_certificates", "issue_files"]
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class DescribedCertificate:

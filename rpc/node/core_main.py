@@ -13,11 +13,9 @@ from typing import TYPE_CHECKING
 from quorepo.rpc.node.process import run_child
 
 if TYPE_CHECKING:
+    from quorepo.cluster.backup.site.fence import FenceSettings
     from quorepo.cluster.members.formation import FormationPlan
-    from quorepo.cluster.site.fence import FenceSettings
     from quorepo.rpc.config.node_config import NodeConfig
-
-__all__ = ["main"]
 
 
 def _run() -> int:
@@ -32,8 +30,8 @@ def _run() -> int:
 
     from quorepo import __version__
     from quorepo.cluster import core
-    from quorepo.cluster.archive.core_feed import FeedSettings
-    from quorepo.cluster.archive.store_url import StoreUrl
+    from quorepo.cluster.backup.archive.core_feed import FeedSettings
+    from quorepo.cluster.backup.archive.store_url import StoreUrl
     from quorepo.cluster.core_settings import CoreSettings
     from quorepo.cluster.members.admission import AuthorityFiles
     from quorepo.cluster.packs.sweep import Retention
@@ -88,12 +86,12 @@ def _run() -> int:
 
 
 def _fence_settings(config: NodeConfig) -> FenceSettings:
-    from quorepo.cluster.site.fence import FenceSettings
+    from quorepo.cluster.backup.site.fence import FenceSettings
 
     backup = config.backup
     if not backup.url:
         return FenceSettings()
-    from quorepo.cluster.site.inquiry import Inquiry  # loads the store's library
+    from quorepo.cluster.backup.site.inquiry import Inquiry  # loads the store's library
 
     return FenceSettings(Inquiry(backup.url, backup.key_file, backup.lease_s), backup.lease_s)
 

@@ -22,11 +22,10 @@ from quorepo.storage.errors import FatalError
 
 if TYPE_CHECKING:
     from quorepo.cluster.state.changes import Changes
-    from quorepo.rpc.edge_context import EdgeContext
-    from quorepo.rpc.grpc.grpc_server import GrpcServer
-    from quorepo.rpc.ssh.ssh_server import SshServer
+    from quorepo.rpc.edge.context import EdgeContext
+    from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
+    from quorepo.rpc.edge.ssh.ssh_server import SshServer
 
-__all__ = ["main"]
 
 log = logging.getLogger(__name__)
 
@@ -36,14 +35,14 @@ _GRPC_GRACE_S = 2.0
 
 async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) -> int:
     # Imported here: a child first ties its life to its parent's, and that must not take long.
-    from quorepo.rpc.access.tls import listener_certificates
-    from quorepo.rpc.access.users_file import load_users
-    from quorepo.rpc.config.config_watch import ConfigWatch
     from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config
-    from quorepo.rpc.grpc.grpc_server import GrpcServer
-    from quorepo.rpc.http.http_server import git_application, metrics_application, start_server
-    from quorepo.rpc.node.edge import open_edge
+    from quorepo.rpc.edge.access.tls import listener_certificates
+    from quorepo.rpc.edge.access.users_file import load_users
+    from quorepo.rpc.edge.config_watch import ConfigWatch
+    from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
+    from quorepo.rpc.edge.http.http_server import git_application, metrics_application, start_server
+    from quorepo.rpc.edge.wiring import open_edge
     from quorepo.storage.garbage import spare_what_stays
     from quorepo.storage.logs import fields
 
@@ -99,13 +98,13 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
 
 def _look_after(stack: contextlib.AsyncExitStack, edge: EdgeContext) -> list[asyncio.Task[None]]:
     """What the edge does without being asked. Returns the work that ends before the requests do."""
-    from quorepo.rpc.access.access_changes import note_uses
-    from quorepo.rpc.access.users_watch import UsersWatch
-    from quorepo.rpc.fetch.purged_answers import drop_purged_answers
-    from quorepo.rpc.health.health_watch import HealthWatch
-    from quorepo.rpc.upkeep.consolidation import Upkeep
-    from quorepo.rpc.upkeep.derivation import Derivation
-    from quorepo.rpc.upkeep.history_cuts import cut_regularly
+    from quorepo.rpc.edge.access.access_changes import note_uses
+    from quorepo.rpc.edge.access.users_watch import UsersWatch
+    from quorepo.rpc.edge.fetch.purged_answers import drop_purged_answers
+    from quorepo.rpc.edge.health.health_watch import HealthWatch
+    from quorepo.rpc.edge.upkeep.consolidation import Upkeep
+    from quorepo.rpc.edge.upkeep.derivation import Derivation
+    from quorepo.rpc.edge.upkeep.history_cuts import cut_regularly
 
     _in_background(stack, edge.reads.let_removed_packs_go(), "removed packs")
     _in_background(stack, drop_purged_answers(edge), "purged answers")
@@ -125,7 +124,7 @@ def _look_after(stack: contextlib.AsyncExitStack, edge: EdgeContext) -> list[asy
 async def _start_ssh(edge: EdgeContext) -> SshServer | None:
     if edge.config.listen.ssh is None:
         return None
-    from quorepo.rpc.ssh.ssh_server import start_ssh  # its library takes a while to load
+    from quorepo.rpc.edge.ssh.ssh_server import start_ssh  # its library takes a while to load
 
     return await start_ssh(edge, edge.config.listen.ssh)
 

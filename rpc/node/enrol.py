@@ -24,8 +24,6 @@ from quorepo.rpc.node.process import PARENT_VARIABLE
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
 
-__all__ = ["enrol", "tls_files"]
-
 log = logging.getLogger(__name__)
 
 

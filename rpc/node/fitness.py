@@ -18,8 +18,6 @@ from pathlib import Path
 from quorepo.cluster.state.database import SQLITE_VERSION_MIN
 from quorepo.storage.errors import ConfigError
 
-__all__ = ["Unfitness", "file_system", "refuse_unfit", "unfitness"]
-
 _MOUNTS = Path("/proc/self/mountinfo")
 # Their locks and fsync are those of another machine, or none; SQLite's WAL needs shared memory.
 _NETWORK = frozenset((

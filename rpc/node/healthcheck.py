@@ -13,13 +13,11 @@ from pathlib import Path
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from quorepo.rpc.access.tls import trusted_by
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.config.node_config import NodeConfig, load_config
+from quorepo.rpc.edge.access.tls import trusted_by
 from quorepo.rpc.node.places import DEFAULT_CONFIG
 from quorepo.storage.errors import QuorepoError
-
-__all__ = ["main", "own_channel", "serves"]
 
 _TIMEOUT_S = 4.0
 

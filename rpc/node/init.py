@@ -19,8 +19,6 @@ from quorepo.rpc.node.places import DEFAULT_CONFIG
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
 
-__all__ = ["InitPlan", "Initialized", "initialize"]
-
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class InitPlan:

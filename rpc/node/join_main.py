@@ -10,8 +10,6 @@ import sys
 
 from quorepo.rpc.node.process import run_child
 
-__all__ = ["main"]
-
 
 def _run() -> int:
     import argparse

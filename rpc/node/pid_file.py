@@ -19,8 +19,6 @@ from pathlib import Path
 
 from quorepo.storage.errors import Rejected
 
-__all__ = ["AlreadyRunning", "RunningNode", "find_running", "pid_file"]
-
 _POLL_INTERVAL_S = 0.05
 
 

@@ -15,15 +15,6 @@ from collections.abc import Callable
 
 from quorepo.storage.errors import ConfigError, FatalError
 
-__all__ = [
-    "EXIT_ALREADY_RUNNING",
-    "EXIT_OK",
-    "PARENT_VARIABLE",
-    "die_with_parent",
-    "run_child",
-    "run_process",
-]
-
 EXIT_OK = 0
 EXIT_ALREADY_RUNNING = 75  # sysexits.h EX_TEMPFAIL: the same node runs already
 

@@ -18,8 +18,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-__all__ = ["runtime_directory", "sweep_stale"]
-
 _ROOT = Path("/tmp")  # noqa: S108 - unix socket paths have at most 107 bytes, $TMPDIR may be long
 _PREFIX = "quorepo-run-"
 _OWNER = "owner"

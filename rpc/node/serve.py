@@ -24,8 +24,6 @@ from quorepo.rpc.node.runtime_dir import runtime_directory
 from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
 from quorepo.storage.errors import FatalError
 
-__all__ = ["serve"]
-
 log = logging.getLogger(__name__)
 
 _WHY = {
@@ -69,11 +67,11 @@ def _ending_on_sigterm() -> Iterator[None]:
 
 
 def _serve(config_argument: str) -> int:
-    from quorepo.rpc.access.users_file import load_tokens
     from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
+    from quorepo.rpc.edge.access.users_file import load_tokens
+    from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.rpc.node.enrol import enrol
-    from quorepo.rpc.ssh.credentials import load_ssh_credentials
 
     path = Path(config_argument).absolute()
     config = load_config(path)

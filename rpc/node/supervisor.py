@@ -25,8 +25,6 @@ from quorepo.rpc.node.process import EXIT_OK, PARENT_VARIABLE
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields
 
-__all__ = ["ChildSpec", "RestartPolicy", "Supervisor", "archiver_child", "node_children"]
-
 log = logging.getLogger(__name__)
 
 _NEVER_RESTARTED = frozenset({FatalError.EXIT_IO_ERROR, FatalError.EXIT_CONFIG})

@@ -28,8 +28,6 @@ from typing import Literal
 from quorepo.storage.errors import NO_ROOM, StorageFull
 from quorepo.storage.logs import fields
 
-__all__ = ["INODES_KEY", "RESERVE_KEY", "DiskReserve", "Lack", "keep_spare", "make_room"]
-
 log = logging.getLogger(__name__)
 
 RESERVE_KEY = "storage.reserve_bytes"

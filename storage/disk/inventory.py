@@ -11,8 +11,6 @@ from pathlib import Path
 
 from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
 
-__all__ = ["held_packs", "packs_anywhere", "repository_ids", "repository_packs", "retired_packs"]
-
 
 def retired_packs(layout: GroupLayout) -> set[bytes]:
     """Digests of the packs in retired/packs, for the sweeper: it may unlink one (both files, the

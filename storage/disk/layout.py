@@ -34,29 +34,6 @@ from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = [
-    "CHANGES_KIND",
-    "COMMITS_KIND",
-    "DERIVED_KINDS",
-    "DERIVED_PREFIX",
-    "DIGEST_BYTES",
-    "ROOTS_KIND",
-    "GroupLayout",
-    "PackNowhere",
-    "derived_path",
-    "ensure_repositories",
-    "ensure_repository",
-    "fsync_dir",
-    "fsync_file",
-    "new_repository_id",
-    "pack_copies",
-    "promote_pack",
-    "promote_packs",
-    "retire_packs",
-    "retire_repository",
-    "write_durably",
-]
-
 DERIVED_PREFIX = "quorepo-"  # of files in objects/info
 # Derived files. A number in the name is that of the format: other formats are never read.
 ROOTS_KIND, COMMITS_KIND, CHANGES_KIND = DERIVED_KINDS = ("roots", "commits", "changes3")

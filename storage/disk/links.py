@@ -21,8 +21,6 @@ from pathlib import Path
 from quorepo.storage.errors import NO_ROOM
 from quorepo.storage.logs import fields
 
-__all__ = ["CopyFailed", "needs_copy", "share", "sweep_copies"]
-
 log = logging.getLogger(__name__)
 
 _BLOCK_BYTES = 1024 * 1024

@@ -12,8 +12,6 @@ import logging
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.logs import fields
 
-__all__ = ["suspect", "take_suspects"]
-
 log = logging.getLogger(__name__)
 
 

@@ -13,8 +13,6 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from itertools import islice
 from pathlib import Path
 
-__all__ = ["fsync_dirs", "fsync_paths", "fsync_together", "sync_file_system"]
-
 _THREADS_MAX = 8
 _OPEN_MAX = 128
 _threads = ThreadPoolExecutor(_THREADS_MAX, thread_name_prefix="fsync")

@@ -15,8 +15,6 @@ from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.syncing import fsync_dirs, fsync_paths
 from quorepo.storage.failpoints import failpoint
 
-__all__ = ["spare_file", "store_pack", "sync_packs"]
-
 
 def spare_file(layout: GroupLayout) -> Path:
     """An empty file for `store_pack`. To make one takes longer than to write it, and up to a

@@ -18,15 +18,6 @@ from quorepo.storage.git.pktline import FLUSH, encode
 from quorepo.storage.git.ref_table import Form, RefTable
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = [
-    "PushClient",
-    "RefsView",
-    "advertise_capabilities_v2",
-    "advertise_receive_pack",
-    "advertise_unborn",
-    "advertise_upload_pack_v0",
-]
-
 # "git": 2.41 or newer, "old git": 2.28 to 2.40. go-git refuses a capability that is given twice.
 PushClient = Literal["any", "git", "old git"]
 

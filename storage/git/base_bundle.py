@@ -14,9 +14,7 @@ from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.pktline import FLUSH, encode
 from quorepo.storage.git.whole_pack import complete_pack
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import PackFile
-
-__all__ = ["Bundle", "base_bundle", "bundle_uri_answer"]
+from quorepo.storage.packs.packfile import PackFile
 
 
 @dataclass(frozen=True)

@@ -9,8 +9,6 @@ from __future__ import annotations
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["BundleHeaderParser"]
-
 _SIGNATURES = {b"# v2 git bundle": 2, b"# v3 git bundle": 3}
 _CAPABILITIES_MAX = 16
 _LINE_EXTRA_BYTES = 256  # of a line, beside a name: an id, a capability

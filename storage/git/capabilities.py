@@ -8,14 +8,6 @@ from __future__ import annotations
 from quorepo import __version__
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = [
-    "AGENT",
-    "capabilities_v2",
-    "object_format_capability",
-    "receive_pack_capabilities",
-    "upload_pack_capabilities",
-]
-
 AGENT = b"quorepo/" + __version__.encode("ascii")
 
 _UPLOAD_PACK = (

@@ -34,22 +34,9 @@ from quorepo.storage.errors import CorruptPack
 from quorepo.storage.git.derived import has_derived, read_derived, write_derived
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.logs import fields
-from quorepo.storage.packs.pack_set import COMMIT, PackFile, PackSet
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import COMMIT, PackFile
 from quorepo.storage.packs.patience import give_up
-
-__all__ = [
-    "GRAPH_OBJECTS_MIN",
-    "Commit",
-    "CommitGraph",
-    "commit_graph_of",
-    "commit_graphs",
-    "encode_closed_graph",
-    "is_at_hand",
-    "is_nearly_read",
-    "parse_commit",
-    "scan_commits",
-    "scan_in_memory",
-]
 
 log = logging.getLogger(__name__)
 

@@ -16,17 +16,8 @@ from dataclasses import dataclass, field
 from quorepo.storage.errors import CorruptPack
 from quorepo.storage.git.commit_graph import Commit, CommitGraph, commit_graphs
 from quorepo.storage.git.tree_deltas import TreeEnds
-from quorepo.storage.packs.pack_set import BLOB, COMMIT, TAG, TREE, PackSet
-
-__all__ = [
-    "COMMITS_CACHED_MAX",
-    "Commit",
-    "CommitCache",
-    "CommitReader",
-    "Roots",
-    "existing",
-    "tree_entry_pattern",
-]
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 
 # About 400 bytes each.
 COMMITS_CACHED_MAX = 250_000

@@ -15,8 +15,6 @@ from itertools import accumulate
 
 from quorepo.storage.common_bytes import common_end, common_start
 
-__all__ = ["make_delta"]
-
 _COPY_BYTES_MAX = 0xFFFF
 _INSERT_BYTES_MAX = 127
 # A copy instruction takes up to 7 bytes.

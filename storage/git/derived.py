@@ -17,9 +17,7 @@ from pathlib import Path
 
 from quorepo.storage.disk.layout import DERIVED_PREFIX, GroupLayout, derived_path
 from quorepo.storage.logs import fields
-from quorepo.storage.packs.pack_set import PackFile
-
-__all__ = ["has_derived", "read_derived", "remove_derived", "stage_derived", "write_derived"]
+from quorepo.storage.packs.packfile import PackFile
 
 log = logging.getLogger(__name__)
 

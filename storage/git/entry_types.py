@@ -8,9 +8,8 @@ from __future__ import annotations
 
 from weakref import WeakKeyDictionary
 
-from quorepo.storage.packs.pack_set import OFS_DELTA, REF_DELTA, PackFile, PackSet
-
-__all__ = ["entry_types"]
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, PackFile
 
 _types: WeakKeyDictionary[PackFile, bytes] = WeakKeyDictionary()
 

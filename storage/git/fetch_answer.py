@@ -11,22 +11,6 @@ from collections.abc import Iterable
 from quorepo.storage.git.fetch_request import FetchRequest, MultiAck, Negotiation
 from quorepo.storage.git.pktline import DELIM, FLUSH, encode, error_packet
 
-__all__ = [
-    "BAND_ERROR",
-    "BAND_PACK",
-    "BAND_PROGRESS",
-    "KEEPALIVE",
-    "error_frames",
-    "fetch_epilogue",
-    "fetch_preamble",
-    "pack_frames",
-    "progress_frames",
-    "request_error",
-    "sends_pack",
-    "sideband",
-    "warning_frames",
-]
-
 BAND_PACK = 1
 BAND_PROGRESS = 2
 BAND_ERROR = 3

@@ -26,17 +26,6 @@ from quorepo.storage.git.whole_pack import pack_roots
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job, JobContext
 
-__all__ = [
-    "BuildPack",
-    "BuiltPack",
-    "Derive",
-    "FindBundle",
-    "FoundBundle",
-    "Negotiate",
-    "ObjectSizes",
-]
-
-
 # A worker keeps the parsed commits of the repositories it served last, about 400 bytes each.
 _REPOSITORIES_CACHED_MAX = 4
 

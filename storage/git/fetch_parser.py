@@ -27,8 +27,6 @@ from quorepo.storage.git.pktline import PACKET_BYTES_MAX, Marker, Packet, read_a
 from quorepo.storage.git.refnames import check_ref_name
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["LINES_MAX", "parse_v0_request", "parse_v2_request"]
-
 # A stateless client repeats all its haves; git sends up to 16,384 and then 10 % more per round.
 LINES_MAX = 262_144
 # git's serve.c stops looking at prefixes above this number and lists everything.

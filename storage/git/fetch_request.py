@@ -10,17 +10,6 @@ from dataclasses import dataclass
 
 from quorepo.storage.git.filters import ObjectFilter
 
-__all__ = [
-    "INFINITE_DEPTH",
-    "BundleUriRequest",
-    "FetchRequest",
-    "LsRefsRequest",
-    "MultiAck",
-    "Negotiation",
-    "ObjectInfoRequest",
-    "V2Request",
-]
-
 # git's INFINITE_DEPTH: `git fetch --unshallow` asks for this depth.
 INFINITE_DEPTH = 0x7FFFFFFF
 

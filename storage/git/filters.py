@@ -15,8 +15,6 @@ from urllib.parse import unquote_to_bytes
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 
-__all__ = ["FILTERS_COMBINED_MAX", "ObjectFilter", "parse_filter"]
-
 FILTERS_COMBINED_MAX = 16
 
 _UNITS = {b"": 1, b"k": 1 << 10, b"m": 1 << 20, b"g": 1 << 30}

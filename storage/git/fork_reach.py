@@ -17,10 +17,9 @@ from msgspec import Struct
 from quorepo.storage.errors import CorruptPack, NotFound
 from quorepo.storage.git.commit_reader import CommitReader, tree_entry_pattern
 from quorepo.storage.git.tree_modes import KIND_OF
-from quorepo.storage.packs.pack_set import BLOB, COMMIT, TAG, TREE, PackFile, PackSet
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, PackFile
 from quorepo.storage.workers.jobs import Job, JobContext
-
-__all__ = ["FindReached", "Reach", "RefValues", "Without", "reached_in_worker"]
 
 _WALKS_CACHED_MAX = 64
 _OBJECTS_CACHED_MAX = 2_000_000  # of all walks of a worker together; about 120 bytes each

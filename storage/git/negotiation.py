@@ -17,8 +17,6 @@ from quorepo.storage.git.shallow import client_shallow, plan_shallow
 from quorepo.storage.git.walk import ancestors, wants_reach_common
 from quorepo.storage.packs.pack_set import PackSet
 
-__all__ = ["negotiate", "negotiate_at_once"]
-
 # What is looked for in how many packs: beyond it a worker does it.
 _LOOKUPS_MAX = 20_000
 # A want this far behind the newest commits of so many tips is found in less time than a worker is

@@ -11,8 +11,6 @@ from quorepo.storage.git.fetch_request import ObjectInfoRequest
 from quorepo.storage.git.pktline import FLUSH, encode
 from quorepo.storage.packs.pack_set import PackSet
 
-__all__ = ["object_info_answer", "visible_sizes"]
-
 
 def visible_sizes(
     objects: PackSet, oids: Sequence[bytes], visible: Container[bytes]

@@ -17,23 +17,12 @@ from quorepo.storage.errors import StorageFull
 from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.filters import ObjectFilter
-from quorepo.storage.git.pack_entries import encode_distance, encode_header
 from quorepo.storage.git.pack_part import part_of_types
-from quorepo.storage.git.pack_writer import PackResult, write_pack
+from quorepo.storage.git.pack_result import PackResult
+from quorepo.storage.git.pack_writer import write_pack
 from quorepo.storage.git.selection import select_objects
 from quorepo.storage.git.tree_changes import Selection
 from quorepo.storage.git.whole_pack import whole_pack_for
-
-__all__ = [
-    "PackResult",
-    "Progress",
-    "build_pack",
-    "encode_distance",
-    "encode_header",
-    "may_be_thin",
-    "select_contents",
-    "write_pack",
-]
 
 Progress = Callable[[str], None]
 

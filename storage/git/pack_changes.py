@@ -28,17 +28,9 @@ from quorepo.storage.disk.layout import CHANGES_KIND
 from quorepo.storage.git.commit_graph import CommitGraph, commit_graph_of
 from quorepo.storage.git.derived import read_derived, remove_derived
 from quorepo.storage.logs import fields
-from quorepo.storage.packs.pack_set import PackFile, PackSet
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.packs.patience import give_up
-
-__all__ = [
-    "CHANGES_OBJECTS_MIN",
-    "NOTHING",
-    "ChangeTables",
-    "PackChanges",
-    "encode_changes",
-    "pack_changes",
-]
 
 log = logging.getLogger(__name__)
 

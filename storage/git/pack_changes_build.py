@@ -11,8 +11,8 @@ from array import array
 from collections.abc import Callable, Sequence
 
 from quorepo.storage.disk.layout import CHANGES_KIND
-from quorepo.storage.git.commit_graph import commit_graph_of
-from quorepo.storage.git.commit_reader import Commit, CommitReader
+from quorepo.storage.git.commit_graph import Commit, commit_graph_of
+from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.derived import write_derived
 from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.pack_changes import (
@@ -22,9 +22,8 @@ from quorepo.storage.git.pack_changes import (
 )
 from quorepo.storage.git.tree_entries import TreeEntries, sort_of
 from quorepo.storage.git.tree_modes import KIND_OF
-from quorepo.storage.packs.pack_set import COMMIT, TREE, PackFile, PackSet
-
-__all__ = ["write_pack_changes"]
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import COMMIT, TREE, PackFile
 
 _PROGRESS_EVERY = 1000
 

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 import zlib
 
-__all__ = ["deflate", "encode_distance", "encode_header", "split_ofs_delta"]
-
 _SMALL_WINDOW_BITS = 12
 _SMALL_WINDOW_BYTES = 1 << _SMALL_WINDOW_BITS
 

@@ -11,9 +11,7 @@ from typing import NamedTuple
 from weakref import WeakKeyDictionary
 
 from quorepo.storage.git.pack_output import HEADER_BYTES
-from quorepo.storage.packs.pack_set import REF_DELTA, TYPE_NAMES, PackFile
-
-__all__ = ["PackHead", "begins_with", "head_of"]
+from quorepo.storage.packs.packfile import REF_DELTA, TYPE_NAMES, PackFile
 
 _OBJECTS_MAX = 500  # of larger packs other things are known (`whole_pack.py`, `pack_part.py`)
 

@@ -11,8 +11,6 @@ from quorepo.storage.git.pack_result import PackResult, Part
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.packfile import PackFile
 
-__all__ = ["HEADER_BYTES", "PackOutput"]
-
 HEADER_BYTES = 12
 _BUFFER_BYTES = 1 << 20
 _HASHED_BYTES_MAX = 1 << 20  # a larger pack is hashed while it is sent

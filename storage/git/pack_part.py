@@ -20,16 +20,8 @@ from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.git.pack_changes import NOTHING, PackChanges, pack_changes
 from quorepo.storage.git.pack_entries import encode_distance, encode_header, split_ofs_delta
 from quorepo.storage.git.walk import CommitRange
-from quorepo.storage.packs.pack_set import (
-    BLOB,
-    OFS_DELTA,
-    REF_DELTA,
-    TYPE_NAMES,
-    PackFile,
-    PackSet,
-)
-
-__all__ = ["PackPart", "copy_part", "part_of_range", "part_of_types"]
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, OFS_DELTA, REF_DELTA, TYPE_NAMES, PackFile
 
 # With fewer commits looking at their trees takes no longer, and gives smaller answers.
 _COMMITS_MIN = 16

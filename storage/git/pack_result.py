@@ -5,9 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from quorepo.storage.packs.pack_set import PackFile
-
-__all__ = ["PackResult", "Part"]
+from quorepo.storage.packs.packfile import PackFile
 
 
 class Part(NamedTuple):

@@ -21,20 +21,17 @@ from quorepo.storage.git.pack_entries import encode_distance, encode_header, spl
 from quorepo.storage.git.pack_heads import PackHead, begins_with, head_of
 from quorepo.storage.git.pack_output import HEADER_BYTES, PackOutput
 from quorepo.storage.git.pack_part import PackPart, copy_part
-from quorepo.storage.git.pack_result import PackResult, Part
+from quorepo.storage.git.pack_result import PackResult
 from quorepo.storage.git.tree_changes import Selection
-from quorepo.storage.packs.pack_set import (
+from quorepo.storage.packs.pack_set import PackSet, find_all
+from quorepo.storage.packs.packfile import (
     OFS_DELTA,
     REF_DELTA,
     TREE,
     TYPE_NAMES,
     PackFile,
-    PackSet,
     RawEntry,
-    find_all,
 )
-
-__all__ = ["PackResult", "Part", "write_pack"]
 
 _Places = list[tuple[PackFile, list[tuple[int, bytes]]]]
 _Chain = list[tuple[bytes, PackFile, int]]

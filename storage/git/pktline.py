@@ -12,20 +12,6 @@ from collections.abc import Iterator
 
 from quorepo.storage.errors import InvalidArgument
 
-__all__ = [
-    "DELIM",
-    "FLUSH",
-    "LINE_BYTES_MAX",
-    "PACKET_BYTES_MAX",
-    "RESPONSE_END",
-    "Marker",
-    "Packet",
-    "PktLineReader",
-    "encode",
-    "error_packet",
-    "read_all",
-]
-
 FLUSH = b"0000"
 DELIM = b"0001"
 RESPONSE_END = b"0002"

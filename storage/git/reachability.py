@@ -12,9 +12,7 @@ from quorepo.storage.errors import NotFound
 from quorepo.storage.git.commit_reader import CommitReader, tree_entry_pattern
 from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.git.walk import ancestors
-from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE
-
-__all__ = ["VisibleObjects", "check_wants"]
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
 
 class VisibleObjects:

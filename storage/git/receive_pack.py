@@ -24,21 +24,6 @@ from quorepo.storage.git.pktline import (
 )
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = [
-    "KEEPALIVE",
-    "Ng",
-    "Ok",
-    "PushCapabilities",
-    "PushReport",
-    "ReceivePackParser",
-    "RefCommand",
-    "RefStatus",
-    "Unknown",
-    "push_error",
-    "push_progress",
-    "report_status",
-]
-
 # An empty frame that keeps the connection alive while a pack is verified; git sends the same.
 KEEPALIVE = b"0005\x01"
 

@@ -20,8 +20,6 @@ from typing import overload
 
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["Block", "Form", "RefMap", "RefRow", "RefTable"]
-
 # (full name, object id, peeled object id or None when it is no tag object).
 RefRow = tuple[bytes, bytes, bytes | None]
 # A line's place: (number of its block, where it begins there). The end is (number of blocks, 0).

@@ -20,8 +20,6 @@ from quorepo.storage.git.ref_table import Block, RefTable
 from quorepo.storage.logs import fields
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["RefsOrigin", "read_ref_table", "write_ref_table"]
-
 log = logging.getLogger(__name__)
 
 _MAGIC = b"QUOREFS\1"

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import re
 
-__all__ = ["check_new_name", "check_ref_name"]
-
 # Control characters, DEL and the characters with a meaning in revisions, refspecs and patterns.
 _FORBIDDEN = re.compile(rb"[\x00-\x20\x7f~^:?*\[\\]")
 _PART_BYTES_MAX = 255 - len(".lock")  # a clone stores a ref as a file, which it locks first

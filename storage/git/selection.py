@@ -18,9 +18,7 @@ from quorepo.storage.git.shallow import client_shallow
 from quorepo.storage.git.tree_changes import Selection, TreeChanges
 from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.git.walk import CommitRange, commits_between
-from quorepo.storage.packs.pack_set import BLOB, COMMIT, TAG, TREE
-
-__all__ = ["Selection", "select_objects"]
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 
 _HAVES_LOOKED_INTO_MAX = 16
 

@@ -17,9 +17,7 @@ from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.commit_reader import CommitReader, Roots
 from quorepo.storage.git.fetch_request import INFINITE_DEPTH, FetchRequest
 from quorepo.storage.git.walk import ancestors, commits_between
-from quorepo.storage.packs.pack_set import COMMIT
-
-__all__ = ["ShallowPlan", "client_shallow", "plan_shallow"]
+from quorepo.storage.packs.packfile import COMMIT
 
 
 @dataclass(frozen=True)

@@ -11,8 +11,8 @@ import io
 from collections.abc import Sequence
 from weakref import WeakKeyDictionary
 
-from quorepo.storage.git.commit_graph import commit_graphs, is_at_hand, is_nearly_read
-from quorepo.storage.git.commit_reader import Commit, CommitCache, CommitReader
+from quorepo.storage.git.commit_graph import Commit, commit_graphs, is_at_hand, is_nearly_read
+from quorepo.storage.git.commit_reader import CommitCache, CommitReader
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.pack_builder import may_be_thin
 from quorepo.storage.git.pack_writer import write_pack
@@ -20,8 +20,6 @@ from quorepo.storage.git.selection import select_objects
 from quorepo.storage.packs.open_packs import may_open, open_newest, open_packs
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.patience import charge, give_up
-
-__all__ = ["open_graph", "small_pack"]
 
 _SELECTED_MAX = 60  # commits, and objects; above that a worker is worth its turns
 

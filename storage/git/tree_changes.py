@@ -15,12 +15,11 @@ from dataclasses import dataclass, field
 
 from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.pack_part import PackPart
-from quorepo.storage.git.tree_entries import Entry, Replaced, TreeEntries, sort_of
+from quorepo.storage.git.tree_deltas import Entry
+from quorepo.storage.git.tree_entries import Replaced, TreeEntries, sort_of
 from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.git.walk import CommitRange
-from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE, PackFile
-
-__all__ = ["Selection", "TreeChanges"]
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, PackFile
 
 # Compressed bytes without a predecessor above which moved files are looked for.
 _UNEXPLAINED_BYTES_MAX = 32 * 1024

@@ -13,16 +13,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate, islice
 from typing import NamedTuple
 
-__all__ = [
-    "Entry",
-    "Origin",
-    "TreeEnds",
-    "ends_of",
-    "outline_of",
-    "replaced_entries",
-    "replaced_ranges",
-]
-
 # What is kept in all, in numbers of 4 bytes; a place in the table takes as much as some 30 of them.
 _KEPT_MAX = 1_000_000
 _KEY_COST = 30

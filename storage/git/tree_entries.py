@@ -10,16 +10,8 @@ from collections.abc import Collection, Sequence
 
 from quorepo.storage.git.tree_deltas import Entry, TreeEnds, ends_of
 from quorepo.storage.git.tree_modes import KIND_OF
-from quorepo.storage.packs.pack_set import COMMIT, PackSet
-
-__all__ = [
-    "Entry",
-    "Replaced",
-    "TreeEntries",
-    "named_entry",
-    "named_entry_pattern",
-    "sort_of",
-]
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import COMMIT
 
 _LAST_MAX = 200  # trees: a new one is the next one's parent, mostly
 

@@ -11,8 +11,6 @@ from typing import Final
 
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
 
-__all__ = ["KIND_OF"]
-
 _TYPE_BITS = 0o170000
 _BY_TYPE = {0o040000: TREE, 0o100000: BLOB, 0o120000: BLOB}  # git takes all else for a submodule
 _REMEMBERED_MAX = 10_000

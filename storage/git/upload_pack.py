@@ -12,60 +12,12 @@ from collections.abc import Callable
 
 from quorepo.storage.errors import NotFound
 from quorepo.storage.git.advertise import RefsView
-from quorepo.storage.git.base_bundle import bundle_uri_answer
-from quorepo.storage.git.fetch_answer import (
-    error_frames,
-    fetch_epilogue,
-    fetch_preamble,
-    pack_frames,
-    progress_frames,
-    request_error,
-    sends_pack,
-    sideband,
-    warning_frames,
-)
-from quorepo.storage.git.fetch_parser import LINES_MAX, parse_v0_request, parse_v2_request
 from quorepo.storage.git.fetch_request import (
-    BundleUriRequest,
     FetchRequest,
     LsRefsRequest,
-    MultiAck,
-    Negotiation,
-    ObjectInfoRequest,
-    V2Request,
 )
-from quorepo.storage.git.object_info import object_info_answer
-from quorepo.storage.git.pktline import FLUSH, encode, error_packet
+from quorepo.storage.git.pktline import FLUSH, encode
 from quorepo.storage.git.ref_table import Form
-
-__all__ = [
-    "LINES_MAX",
-    "BundleUriRequest",
-    "FetchRequest",
-    "LsRefsRequest",
-    "MultiAck",
-    "Negotiation",
-    "ObjectInfoRequest",
-    "V2Request",
-    "bundle_uri_answer",
-    "error_frames",
-    "error_packet",
-    "excluded_tips",
-    "fetch_epilogue",
-    "fetch_preamble",
-    "included_tags",
-    "ls_refs",
-    "object_info_answer",
-    "pack_frames",
-    "parse_v0_request",
-    "parse_v2_request",
-    "progress_frames",
-    "request_error",
-    "resolve_wanted_refs",
-    "sends_pack",
-    "sideband",
-    "warning_frames",
-]
 
 _REF_RULES = (
     b"%s",

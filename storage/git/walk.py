@@ -13,8 +13,6 @@ from dataclasses import dataclass, field
 
 from quorepo.storage.git.commit_reader import CommitReader
 
-__all__ = ["CommitRange", "ancestors", "commits_between", "wants_reach_common"]
-
 _WANTED = 1
 _HAD = 2
 

@@ -29,17 +29,8 @@ from quorepo.storage.packs.pack_roots import (
     encode_roots,
     roots_of,
 )
-from quorepo.storage.packs.pack_set import COMMIT, TAG, TREE, PackFile, PackSet
-
-__all__ = [
-    "PackRoots",
-    "complete_pack",
-    "find_roots",
-    "merged_roots",
-    "pack_roots",
-    "reaches_all",
-    "whole_pack_for",
-]
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, PackFile
 
 _OBJECTS_MIN = ROOTS_OBJECTS_MIN
 # The pack holds at least this part of all entries of the repository's packs, and the wants reach at

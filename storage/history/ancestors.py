@@ -10,9 +10,7 @@ import heapq
 import threading
 from collections.abc import Callable
 
-from quorepo.storage.git.commit_reader import Commit
-
-__all__ = ["Ancestors"]
+from quorepo.storage.git.commit_graph import Commit
 
 
 class Ancestors:

@@ -17,8 +17,6 @@ from typing import IO
 from quorepo.storage.history.archive_files import ArchiveFiles, Export
 from quorepo.storage.history.history_source import History
 
-__all__ = ["FORMATS", "write_archive"]
-
 FORMATS = ("tar", "tar.gz", "zip")
 _UTF8_NAME = 0x800  # the flag of the ZIP format for a name in UTF-8
 _DOS_FIRST_S, _DOS_LAST_S = 315_532_800, 4_354_819_199  # zip knows the years 1980 to 2107

@@ -14,8 +14,6 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.substitution import Substitution
 from quorepo.storage.history.trees import Listed, list_tree
 
-__all__ = ["ArchiveFiles", "Export", "may_substitute"]
-
 _FOLDER, _LINK = 0o040000, 0o120000
 _HEADER_BYTES = 512
 _BYTES_PER_STEP = 4096

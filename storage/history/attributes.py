@@ -15,8 +15,6 @@ from dataclasses import dataclass
 from quorepo.storage.history.history_source import History, is_folder, mode_number
 from quorepo.storage.history.wildmatch import compile_wildcards
 
-__all__ = ["FILE_NAME", "Attributes", "Values"]
-
 # By name: True for `text`, False for `-text`, the value of `text=auto`, None for `!text`.
 Values = Mapping[bytes, bool | bytes | None]
 _States = list[tuple[bytes, bool | bytes | None]]

@@ -15,13 +15,12 @@ from typing import NamedTuple
 from msgspec import Struct
 
 from quorepo.storage.history.changed_paths import changed_paths
-from quorepo.storage.history.history_source import History, Hunk, TooMuchWork, mode_number
+from quorepo.storage.history.history_source import History, Hunk, mode_number
 from quorepo.storage.history.hunks import hunks
 from quorepo.storage.history.renames import RenameOptions, find_source
 from quorepo.storage.history.versions import Versions
 from quorepo.storage.history.wanted_lines import WantedLines, add_lines
-
-__all__ = ["BlameInterrupted", "BlameState", "BlamedLines", "blame", "count_lines"]
+from quorepo.storage.packs.patience import TooMuchWork
 
 
 @dataclass(frozen=True, slots=True)

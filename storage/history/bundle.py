@@ -15,8 +15,6 @@ from quorepo.storage.git.pack_builder import build_pack
 from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["write_bundle"]
-
 _COPIED_BYTES = 1024 * 1024
 
 

@@ -16,8 +16,6 @@ from quorepo.storage.history.history_source import (
     mode_number,
 )
 
-__all__ = ["Change", "PathFilter", "Side", "changed_paths"]
-
 
 @dataclass(frozen=True, slots=True)
 class Side:

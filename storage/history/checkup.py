@@ -14,11 +14,9 @@ from msgspec import Struct
 from quorepo.storage.errors import CorruptPack, DamagedPack, NotFound
 from quorepo.storage.git.fork_reach import Reach, RefValues
 from quorepo.storage.history.history_source import History
-from quorepo.storage.packs.pack_set import COMMIT, TAG, TREE, TYPE_NAMES, PackFile
+from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES, PackFile
 from quorepo.storage.verify.fsck import Fsck
 from quorepo.storage.verify.fsck_policy import FsckPolicy
-
-__all__ = ["Findings", "check_everything"]
 
 _READ_BYTES = 4 * 1024 * 1024
 

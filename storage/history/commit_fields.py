@@ -8,8 +8,6 @@ from collections.abc import Mapping, Sequence
 
 from quorepo.storage.history.encodings import in_utf8
 
-__all__ = ["fields_of", "trailers"]
-
 _PERSON = re.compile(rb"([^<]*)<([^>]*)>(?:.*>)? *(?:(\d{1,19}) +([+-]\d{1,8}))?")
 _MAPPING = re.compile(rb"(?!#)([^<]*)<([^>]+)>(?:([^<]*)<([^>]*)>)?")
 _DATES = {

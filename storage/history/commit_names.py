@@ -12,8 +12,6 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of, count_commits
 from quorepo.storage.history.wildmatch import compile_wildcards
 
-__all__ = ["Refs", "abbreviated", "decorations", "describe"]
-
 _TAGS = b"refs/tags/"
 _DIGITS_MIN, _DIGITS_DEFAULT_MIN = 4, 7
 _CANDIDATES_MAX = 10  # of `git describe`

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import codecs
 
-__all__ = ["codec_named", "in_utf8"]
-
 # Codecs that no program writes files or commits in: they hide line ends, or take long.
 _REFUSED = {"idna", "punycode", "raw-unicode-escape", "undefined", "unicode-escape", "utf-7"}
 

@@ -10,8 +10,6 @@ from quorepo.storage.history.history_source import Caches, History
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job, JobContext
 
-__all__ = ["Question", "cached_history"]
-
 _REPOSITORIES_CACHED_MAX = 4
 
 _T = TypeVar("_T")

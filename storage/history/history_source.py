@@ -9,24 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Mapping
 
 from quorepo.storage.errors import InvalidArgument, NotFound
-from quorepo.storage.git.commit_graph import is_at_hand, parse_commit
-from quorepo.storage.git.commit_reader import Commit, CommitCache, CommitReader
+from quorepo.storage.git.commit_graph import Commit, is_at_hand, parse_commit
+from quorepo.storage.git.commit_reader import CommitCache, CommitReader
 from quorepo.storage.git.tree_entries import named_entry, named_entry_pattern
 from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.history.ancestors import Ancestors
-from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE, TYPE_NAMES, PackSet
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, TYPE_NAMES
 from quorepo.storage.packs.patience import TooMuchWork
-
-__all__ = [
-    "ENTRIES_PER_STEP",
-    "Caches",
-    "History",
-    "Hunk",
-    "TooMuchWork",
-    "Tree",
-    "is_folder",
-    "mode_number",
-]
 
 # (first line in the old file, lines of it, first line in the new file, lines of it), from 1; with
 # no lines, the line before.

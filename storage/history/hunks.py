@@ -15,8 +15,6 @@ from pygit2.enums import DiffOption, Option
 from quorepo.storage.common_bytes import common_end, common_start
 from quorepo.storage.history.history_source import Hunk
 
-__all__ = ["hunks", "needless_head"]
-
 _TRIMMED_BLOCK = 1024
 _LOOKED_BACK_MAX = 50  # lines
 _COMPARED_BYTES_MAX = 4096

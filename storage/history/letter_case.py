@@ -8,8 +8,6 @@ from __future__ import annotations
 
 import functools
 
-__all__ = ["byte_count", "characters", "find_in_any_case"]
-
 
 def characters(text: bytes) -> str:
     """Any bytes as characters; each byte that is not valid UTF-8 becomes a lone surrogate."""

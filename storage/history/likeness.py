@@ -12,8 +12,6 @@ from collections import Counter
 from quorepo.storage.history.changed_paths import Side
 from quorepo.storage.history.history_source import History
 
-__all__ = ["SCORE_MAX", "Likeness"]
-
 SCORE_MAX = 60_000
 _CHUNKS = re.compile(rb"[^\n]{0,63}\n|[^\n]{1,64}")
 _BINARY_LOOKED_AT = 8000

@@ -18,8 +18,6 @@ from quorepo.storage.git.walk import commits_between
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.letter_case import find_in_any_case
 
-__all__ = ["LogQuery", "commits_of", "count_commits", "count_diverging", "last_commit_for_path"]
-
 # Only character sets: Python also has codecs that are none, such as the slow `punycode`.
 _ENCODING = re.compile(
     rb"\nencoding ((?:iso|latin|windows|cp|koi|euc|shift|sjis|gb|big5)[\w-]{0,16})$",

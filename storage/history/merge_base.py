@@ -13,8 +13,6 @@ from collections.abc import Iterable, Sequence
 
 from quorepo.storage.history.history_source import History
 
-__all__ = ["containing", "is_ancestor", "merge_bases"]
-
 _ONE, _REST, _STALE = 1, 2, 4
 
 

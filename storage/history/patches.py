@@ -14,8 +14,6 @@ from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, Side
 from quorepo.storage.history.history_source import History
 
-__all__ = ["FilePatch", "file_patch", "is_binary", "quoted"]
-
 _BINARY_LOOKED_AT = 8000  # git's FIRST_FEW_BYTES
 _BYTES_PER_STEP = 4096  # of a budget: about as much work as reading a small tree
 _FLAGS = DiffOption.INDENT_HEURISTIC  # git's default since 2.14

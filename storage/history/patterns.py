@@ -27,7 +27,6 @@ try:
 except ImportError:  # no wheel for this machine: then all is for `re`
     re2 = None
 
-__all__ = ["Pattern", "compile_pattern", "for_re2", "sees_line_ends"]
 
 _MEMORY_BYTES_MAX = 32 * 1024 * 1024  # of one RE2 expression
 

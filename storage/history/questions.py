@@ -25,30 +25,9 @@ from quorepo.storage.history.patterns import compile_pattern, sees_line_ends
 from quorepo.storage.history.renames import RenameOptions, find_renames
 from quorepo.storage.history.search import Match, search
 from quorepo.storage.history.trees import LfsPointer, Listed, lfs_pointer, list_tree
-from quorepo.storage.packs.pack_set import COMMIT
+from quorepo.storage.packs.packfile import COMMIT
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.workers.cpu_time import CpuBudget, CpuTimeSpent
-
-__all__ = [
-    "Blobs",
-    "Changes",
-    "Comparison",
-    "Containing",
-    "Count",
-    "DiffTotals",
-    "Diverging",
-    "Forced",
-    "Fsck",
-    "IsAncestor",
-    "LastCommits",
-    "Log",
-    "MergeBases",
-    "Page",
-    "Search",
-    "SizedBlob",
-    "Stats",
-    "Tree",
-]
 
 _T = TypeVar("_T")
 

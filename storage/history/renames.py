@@ -14,8 +14,6 @@ from quorepo.storage.history.changed_paths import Change, Side
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.likeness import SCORE_MAX, Likeness
 
-__all__ = ["RenameOptions", "find_renames", "find_source"]
-
 _T = TypeVar("_T")
 
 _CANDIDATES_PER_FILE = 4

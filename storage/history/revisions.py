@@ -17,9 +17,7 @@ from collections.abc import Callable
 
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.history.history_source import History
-from quorepo.storage.packs.pack_set import BLOB, COMMIT, TAG, TREE, TYPE_NAMES
-
-__all__ = ["REVISION_BYTES_MAX", "AmbiguousObject", "peel", "resolve", "shown"]
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, TYPE_NAMES
 
 REVISION_BYTES_MAX = 4096
 _ABBREVIATION_MIN = 4

@@ -17,8 +17,6 @@ from quorepo.storage.history.patterns import Pattern
 from quorepo.storage.history.trees import list_tree
 from quorepo.storage.workers.cpu_time import CpuBudget
 
-__all__ = ["Match", "search"]
-
 _LINE_BYTES_SHOWN = 1024
 
 

@@ -21,30 +21,14 @@ from quorepo.storage.history.blame import BlamedLines, BlameState, blame, count_
 from quorepo.storage.history.bundle import write_bundle
 from quorepo.storage.history.changed_paths import Change
 from quorepo.storage.history.history_jobs import cached_history
-from quorepo.storage.history.history_source import History, TooMuchWork
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.patches import FilePatch, file_patch
 from quorepo.storage.history.questions import (
     Comparison,
     DiffTotals,
 )
+from quorepo.storage.packs.patience import TooMuchWork
 from quorepo.storage.workers.jobs import Job, JobContext, decode, encode
-
-__all__ = [
-    "CHUNK_BYTES",
-    "PART_HEADER",
-    "Archive",
-    "Blame",
-    "BlameHeader",
-    "BlameHunk",
-    "Bundle",
-    "ChangedFile",
-    "Diff",
-    "Part",
-    "PartList",
-    "Stream",
-    "WriteStream",
-    "decode_part",
-]
 
 CHUNK_BYTES = 256 * 1024
 PART_HEADER = struct.Struct(">cL")

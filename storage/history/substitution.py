@@ -15,8 +15,6 @@ from quorepo.storage.history.commit_fields import fields_of, trailers
 from quorepo.storage.history.commit_names import Refs, abbreviated, decorations, describe
 from quorepo.storage.history.history_source import History, mode_number
 
-__all__ = ["Substitution"]
-
 _FORMAT = re.compile(rb"\$Format:([^$]*)\$")
 _PLACEHOLDER = re.compile(
     rb"%%|%(?P<magic>[-+ ]?)(?:"

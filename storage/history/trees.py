@@ -11,8 +11,6 @@ from typing import NamedTuple
 
 from quorepo.storage.history.history_source import ENTRIES_PER_STEP, History, is_folder, mode_number
 
-__all__ = ["LfsPointer", "Listed", "lfs_pointer", "list_tree"]
-
 _LFS_BYTES_MAX = 1024
 _LFS_VERSION = (
     b"version https://git-lfs.github.com/spec/v1\n",

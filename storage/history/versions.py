@@ -8,9 +8,7 @@ from __future__ import annotations
 
 from quorepo.storage.git.pack_changes import NOTHING, PackChanges, pack_changes
 from quorepo.storage.history.history_source import History, is_folder
-from quorepo.storage.packs.pack_set import PackFile
-
-__all__ = ["Versions"]
+from quorepo.storage.packs.packfile import PackFile
 
 _REMEMBERED_OF = 16  # the first and every 16th commit that leaves a file as it is
 _STEPS_OF_ONE = 4  # commits that leave the file as it is cost as much as reading one tree

@@ -10,8 +10,6 @@ from collections.abc import Iterable, Sequence
 
 from quorepo.storage.history.history_source import Hunk
 
-__all__ = ["WantedLines", "add_lines"]
-
 
 class WantedLines:
     """`lines`: from the line `start` on, counted from 0, what came of each; None where it does not

@@ -11,8 +11,6 @@ import re
 
 from dulwich.wildmatch import MalformedPattern, translate_bracket_expression
 
-__all__ = ["compile_wildcards"]
-
 _STARS = re.compile(rb"\*+")
 _NOTHING = re.compile(rb"(?!)")
 

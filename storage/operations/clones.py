@@ -19,8 +19,6 @@ from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import Entry
 from quorepo.storage.verify.fsck_names import Name, classify_name
 
-__all__ = ["Changed", "check_checkout", "dirty_files"]
-
 Changed = Mapping[bytes, Entry | None]  # files by path; None: the file is gone
 
 _LINK, _REGULAR = 0o120000, (0o100644, 0o100755)

@@ -14,8 +14,6 @@ from pygit2.enums import ConfigLevel, MergeFavor, MergeFlag, ObjectType
 
 from quorepo.storage.operations.new_objects import encode_tree
 
-__all__ = ["Contents"]
-
 _FILE = 0o100644
 
 

@@ -18,9 +18,7 @@ from quorepo.storage.history.trees import list_tree
 from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.new_objects import NewObjects, encode_tree
 from quorepo.storage.operations.rewriting import Entry, rewritten
-from quorepo.storage.packs.pack_set import BLOB, TREE
-
-__all__ = ["Action", "edit"]
+from quorepo.storage.packs.packfile import BLOB, TREE
 
 _FOLDER, _FILE, _LINK, _GITLINK = 0o040000, 0o100644, 0o120000, 0o160000
 

@@ -25,9 +25,7 @@ from quorepo.storage.operations.clones import check_checkout, dirty_files
 from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.threeway import Conflict, ThreeWay
-from quorepo.storage.packs.pack_set import TREE
-
-__all__ = ["Answer", "CleanMerge", "Conflicts", "Merge", "Pick", "Rebase", "check_merge", "combine"]
+from quorepo.storage.packs.packfile import TREE
 
 _CONFLICTS_MAX = 1000
 _BASE_MERGES_MAX = 200  # where histories cross again and again

@@ -13,10 +13,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 from quorepo.storage.history.changed_paths import Change, Side
-from quorepo.storage.history.history_source import History, TooMuchWork, is_folder
+from quorepo.storage.history.history_source import History, is_folder
 from quorepo.storage.history.likeness import SCORE_MAX, Likeness
-
-__all__ = ["COMPARED_BYTES_MAX", "Effort", "Move", "find_moves"]
+from quorepo.storage.packs.patience import TooMuchWork
 
 _ALIKE = SCORE_MAX // 2
 _ALIKE_BY_NAME = SCORE_MAX * 3 // 4

@@ -12,10 +12,9 @@ from quorepo.storage.git.pack_entries import deflate, encode_header
 from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_set import COMMIT, TAG, TREE, TYPE_NAMES, PackSet
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES
 from quorepo.storage.packs.patience import charge, is_limited
-
-__all__ = ["NewObjects", "encode_tree"]
 
 _FOLDER = 0o040000
 _BUDGET_AT_ONCE = 150  # on the event loop, as for questions

@@ -24,26 +24,10 @@ from quorepo.storage.operations.merging import (
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.patience import TooMuchWork
-from quorepo.storage.verify.ingest import (
-    FsckPolicy,
-    IngestResult,
-    index_in_progress,
-    ingest_bytes,
-)
+from quorepo.storage.verify.fsck_policy import FsckPolicy
+from quorepo.storage.verify.ingest import IngestResult, index_in_progress, ingest_bytes
 from quorepo.storage.verify.ingest_job import Ingest
 from quorepo.storage.workers.jobs import Job, JobContext
-
-__all__ = [
-    "CheckMerge",
-    "CommitFiles",
-    "FileAction",
-    "Made",
-    "MakeTag",
-    "Operate",
-    "Operation",
-    "Refused",
-    "make_small",
-]
 
 
 class FileAction(Struct):

@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from quorepo.storage.operations.new_objects import NewObjects, encode_tree
-from quorepo.storage.packs.pack_set import TREE
-
-__all__ = ["Entry", "rewritten"]
+from quorepo.storage.packs.packfile import TREE
 
 _FOLDER = 0o040000
 Entry = tuple[int, bytes]  # mode and id

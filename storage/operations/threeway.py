@@ -16,9 +16,7 @@ from quorepo.storage.operations.content_merges import Contents
 from quorepo.storage.operations.moves import Effort, Move, find_moves
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.operations.rewriting import Entry, rewritten
-from quorepo.storage.packs.pack_set import BLOB
-
-__all__ = ["Conflict", "ThreeWay"]
+from quorepo.storage.packs.packfile import BLOB
 
 _KIND, _FILE = 0o170000, 0o100000
 _ANCESTOR, _OURS, _THEIRS = range(3)

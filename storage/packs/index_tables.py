@@ -17,8 +17,6 @@ from pathlib import Path
 
 from quorepo.storage.errors import DamagedPack
 
-__all__ = ["Contents", "PackIndex"]
-
 _INDEX_MAGIC = b"\xfftOc\x00\x00\x00\x02"
 _FANOUT = struct.Struct(">256L")
 _NAMES_START = 8 + _FANOUT.size

@@ -9,8 +9,6 @@ import sys
 import threading
 from collections import OrderedDict
 
-__all__ = ["CACHE_BYTES_MAX", "ObjectCache"]
-
 CACHE_BYTES_MAX = 96 * 1024 * 1024  # git's core.deltaBaseCacheLimit
 _OVERHEAD_BYTES = 150  # of one cached object besides its content
 

@@ -11,8 +11,6 @@ from collections.abc import Sequence
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
 
-__all__ = ["may_open", "open_newest", "open_packs"]
-
 # Tables of offsets take 16 bytes for each object, as long as its pack is open.
 _OBJECTS_OPEN_MAX = 200_000
 _OPENED_AT_ONCE_MAX = 3

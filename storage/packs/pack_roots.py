@@ -14,14 +14,6 @@ from dataclasses import dataclass
 
 from quorepo.storage.packs.packfile import COMMIT, TAG
 
-__all__ = [
-    "ROOTS_OBJECTS_MIN",
-    "PackRoots",
-    "decode_roots",
-    "encode_roots",
-    "roots_of",
-]
-
 # Below that, looking at every object takes less time than the file is worth.
 ROOTS_OBJECTS_MIN = 500
 

@@ -27,42 +27,11 @@ from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.object_cache import CACHE_BYTES_MAX, ObjectCache
 from quorepo.storage.packs.packfile import (
-    BLOB,
-    COMMIT,
-    OFS_DELTA,
-    REF_DELTA,
-    TAG,
-    TREE,
     TYPE_NAMES,
     EntryHeader,
     PackFile,
-    RawEntry,
 )
 from quorepo.storage.packs.patience import charge, is_limited
-
-__all__ = [
-    "BLOB",
-    "COMMIT",
-    "OFS_DELTA",
-    "REF_DELTA",
-    "REMOVED_PACKS_S",
-    "TAG",
-    "TREE",
-    "TYPE_NAMES",
-    "EntryHeader",
-    "PackCache",
-    "PackFile",
-    "PackSet",
-    "PackSetDescription",
-    "RawEntry",
-    "apply_delta_bytes",
-    "configure_process_cache",
-    "delta_sizes",
-    "describe",
-    "find_all",
-    "healed_ns",
-    "process_cache",
-]
 
 OPEN_PACKS_MAX = 512
 

@@ -26,21 +26,6 @@ from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.index_tables import Contents, PackIndex
 from quorepo.storage.packs.patience import give_up
 
-__all__ = [
-    "BLOB",
-    "COMMIT",
-    "OFS_DELTA",
-    "REF_DELTA",
-    "TAG",
-    "TREE",
-    "TYPE_NAMES",
-    "EntryHeader",
-    "PackFile",
-    "RawEntry",
-    "inflate",
-    "parse_entry_header",
-]
-
 COMMIT: Final = 1
 TREE: Final = 2
 BLOB: Final = 3

@@ -16,8 +16,6 @@ from typing import IO
 
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["write_index"]
-
 _CHUNK = 8192  # objects
 _LARGE_OFFSET = 1 << 31
 

@@ -11,8 +11,6 @@ import contextvars
 from collections.abc import Callable
 from typing import TypeVar
 
-__all__ = ["Patience", "TooMuchWork", "at_once", "charge", "give_up", "is_limited"]
-
 _Result = TypeVar("_Result")
 
 # About a millisecond, which is what the event loop has for one request.

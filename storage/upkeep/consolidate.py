@@ -42,8 +42,6 @@ from quorepo.storage.packs.packfile import OFS_DELTA, TYPE_NAMES, EntryHeader, P
 from quorepo.storage.packs.packindex import write_index
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 
-__all__ = ["CHAIN_DEPTH_MAX", "merge_packs"]
-
 CHAIN_DEPTH_MAX: Final = 50  # git's pack.depth
 
 _BUFFER_BYTES: Final = 1 << 20

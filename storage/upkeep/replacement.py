@@ -30,8 +30,6 @@ from quorepo.storage.packs.pack_set import PackCache, PackSet
 from quorepo.storage.packs.packindex import write_index
 from quorepo.storage.verify.resolve import PACK_HEADER_BYTES, PackResolver
 
-__all__ = ["NewPack", "check_replacement", "locate_pack"]
-
 _READ_BYTES: Final = 1 << 20
 _HEADER: Final = struct.Struct(">4sLL")
 _UNLIMITED: Final = 1 << 62

@@ -11,9 +11,8 @@ from collections.abc import Container, Iterable
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.commit_reader import tree_entry_pattern
 from quorepo.storage.git.tree_modes import KIND_OF
-from quorepo.storage.packs.pack_set import BLOB, COMMIT, TAG, TREE, PackFile, PackSet
-
-__all__ = ["dead_bytes", "needed_again", "retained_objects"]
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, PackFile
 
 # Where commits and tags name other objects.
 _HEADERS = {COMMIT: (b"tree ", b"parent "), TAG: (b"object ",)}

@@ -12,15 +12,14 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from quorepo.storage.errors import CorruptPack, InvalidArgument
-from quorepo.storage.packs.pack_set import PackFile, PackSet, PackSetDescription
+from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
+from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.upkeep.consolidate import merge_packs
 from quorepo.storage.upkeep.replacement import NewPack, check_replacement, locate_pack
 from quorepo.storage.upkeep.retention import dead_bytes, needed_again, retained_objects
 from quorepo.storage.upkeep.upkeep_plan import PackSize, deadest
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 from quorepo.storage.workers.jobs import Job, JobContext
-
-__all__ = ["CheckPruneAgain", "CheckReplacement", "Consolidate", "Prune", "Pruned", "Retain"]
 
 
 class Consolidate(Job[IngestResult | None]):

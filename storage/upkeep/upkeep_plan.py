@@ -17,8 +17,6 @@ import zlib
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-__all__ = ["PackSize", "deadest", "geometric", "of_one_age", "turn_of", "within_bytes"]
-
 _FACTOR: Final = 2
 # Into so many parts the grace time is divided: an object may seem younger than it is by one.
 _AGES: Final = 4

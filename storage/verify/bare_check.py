@@ -15,8 +15,6 @@ from dulwich.objects import S_ISGITLINK, Commit, ObjectID, Tag, Tree, object_hea
 
 from quorepo.storage.objectformat import ObjectFormat
 
-__all__ = ["first_fault"]
-
 # dulwich's own parser refuses some old commits that git takes.
 _HEADER_IDS = re.compile(rb"^(?:tree|parent|object) ([0-9a-f]{40,64})$", re.MULTILINE)
 

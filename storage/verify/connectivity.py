@@ -15,8 +15,6 @@ from quorepo.storage.packs.pack_roots import PackRoots, roots_of
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TYPE_NAMES
 
-__all__ = ["Connectivity", "Tip", "check_tips"]
-
 # Full ref name and the raw id that the ref is to have.
 Tip = tuple[bytes, bytes]
 

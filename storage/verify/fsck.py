@@ -28,8 +28,6 @@ from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 from quorepo.storage.verify.fsck_names import Name, classify_name
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
-__all__ = ["Fsck"]
-
 _TYPE_NUMBERS: Final = {b"commit": COMMIT, b"tree": TREE, b"blob": BLOB, b"tag": TAG}
 _KINDS: Final = {b"40000": TREE, b"160000": 0, b"120000": BLOB}  # else BLOB; 0: not followed
 _WARNINGS_MAX = 20

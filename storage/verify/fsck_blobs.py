@@ -12,8 +12,6 @@ import re
 from collections.abc import Iterator
 from urllib.parse import unquote_to_bytes
 
-__all__ = ["ConfigSyntaxError", "gitattributes_problems", "gitmodules_problems", "parse_config"]
-
 _GITMODULES_BYTES_MAX = 1024 * 1024
 _GITATTRIBUTES_BYTES_MAX = 100 * 1024 * 1024  # attr.h: ATTR_MAX_FILE_SIZE
 _GITATTRIBUTES_LINE_BYTES_MAX = 2048  # attr.h: ATTR_MAX_LINE_LENGTH

@@ -11,8 +11,6 @@ import enum
 import functools
 import re
 
-__all__ = ["Name", "classify_name"]
-
 
 class Name(enum.IntFlag):
     """What is special about a file name in a tree; PLAIN for nearly all."""

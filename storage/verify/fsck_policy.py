@@ -12,8 +12,6 @@ from typing import Final, Literal, cast
 
 from quorepo.storage.errors import InvalidArgument
 
-__all__ = ["FsckPolicy", "Severity", "can_be_relaxed"]
-
 Severity = Literal["ignore", "warn", "error"]
 
 _ERRORS: Final[tuple[str, ...]] = (

@@ -44,21 +44,11 @@ from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN, encode_roots
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, TYPE_NAMES
 from quorepo.storage.packs.packindex import write_index
-from quorepo.storage.verify.connectivity import Connectivity, Tip, check_tips
+from quorepo.storage.verify.connectivity import Connectivity, Tip
 from quorepo.storage.verify.fsck import Fsck
 from quorepo.storage.verify.fsck_blobs import gitattributes_problems, gitmodules_problems
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.verify.resolve import PACK_HEADER_BYTES, PackResolver
-
-__all__ = [
-    "FsckPolicy",
-    "IngestResult",
-    "Tip",
-    "check_tips",
-    "index_in_progress",
-    "ingest_bytes",
-    "ingest_pack",
-]
 
 _READ_BYTES: Final = 1024 * 1024
 _HEADER: Final = struct.Struct(">4sLL")

@@ -8,16 +8,10 @@ from pathlib import Path
 from msgspec import Struct
 
 from quorepo.storage.git.fork_reach import RefValues, Without, reached_in_worker
-from quorepo.storage.verify.ingest import (
-    FsckPolicy,
-    IngestResult,
-    Tip,
-    index_in_progress,
-    ingest_pack,
-)
+from quorepo.storage.verify.connectivity import Tip
+from quorepo.storage.verify.fsck_policy import FsckPolicy
+from quorepo.storage.verify.ingest import IngestResult, index_in_progress, ingest_pack
 from quorepo.storage.workers.jobs import Job, JobContext
-
-__all__ = ["Ingest", "Ingested"]
 
 
 class Ingested(Struct):

@@ -40,8 +40,6 @@ from quorepo.storage.packs.packfile import (
     parse_entry_header,
 )
 
-__all__ = ["PackResolver"]
-
 PACK_HEADER_BYTES: Final = 12
 _PROGRESS_EVERY_S: Final = 0.5
 _PROGRESS_EVERY_OBJECTS: Final = 512

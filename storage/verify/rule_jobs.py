@@ -18,11 +18,10 @@ from quorepo.storage.git.tree_entries import TreeEntries
 from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.git.walk import commits_between
 from quorepo.storage.history.ancestors import Ancestors
-from quorepo.storage.packs.pack_set import BLOB, COMMIT, TREE, PackFile, PackSet, PackSetDescription
+from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, PackFile
 from quorepo.storage.upkeep.replacement import locate_pack
 from quorepo.storage.workers.jobs import Job, JobContext
-
-__all__ = ["FindForced", "FindLargeFiles", "LargeFile", "NewPack"]
 
 _PATH_BYTES_MAX = 200  # the end of a path that a refusal shows
 

@@ -11,8 +11,6 @@ from collections.abc import Callable
 from types import FrameType
 from typing import ParamSpec, Self, TypeVar
 
-__all__ = ["CpuBudget", "CpuTimeSpent"]
-
 _REPEATED_S = 0.05  # a signal between two calls ends the next one
 
 _P = ParamSpec("_P")

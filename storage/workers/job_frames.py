@@ -9,16 +9,6 @@ import json
 import struct
 from typing import IO, Any, Final
 
-__all__ = [
-    "FRAME_BYTES_MAX",
-    "FRAME_HEADER",
-    "decode_frame",
-    "encode_frame",
-    "framed",
-    "read_body",
-    "read_frame",
-]
-
 FRAME_BYTES_MAX: Final = 256 * 1024 * 1024  # a request with a million ids of tips has up to 50 MB
 FRAME_HEADER: Final = struct.Struct(">L")
 

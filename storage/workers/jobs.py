@@ -25,20 +25,6 @@ from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import PackSetDescription
 
-__all__ = [
-    "Failed",
-    "Finished",
-    "Job",
-    "JobContext",
-    "Order",
-    "Progressed",
-    "Ready",
-    "Report",
-    "decode",
-    "encode",
-    "encode_in_pieces",
-]
-
 _PIECE_ITEMS = 1000  # of a list; a tenth of a millisecond if they are ids
 
 _T = TypeVar("_T")

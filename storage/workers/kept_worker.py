@@ -15,8 +15,6 @@ from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
-__all__ = ["KeptWorker"]
-
 _IDLE_S: Final = 30.0
 
 _T = TypeVar("_T")

@@ -15,8 +15,6 @@ from typing import Final, Generic, TypeVar
 
 from quorepo.storage.errors import Unavailable
 
-__all__ = ["Line", "Places", "Shares", "Waiter", "has_room"]
-
 _FOR_OTHERS: Final = 4  # one place in a line of so many is left to others
 
 _Place = TypeVar("_Place")

@@ -50,8 +50,6 @@ from quorepo.storage.workers.jobs import (
 )
 from quorepo.storage.workers.shares import Line
 
-__all__ = ["WorkerPool"]
-
 logger = logging.getLogger(__name__)
 
 _START_TIMEOUT_S: Final = 60.0

@@ -19,7 +19,7 @@ from support.demo import Demo
 from support.git import WorkTree
 from support.grpc_api import Api
 
-from quorepo.rpc.access.tokens import token_digest
+from quorepo.rpc.common.tokens import token_digest
 from quorepo.v1 import commit_pb2, repository_pb2
 
 PATH = "team/app"

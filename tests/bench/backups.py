@@ -28,7 +28,7 @@ from support.lost_cluster import NewNode
 from support.s3_servers import fake_s3
 
 import quorepo
-from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.backup.archive.vault import Archive
 
 
 def archiving(folder, nodes=3):

@@ -14,9 +14,7 @@ from typing import Any
 from support.demo import free_base_port
 
 from bench.etcd import Figures
-from quorepo.rpc.demo.demo_folder import prepare
-
-__all__ = ["EngineCluster"]
+from quorepo.rpc.cli.demo.demo_folder import prepare
 
 _STORAGE = 1
 _READY_TIMEOUT_S = 60.0

@@ -20,8 +20,6 @@ from support.demo import free_base_port
 
 from bench import etcd_kv
 
-__all__ = ["EtcdCluster", "Figures", "own_client"]
-
 _MEMBERS = ("e1", "e2", "e3")
 _READY_TIMEOUT_S = 30.0
 

@@ -10,8 +10,6 @@ from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 
-__all__ = ["GET", "PUT", "STATUS", "message"]
-
 PUT = "/etcdserverpb.KV/Put"
 GET = "/etcdserverpb.KV/Range"
 STATUS = "/etcdserverpb.Maintenance/Status"

@@ -24,8 +24,6 @@ import grpc
 from bench import etcd_kv
 from quorepo.v1 import ref_pb2
 
-__all__ = ["drive"]
-
 _TIMEOUT_S = 30.0
 _VALUE_BYTES = 200
 _REFS = "/quorepo.v1.RefService/"

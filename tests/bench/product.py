@@ -10,8 +10,6 @@ from support.git import WorkTree
 
 from bench.load import drive
 
-__all__ = ["Product"]
-
 _PATH = "bench/commits"
 _STORAGE = 1
 

@@ -9,8 +9,6 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.demo import Demo
 
-__all__ = ["Transcript"]
-
 
 class Transcript:
     """Everything goes to standard output as it comes; folders of the demo are shortened."""

@@ -12,18 +12,6 @@ import urllib.request
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
-__all__ = [
-    "FOLDER",
-    "GROWING",
-    "INTERVAL_S",
-    "NOT_IN_A_DEMO",
-    "RULES",
-    "Recorded",
-    "metrics_in",
-    "samples",
-    "write_recorded",
-]
-
 FOLDER = Path(__file__).parent / "drills"
 RULES = Path(__file__).parents[2] / "deploy" / "prometheus" / "quorepo.rules.yml"
 INTERVAL_S = 15  # what the rules are made for

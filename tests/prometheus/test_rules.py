@@ -12,8 +12,8 @@ from support.cli import all_commands
 from prometheus.series import RULES, metrics_in
 from prometheus.tools import promtool
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.rpc.edge_metrics import EdgeMetrics
-from quorepo.rpc.health.judgement import KINDS
+from quorepo.rpc.edge.health.judgement import KINDS
+from quorepo.rpc.edge.metrics import EdgeMetrics
 
 pytestmark = pytest.mark.first
 ALERTS = [r for group in yaml.safe_load(RULES.read_text())["groups"] for r in group["rules"]]

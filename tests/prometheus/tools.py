@@ -12,8 +12,6 @@ import yaml
 
 from prometheus.series import INTERVAL_S, RULES
 
-__all__ = ["check_alerts", "promtool", "required"]
-
 _WATCHED_S = 20 * 60
 _FIRING = 'group by (alertname) (ALERTS{alertstate="firing"})'
 

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Any
 
-__all__ = ["lost", "shape"]
-
 
 def lost(old: Any, new: Any, where: str = "") -> list[str]:
     """Each promise of `old` that `new` does not keep; there may be more in it.

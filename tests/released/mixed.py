@@ -15,8 +15,6 @@ import quorepo
 from quorepo import errors
 from released.program import Program
 
-__all__ = ["MixedDemo"]
-
 
 class MixedDemo(Demo):
     """All nodes begin with one program; `programs` says what each runs now.

@@ -21,8 +21,6 @@ import pytest
 from packaging.requirements import Requirement
 from support.waiting import PATIENCE_S
 
-__all__ = ["OURS", "RELEASES", "ROOT", "Program", "Release", "provide"]
-
 ROOT = Path(__file__).resolve().parents[2]
 
 

@@ -11,8 +11,6 @@ import quorepo
 from quorepo.types import CommitResult, Event, FileAction, RefUpdate, Revision, Signature
 from released.mixed import MixedDemo
 
-__all__ = ["Stored", "asked_again", "events_of"]
-
 ADA = Signature("Ada", "ada@example.org")
 LARGE_BYTES = 400_000  # more than travels in a log entry
 SMALL, LARGE, FORK, SHA256 = "team/small", "team/large", "team/fork", "team/sha256"

@@ -103,8 +103,7 @@ def surface() -> dict[str, Any]:
     """Everything, by what users call it."""
     import quorepo
     import quorepo.aio
-    from quorepo.rpc.cli.failures import EXIT_CODES
-    from quorepo.rpc.cli.main import root
+    from quorepo.rpc.cli.main import EXIT_CODES, root
 
     client = quorepo.Client(_ENDPOINT, token="none")
     python = {

@@ -9,8 +9,8 @@ from support.demo_access import PATH, bundle_url, download, git_status, new_user
 from support.waiting import eventually
 
 from quorepo.cluster.state.levels import LEVEL, SINCE
-from quorepo.rpc.access.tokens import token_digest
-from quorepo.rpc.demo import demo_folder
+from quorepo.rpc.cli.demo import demo_folder
+from quorepo.rpc.common.tokens import token_digest
 from released.mixed import MixedDemo
 from released.program import OURS, RELEASES, provide
 

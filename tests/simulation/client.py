@@ -23,7 +23,6 @@ if TYPE_CHECKING:
     from simulation.cluster import Cluster
     from simulation.node import Node
 
-__all__ = ["Attempt", "Clients", "Request"]
 
 _ATTEMPTS_MAX = 4
 _REPOSITORIES = [REPOSITORY, "s" * 32]

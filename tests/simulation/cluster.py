@@ -29,8 +29,6 @@ from simulation.setting import Setting
 from simulation.state import scratch_folder
 from simulation.virtual_os import install
 
-__all__ = ["Cluster"]
-
 
 class Cluster:
     """Everything of one schedule."""

@@ -31,8 +31,6 @@ from pysyncobj.transport import Transport
 from simulation.events import Events
 from simulation.state import scratch_folder
 
-__all__ = ["main", "run_control"]
-
 SAFETY_S = 20.0
 PROPOSALS = 200
 _TICK_S = 0.01

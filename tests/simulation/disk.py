@@ -30,8 +30,6 @@ from collections.abc import Iterator
 
 from simulation.events import SimulatedCrash
 
-__all__ = ["Inode", "VirtualDisk", "VirtualPath"]
-
 _SECTOR_BYTES = 512
 
 

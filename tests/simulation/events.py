@@ -11,8 +11,6 @@ import random
 import zlib
 from collections.abc import Callable
 
-__all__ = ["Events", "SimulatedCrash", "Violation"]
-
 
 class Violation(AssertionError):
     """A promise of the product was broken."""

@@ -14,7 +14,6 @@ from simulation.node import Node
 if TYPE_CHECKING:
     from simulation.cluster import Cluster
 
-__all__ = ["Faults"]
 
 # Within the exactly-once window, beyond it, and beyond every retention.
 _STEP_MS = 3_300_000

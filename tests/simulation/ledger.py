@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from simulation.node import Node
     from simulation.watched import WatchedJournal
 
-__all__ = ["Ledger"]
 
 _VOTE_FILES = {group: f"/data/votes/group-{group}.vote" for group in (0, 1)}
 

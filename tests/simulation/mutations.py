@@ -40,8 +40,6 @@ from quorepo.cluster.snapshot import staging
 from quorepo.cluster.state import machine, store
 from quorepo.storage.disk import layout
 
-__all__ = ["MUTATIONS", "NARROW", "apply_mutation", "hunt"]
-
 Change = Callable[[], None]
 
 

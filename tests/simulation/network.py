@@ -14,8 +14,6 @@ from typing import Any, Protocol
 
 from simulation.events import Events
 
-__all__ = ["Endpoint", "Network"]
-
 
 class Endpoint(Protocol):
     """What the network sees of a node."""

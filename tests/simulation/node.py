@@ -31,7 +31,6 @@ from simulation.watched import WatchedHost, WatchedJournal
 if TYPE_CHECKING:
     from simulation.cluster import Cluster
 
-__all__ = ["Node"]
 
 _DISK_ENDS = (FatalError.EXIT_IO_ERROR, FatalError.EXIT_NO_ROOM)
 

@@ -19,7 +19,6 @@ from simulation.node import Node
 if TYPE_CHECKING:
     from simulation.cluster import Cluster
 
-__all__ = ["Operator"]
 
 _REPLICAS_MAX = 5
 

@@ -27,7 +27,6 @@ from simulation.events import Violation
 if TYPE_CHECKING:
     from simulation.node import Node
 
-__all__ = ["PackFiles", "ahead", "make_pack"]
 
 _INDEX_BYTES_MIN = 1100  # a real one begins with 256 numbers
 

@@ -9,8 +9,6 @@ are the standing proof that schedules find what they should.
 
 from __future__ import annotations
 
-__all__ = ["REGRESSIONS"]
-
 REGRESSIONS: dict[int, str] = {
     14: "a learner that knows only founders has to answer a leader that came later: the way back "
     "to a guest's stream (peer transport, `_admit`)",

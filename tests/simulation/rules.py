@@ -19,7 +19,6 @@ if TYPE_CHECKING:
     from simulation.client import Attempt
     from simulation.node import Node
 
-__all__ = ["Rules"]
 
 _EXPIRED = log_pb2.REJECTION_REASON_REQUEST_EXPIRED
 _CLOCKS_AGREE_MS = 1001  # raft/log_time.py, and what rounding adds

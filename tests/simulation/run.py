@@ -25,8 +25,6 @@ from google.protobuf import __version__ as protobuf_version
 from simulation.schedule import Story, run_schedule
 from simulation.seeds import base_of_tree
 
-__all__ = ["Total", "environment", "main", "run_in_processes"]
-
 _HASH_SEED = "0"
 _PROGRESS_EVERY = 500
 

@@ -18,8 +18,6 @@ from simulation.faults import Faults
 from simulation.operator import Operator
 from simulation.setting import Setting
 
-__all__ = ["Story", "run_schedule"]
-
 SAFETY_S = 20.0
 PROPOSALS_MIN = 200
 FAULTS_MIN = 3

@@ -13,8 +13,6 @@ import functools
 import hashlib
 from pathlib import Path
 
-__all__ = ["ROOT", "base_of_tree", "code_under_simulation"]
-
 ROOT = Path(__file__).parents[2]
 _FIRST = "simulation.schedule"
 # Where the modules of a package lie. Nothing else is simulated: no layer below imports rpc/, and

@@ -11,8 +11,6 @@ import random
 
 from quorepo.cluster.raft.interface import RaftConfig
 
-__all__ = ["FAULTS", "Setting"]
-
 # Method names of `faults.Faults`, and how often each is drawn.
 FAULTS = {
     "kill": 3.0,

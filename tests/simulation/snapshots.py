@@ -32,7 +32,6 @@ from simulation.events import SimulatedCrash, Violation
 if TYPE_CHECKING:
     from simulation.node import Node
 
-__all__ = ["Snapshots"]
 
 _RETRY_INTERVAL_S = 1.0
 _COPIES_MAX = 2

@@ -26,8 +26,6 @@ from quorepo.cluster.state.store import FileActions, StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 
-__all__ = ["FileState", "MemoryState", "ReplicaState", "WatchedStore", "scratch_folder"]
-
 _SYNC_EVERY_BATCHES = 6  # on average: when SQLite would have made its commits durable by itself
 
 

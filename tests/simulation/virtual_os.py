@@ -20,8 +20,6 @@ from quorepo.cluster.raft import durable, journal, recovery
 from quorepo.storage.disk import inventory, layout, links, syncing, unsynced_packs
 from simulation.disk import Inode, VirtualDisk, VirtualPath
 
-__all__ = ["VirtualOs", "install"]
-
 
 class VirtualOs:
     """In place of the module `os`: virtual paths and descriptors here, all others as ever."""

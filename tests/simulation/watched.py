@@ -16,8 +16,6 @@ from quorepo.cluster.raft.journal import Journal
 if TYPE_CHECKING:
     from simulation.node import Node
 
-__all__ = ["WatchedHost", "WatchedJournal"]
-
 
 class WatchedJournal(Journal):
     """The product's journal; tells the rules what is appended and removed, and what is durable."""

@@ -10,9 +10,9 @@ from support.git import git, refs_of
 from support.s3_servers import seaweedfs, use_keys
 from support.waiting import eventually
 
-from quorepo.cluster.archive.vault import Archive
-from quorepo.rpc.backup.trial_schedule import NoVerdict, TrialProcess
-from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_UNKNOWN
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict, TrialProcess
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_UNKNOWN
 
 
 class Site:

@@ -8,22 +8,6 @@ from quorepo.v1 import access_pb2, repository_pb2, user_pb2
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
-__all__ = [
-    "add_user",
-    "create",
-    "delete",
-    "grant",
-    "listed",
-    "mint",
-    "outcome",
-    "reading",
-    "rename",
-    "revoke",
-    "revoke_token",
-    "undelete",
-    "unique",
-]
-
 
 def unique(start: str) -> str:
     return f"{start}-{uuid.uuid4().hex[:8]}"

@@ -13,8 +13,6 @@ from support.access import unique
 from support.api_calls import call_at
 from support.demo import Demo
 
-__all__ = ["FIELDS"]
-
 
 def _made(demo: Demo, path: str, method: str) -> dict[str, Any]:
     """Makes a change that another change needs; gives its request's fields and its `answer`."""

@@ -19,16 +19,6 @@ from quorepo.v1 import import_pb2
 from support.api_writes import all_methods
 from support.demo import Demo
 
-__all__ = [
-    "METHODS",
-    "Call",
-    "call_at",
-    "changes",
-    "everything_allowed",
-    "invoke",
-    "takes_request_id",
-]
-
 METHODS = {f"{m.containing_service.name}/{m.name}": m for m in all_methods()}
 _STORAGE = 1
 

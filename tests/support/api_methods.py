@@ -13,8 +13,6 @@ from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
-__all__ = ["REVISIONS", "ask", "good", "reads", "stub_of", "variants"]
-
 SERVICES = ("blob", "commit", "diff", "ref", "repository")
 REVISIONS = ("commit", "revisions", "exclusions", "ancestor", "descendant", "left", "right",
              "commits", "pointing_at", "containing", "head", "base")  # fmt: skip

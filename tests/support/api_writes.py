@@ -14,8 +14,6 @@ from quorepo.v1 import commit_pb2, import_pb2, operation_pb2, ref_pb2, repositor
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
-__all__ = ["all_methods", "call_any", "good_writes"]
-
 PROTOS = Path(__file__).resolve().parents[2] / "protos/quorepo/v1"
 ADA = commit_pb2.Signature(name=b"Ada", email=b"ada@example.org")
 

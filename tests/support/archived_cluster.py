@@ -10,13 +10,13 @@ from pathlib import Path
 
 from dulwich.pack import write_pack_index_v2
 
-from quorepo.cluster.archive.replay import LATEST, Moment
-from quorepo.cluster.archive.unpacking import fetch_packs, plan_packs
-from quorepo.cluster.archive.upkeep.trial_report import record_report
-from quorepo.cluster.archive.upkeep.trial_restore import Scope, verify
+from quorepo.cluster.backup.archive.replay import LATEST, Moment
+from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
+from quorepo.cluster.backup.archive.upkeep.trial_report import record_report
+from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
 from quorepo.cluster.state.pack_table import live_additions
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.packs.pack_set import BLOB
+from quorepo.storage.packs.packfile import BLOB
 from support.archives import ArchivedGroup
 from support.packing import PackWriter, object_id
 from support.state_log import replacement, transaction

@@ -6,14 +6,14 @@ import tempfile
 from pathlib import Path
 from unittest import mock
 
-from quorepo.cluster.archive.archived_log import ArchivedLog, Stamp
-from quorepo.cluster.archive.bases import write_base
-from quorepo.cluster.archive.bucket import Bucket
-from quorepo.cluster.archive.chain import Chain
-from quorepo.cluster.archive.faults import ArchiveUnavailable
-from quorepo.cluster.archive.replay import LATEST, rebuild
-from quorepo.cluster.archive.timelines import claim, timeline_name
-from quorepo.cluster.archive.unpacking import fetched_paths
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
+from quorepo.cluster.backup.archive.bases import write_base
+from quorepo.cluster.backup.archive.bucket import Bucket
+from quorepo.cluster.backup.archive.chain import Chain
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.replay import LATEST, rebuild
+from quorepo.cluster.backup.archive.timelines import claim, timeline_name
+from quorepo.cluster.backup.archive.unpacking import fetched_paths
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from support.state_log import START_MS, Machine
 

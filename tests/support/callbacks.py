@@ -11,8 +11,6 @@ from collections.abc import Callable, Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any
 
-__all__ = ["NO", "SECRET", "YES", "Hook", "raw", "serving_hook"]
-
 SECRET = "a-secret-for-tests-only"
 YES, NO = {"allow": True}, {"allow": False}
 

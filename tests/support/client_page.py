@@ -11,8 +11,6 @@ import sys
 from pathlib import Path
 from typing import Any
 
-__all__ = ["run_examples"]
-
 
 def run_examples(page: Path) -> None:
     """Runs them in this process; the files that they write go to the working directory."""

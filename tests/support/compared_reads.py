@@ -11,8 +11,6 @@ from pathlib import Path
 from quorepo import Client, errors
 from support.packing import git_bytes
 
-__all__ = ["ComparedReads"]
-
 _PATIENCE_S = 120
 _SIMILARITY = re.compile(rb"^(dis)?similarity index .*$", re.MULTILINE)  # git's is of hashes
 

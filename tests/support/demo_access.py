@@ -16,8 +16,6 @@ from support.git import WorkTree
 from support.raw_http import FETCH_TYPE, packet
 from support.waiting import PATIENCE_S, eventually
 
-__all__ = ["PATH", "bundle_url", "download", "git_status", "new_user", "push_app"]
-
 PATH = "access/app"
 
 

@@ -11,15 +11,13 @@ from collections.abc import Coroutine, Iterator
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorepo.rpc.access.users_file import FileUsers, load_ssh_keys
 from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.rpc.edge_context import EdgeContext
-from quorepo.rpc.http.http_server import git_application, metrics_application, start_server
-from quorepo.rpc.node.edge import open_edge
+from quorepo.rpc.edge.access.users_file import FileUsers, load_ssh_keys
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.http.http_server import git_application, metrics_application, start_server
+from quorepo.rpc.edge.wiring import open_edge
 from support.fake_core import FakeCore
 from support.waiting import eventually
-
-__all__ = ["TOKEN", "EdgeUnderTest", "edge_config", "running_edge"]
 
 TOKEN = "a-token-for-tests-only"
 
@@ -122,7 +120,7 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
         http = await start_server(git_application(edge), config.listen.http)
         stack.push_async_callback(http.cleanup)
         if config.listen.ssh:
-            from quorepo.rpc.ssh.ssh_server import start_ssh  # slow to load
+            from quorepo.rpc.edge.ssh.ssh_server import start_ssh  # slow to load
 
             ssh = await start_ssh(edge, config.listen.ssh)
             stack.push_async_callback(ssh.stop, 10.0)

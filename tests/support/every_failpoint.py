@@ -10,8 +10,6 @@ from unittest import mock
 
 from quorepo.storage import failpoints
 
-__all__ = ["at_every_failpoint", "written_failpoints"]
-
 _ROOT = Path(__file__).parents[2]
 _WRITTEN = re.compile(r'failpoint\(\s*f?"([a-z_.{}]+)"')
 

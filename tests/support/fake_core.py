@@ -15,13 +15,12 @@ from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.core.core_client import NeededAgain, Position, check_result
+from quorepo.rpc.edge.core_client.client import Position
+from quorepo.rpc.edge.core_client.rejections import NeededAgain, check_result
 from quorepo.storage.disk.inventory import held_packs
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import CorruptPack, OutcomeUnknown, Rejected, Unavailable
 from quorepo.storage.limits import StorageLimits
-
-__all__ = ["FakeCore"]
 
 
 class _OnDisk(HeldPacks):
@@ -46,7 +45,8 @@ class _Outcomes:
 
 
 class FakeCore:
-    """Implements `quorepo.rpc.core.core_client.Core`; every command is applied at once, in order.
+    """Implements `quorepo.rpc.edge.core_client.client.Core`; every command is applied at once, in
+    order.
 
     `has_leader`: False makes everything but status certainly fail.
     `is_fit`: without a leader, git clients may have what is here.

@@ -12,8 +12,6 @@ from support.demo import free_base_port
 from support.git import git
 from support.waiting import PATIENCE_S, eventually
 
-__all__ = ["PATH", "Follower", "Machines"]
-
 PATH = "team/app"
 _NAMES = "abcd"
 _ROUNDS_MAX = 8

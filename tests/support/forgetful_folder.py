@@ -19,8 +19,6 @@ from pathlib import Path
 from typing import Any, Self
 from unittest import mock
 
-__all__ = ["ForgetfulFolder"]
-
 _SUFFIXES = (".pack", ".idx")
 
 

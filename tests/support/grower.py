@@ -15,8 +15,6 @@ from support.git import ENVIRONMENT, git, refs_in
 from support.grpc_api import Api
 from support.upkeep import run_upkeep
 
-__all__ = ["Grower"]
-
 _BYTES = (0, 10, 300, 3000, 20_000, 100_000, 250_000, 300_000, 600_000)
 _CLIENTS_MAX = 4
 _QUIETLY = ("-c", "maintenance.auto=false")

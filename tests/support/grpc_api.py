@@ -13,7 +13,7 @@ import pytest
 from google.protobuf.message import Message
 from google.rpc import error_details_pb2, status_pb2
 
-from quorepo.rpc.grpc.grpc_server import GrpcServer
+from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
 from quorepo.v1 import (
     access_pb2_grpc,
     blob_pb2_grpc,
@@ -32,8 +32,6 @@ from quorepo.v1 import (
 from support.edge import TOKEN, EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree
 from support.waiting import PATIENCE_S
-
-__all__ = ["Api", "Refused", "push_history", "serving_api"]
 
 _Detail = TypeVar("_Detail", bound=Message)
 

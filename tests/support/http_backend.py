@@ -13,8 +13,6 @@ from urllib.parse import urlsplit
 
 from support.git import ENVIRONMENT, git
 
-__all__ = ["Backend", "backend"]
-
 
 class Backend:
     """One server of the repositories below `root`.

@@ -10,8 +10,6 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from quorepo.v1 import access_pb2
 from support.access import unique
 
-__all__ = ["KEYS", "Platform", "pem"]
-
 KEYS = {
     "EdDSA": ed25519.Ed25519PrivateKey.generate,
     "ES256": lambda: ec.generate_private_key(ec.SECP256R1()),

@@ -21,8 +21,6 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
-__all__ = ["descendants", "keep_orphans"]
-
 _PR_SET_CHILD_SUBREAPER = 36
 # For the command, to end by itself once it was told to: pytest stops the clusters of its tests and
 # says which test it was in. What is left then is killed.

@@ -21,8 +21,6 @@ from pathlib import Path
 from support.git import ENVIRONMENT
 from support.waiting import PATIENCE_S, eventually
 
-__all__ = ["QUOREPO", "STATE", "Machines", "can_make_machines", "joins"]
-
 STATE = "/var/lib/quorepo"
 QUOREPO = Path(sys.executable).parent / "quorepo"
 _ENTER = """\

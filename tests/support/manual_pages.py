@@ -7,8 +7,6 @@ from pathlib import Path
 from support.empty_machines import CHECKOUT, HOME, run_shell
 from support.waiting import eventually
 
-__all__ = ["page", "run_page"]
-
 _COMMAND = re.compile(r"^(\w+)([#$]) ((?:.*\\\n)*.*)\n", re.MULTILINE)
 # These commands look at a state that takes a moment to come. A reader would repeat them too.
 _REPEATED = re.compile(

@@ -16,25 +16,6 @@ from typing import Any
 from support.demo import Demo
 from support.waiting import eventually
 
-__all__ = [
-    "WAIT_S",
-    "add_command",
-    "add_node",
-    "background",
-    "change",
-    "configurations",
-    "lead",
-    "members",
-    "peer_address",
-    "restart_log",
-    "restart_with_failpoint",
-    "start_newcomer",
-    "wait_for_change",
-    "wait_until_killed",
-    "wait_until_waiting",
-    "wipe",
-]
-
 WAIT_S = 60
 _KILLED = re.compile(r"killed by SIGKILL|worker died")
 

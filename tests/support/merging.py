@@ -17,16 +17,6 @@ from quorepo.storage.verify.ingest import IngestResult
 from support.histories import random_repository
 from support.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
 
-__all__ = [
-    "ids",
-    "merge",
-    "nothing",
-    "prune_job",
-    "pushed_in_steps",
-    "switch",
-    "three_commits",
-]
-
 
 def nothing(_: str) -> None:
     """Nobody listens."""

@@ -18,8 +18,6 @@ from support.every_failpoint import written_failpoints
 from support.membership import add_command, members, wait_until_waiting, wipe
 from support.waiting import eventually
 
-__all__ = ["Mishaps"]
-
 _WAIT_S = 120
 _GROUPS = 2
 

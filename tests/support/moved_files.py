@@ -8,8 +8,6 @@ from __future__ import annotations
 import random
 from collections.abc import Mapping
 
-__all__ = ["commit_of", "moved_files"]
-
 _FOLDERS = ["", "app/", "app/web/", "lib/", "lib/web/", "old/"]
 _NAMES = ["main", "util", "index", "setup"]
 _Files = dict[str, bytes]

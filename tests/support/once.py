@@ -35,8 +35,6 @@ from support.membership import peer_address
 from support.operators import ADA
 from support.raw_http import ZERO, blob_entry, blob_id, commands, pack
 
-__all__ = ["ACCESS", "CASES", "MEMBERS", "Case", "request_of"]
-
 ADA_MESSAGE = signature_message(ADA)
 OPERATION = operation_pb2
 

@@ -13,8 +13,6 @@ import random
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Protocol
 
-__all__ = ["ABSENT", "KINDS", "TAKEN", "Call", "Timed", "choose", "explained", "told"]
-
 # The kinds of calls, and how many of each there may be, to find much at once.
 KINDS = {"read": 6, "create": 3, "delete": 3, "rename": 4, "fork": 1, "write": 4, "undelete": 3}
 

@@ -14,8 +14,6 @@ from quorepo import Client
 from quorepo.types import FileAction, Signature
 from support.waiting import eventually
 
-__all__ = ["ADA", "KINDS", "Operator", "prepare"]
-
 ADA = Signature("Ada", "ada@example.org")
 Work = Callable[[Client, str, str], None]
 

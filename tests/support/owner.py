@@ -27,8 +27,6 @@ from support.compared_reads import ComparedReads
 from support.git import WorkTree, git, refs_in, through_the_api
 from support.waiting import eventually
 
-__all__ = ["Cluster", "Owner", "check_everywhere", "employ"]
-
 T = TypeVar("T")
 
 ADA = Signature("Ada", "ada@example.org")

@@ -34,8 +34,6 @@ from support.forgetful_folder import ForgetfulFolder
 from support.state_log import Body, transaction, update
 from support.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica, stage_pack
 
-__all__ = ["run"]
-
 _STEPS = 120
 
 

@@ -23,7 +23,9 @@ from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackCache, PackSet, PackSetDescription, describe
 from quorepo.storage.packs.packfile import OFS_DELTA, REF_DELTA, TYPE_NAMES
-from quorepo.storage.verify.ingest import FsckPolicy, IngestResult, Tip, ingest_pack
+from quorepo.storage.verify.connectivity import Tip
+from quorepo.storage.verify.fsck_policy import FsckPolicy
+from quorepo.storage.verify.ingest import IngestResult, ingest_pack
 from support.git import ENVIRONMENT
 
 IDENT = b"A U Thor <author@example.com> 1700000000 +0000"

@@ -14,8 +14,6 @@ from quorepo.cluster.peer.certificates import (
     make_authority,
 )
 
-__all__ = ["authority", "credentials_of", "now"]
-
 
 def now() -> datetime.datetime:
     return datetime.datetime.now(datetime.UTC)

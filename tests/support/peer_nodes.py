@@ -19,8 +19,9 @@ from quorepo.cluster.packs.exchange import PackExchange, PackLimits
 from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, PeerClients
+from quorepo.cluster.peer.link import TransportLimits
 from quorepo.cluster.peer.peer_server import PeerServer
-from quorepo.cluster.peer.raft_transport import PeerTransport, TransportLimits
+from quorepo.cluster.peer.raft_transport import PeerTransport
 from quorepo.cluster.peer.roster import Roster
 from quorepo.cluster.raft.poller import Connection, Poller
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2

@@ -13,8 +13,6 @@ from support.demo import Demo
 from support.git import WorkTree, through_the_api
 from support.waiting import eventually
 
-__all__ = ["Failure", "Pusher", "RepeatingPusher", "longest_gap_s"]
-
 
 class Pusher(threading.Thread):
     """Pushes one new branch after another to the given nodes in turn; remembers each verdict.

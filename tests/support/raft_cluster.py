@@ -34,8 +34,6 @@ from quorepo.internal.v1 import log_pb2, peer_pb2
 from support.raft_disk import Disk, MemoryJournal, MemoryVotes, SimulatedCrash, Violation
 from support.raft_rules import Rules
 
-__all__ = ["Cluster", "Command", "Node", "SimulatedCrash", "Violation", "voter"]
-
 
 def voter(replica_id: str, *, votes: bool = True) -> log_pb2.Replica:
     return log_pb2.Replica(

@@ -11,8 +11,6 @@ from pathlib import Path
 
 from quorepo.cluster.raft.interface import Entry
 
-__all__ = ["Disk", "MemoryJournal", "MemoryVotes", "Record", "SimulatedCrash", "Violation"]
-
 Record = tuple[bytes, int, int]
 
 

@@ -19,8 +19,6 @@ from support.raft_disk import Violation
 if TYPE_CHECKING:
     from support.raft_cluster import Node, Proposed
 
-__all__ = ["Rules"]
-
 
 class Rules:
     """The part of a cluster that watches it."""

@@ -21,9 +21,6 @@ from quorepo.cluster.raft.interface import Outcome, RaftConfig
 from quorepo.internal.v1 import log_pb2
 from support.raft_cluster import Cluster, Command, Node, Violation, voter
 
-__all__ = ["Story", "run_schedule"]
-
-
 # With one entry in flight and round trips of 0.2 s a few hundred entries take their time.
 _PATIENCE_S = 120.0
 

@@ -15,8 +15,6 @@ from support.owner import Cluster
 from support.rivals import Rival, linearizable
 from support.waiting import eventually
 
-__all__ = ["RefRival", "check", "start"]
-
 NAMES = tuple(f"refs/heads/r{number}" for number in range(3))
 _Values = tuple[tuple[str, str], ...]  # of refs; empty: it is not there
 

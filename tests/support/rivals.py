@@ -14,8 +14,6 @@ from quorepo import Client, errors
 from support.one_order import ABSENT, KINDS, TAKEN, Call, choose
 from support.owner import Cluster
 
-__all__ = ["PathRival", "Rival", "linearizable"]
-
 
 def linearizable(cluster: Cluster) -> Client:
     """Of all nodes in turn, and patient."""

@@ -22,8 +22,8 @@ from urllib.parse import parse_qsl, quote, unquote, urlsplit
 
 import pytest
 
-from quorepo.cluster.archive.bucket import Bucket
-from quorepo.cluster.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.bucket import Bucket
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
 from support.demo import free_base_port
 from support.waiting import eventually
 

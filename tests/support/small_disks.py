@@ -15,16 +15,6 @@ from pathlib import Path
 
 from support.demo import Demo, DemoNode
 
-__all__ = [
-    "Ext4Disks",
-    "SmallDisks",
-    "can_mount",
-    "can_mount_ext4",
-    "namespace",
-    "on_small_disk",
-    "resize",
-]
-
 # Data that is there already moves onto the disk, so that a node keeps its identity.
 _MOUNT = """
 set -e

@@ -17,8 +17,6 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from support.edge import TOKEN, EdgeUnderTest, edge_config, running_edge
 
-__all__ = ["SshUnderTest", "make_key", "needs_openssh", "running_ssh", "ssh_command", "with_key"]
-
 needs_openssh = pytest.mark.skipif(
     shutil.which("ssh") is None, reason="no `ssh` here; on Debian: apt-get install openssh-client"
 )

@@ -9,8 +9,6 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
 from support.packing import PackStore, git_bytes
 
-__all__ = ["StoredHistory", "moving_history"]
-
 _WORDS = [b"one", b"two", b"three", b"four", b"if x:", b"", b"    return", b"}", b"{"]
 
 

@@ -24,8 +24,6 @@ from quorepo.cluster.raft.votes import VoteFile
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from support.state_log import Log
 
-__all__ = ["GROUP", "QUARANTINE_S", "RETIRED_S", "SweptReplica", "stage_pack"]
-
 GROUP = 1
 RETIRED_S = 1000.0
 QUARANTINE_S = 100.0

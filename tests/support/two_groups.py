@@ -1,7 +1,7 @@
 """Clients of paths and repositories over the state machines of two groups, in one event loop that
 lets them come between each other's steps, by chance; some die in the middle of a call.
 
-What runs is `quorepo.rpc.writes.reservations`; the core is played: a command is applied once,
+What runs is `quorepo.rpc.edge.writes.reservations`; the core is played: a command is applied once,
 sooner or later, whether or not its proposer lives.
 """
 
@@ -18,16 +18,13 @@ from typing import Any
 from unittest import mock
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.core.core_client import check_result
-from quorepo.rpc.core.rejections import NotDeleted
-from quorepo.rpc.writes import reservations
-from quorepo.rpc.writes.origin import Origin
-from quorepo.rpc.writes.reservations import Reservation, Reservations
+from quorepo.rpc.edge.core_client.rejections import NotDeleted, check_result
+from quorepo.rpc.edge.writes import reservations
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.storage.errors import AlreadyExists, NotFound
 from support.one_order import ABSENT, TAKEN, Call, choose
 from support.state_log import Machine, result_of
-
-__all__ = ["run"]
 
 _RETENTION_MS = 1 << 40
 _DEATHS = 0.1  # of all calls

@@ -8,13 +8,11 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quorepo.rpc.upkeep.consolidation import Upkeep
-from quorepo.rpc.upkeep.pack_switch import Outcome
+from quorepo.rpc.edge.upkeep.consolidation import Upkeep
+from quorepo.rpc.edge.upkeep.pack_switch import Outcome
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree
 from support.grpc_api import Api
-
-__all__ = ["looked_after", "optimize_elsewhere", "packs_of", "push_many", "run_upkeep"]
 
 
 def push_many(api: Api, work: WorkTree, path: str, count: int) -> list[str]:

@@ -6,8 +6,6 @@ import time
 from collections.abc import Callable
 from typing import TypeVar
 
-__all__ = ["PATIENCE_S", "eventually"]
-
 T = TypeVar("T")
 
 # Longer than anything takes that does not hang, on a machine that has other work too: no test fails

@@ -17,8 +17,6 @@ from quorepo.v1 import event_pb2, event_pb2_grpc
 from support.demo import Demo
 from support.waiting import eventually
 
-__all__ = ["Change", "Watcher", "check_watchers"]
-
 _STORAGE = 1
 _LOST_S = 5.0  # a stream without a word for this long is broken off and begun again
 _AGAIN_S = 0.1

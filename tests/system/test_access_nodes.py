@@ -27,9 +27,9 @@ from support.waiting import PATIENCE_S, eventually
 import quorepo
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.access.tokens import token_digest
-from quorepo.rpc.access.users_file import load_users
-from quorepo.rpc.health.judgement import judge
+from quorepo.rpc.common.tokens import token_digest
+from quorepo.rpc.edge.access.users_file import load_users
+from quorepo.rpc.edge.health.judgement import judge
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.v1 import event_pb2, event_pb2_grpc
 

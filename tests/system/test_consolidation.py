@@ -27,7 +27,8 @@ from support.replicas import (
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.core.core_client import CoreClient, PacksChanged
+from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.rpc.edge.core_client.rejections import PacksChanged
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.objectformat import ObjectFormat

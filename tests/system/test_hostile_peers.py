@@ -30,7 +30,7 @@ from support.waiting import eventually
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, open_channel
 from quorepo.internal.v1 import peer_pb2
-from quorepo.rpc.demo.demo_folder import prepare
+from quorepo.rpc.cli.demo.demo_folder import prepare
 
 pytestmark = pytest.mark.system
 

@@ -31,9 +31,9 @@ from support.ssh import make_key, needs_openssh, with_key
 from support.waiting import eventually
 
 import quorepo
-from quorepo.rpc.access.refused_logins import LINES_MAX
-from quorepo.rpc.demo import demo_folder as layout
-from quorepo.rpc.grpc.call_record import CHANGES
+from quorepo.rpc.cli.demo import demo_folder as layout
+from quorepo.rpc.edge.access.refused_logins import LINES_MAX
+from quorepo.rpc.edge.grpc.call_record import CHANGES
 from quorepo.types import FileAction, RefUpdate
 from quorepo.v1 import access_pb2, cluster_pb2, import_pb2, ref_pb2, repository_pb2
 

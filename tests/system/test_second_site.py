@@ -15,10 +15,10 @@ from support.membership import WAIT_S, add_command, wait_until_waiting, wipe
 from support.pusher import Pusher
 from support.waiting import eventually
 
-from quorepo.cluster.archive.archived_log import ArchivedLog
-from quorepo.cluster.archive.replay import rebuild
-from quorepo.cluster.archive.unpacking import fetch_packs, plan_packs
-from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.replay import rebuild
+from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
+from quorepo.cluster.backup.archive.vault import Archive
 
 pytestmark = pytest.mark.system
 

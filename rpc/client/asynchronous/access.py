@@ -30,8 +30,6 @@ from quorepo.rpc.client.literals import Role, TokenOperation
 from quorepo.rpc.client.session import Session
 from quorepo.v1 import access_pb2 as pb
 
-__all__ = ["Access"]
-
 
 class Access:
     """Calls of AccessService. All raise `quorepo.errors.ApiError`.

@@ -12,8 +12,6 @@ from quorepo.rpc.client.audit_types import AuditKind, AuditNode, AuditPage, Audi
 from quorepo.rpc.client.choices import choice
 from quorepo.v1 import audit_pb2 as pb
 
-__all__ = ["Audit"]
-
 _KINDS = {
     "change": pb.AuditRecord.KIND_CHANGE,
     "refusal": pb.AuditRecord.KIND_REFUSAL,

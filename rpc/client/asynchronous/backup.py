@@ -7,8 +7,6 @@ from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.by_name import taken
 from quorepo.v1 import backup_pb2 as pb
 
-__all__ = ["Backup"]
-
 
 class Backup:
     """Calls of BackupService. All raise `quorepo.errors.ApiError`."""

@@ -15,8 +15,6 @@ from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import BatchBlob, Blob, BlobInfo
 from quorepo.v1 import blob_pb2 as pb
 
-__all__ = ["Blobs"]
-
 
 class Blobs:
     """Calls of BlobService. All raise `quorepo.errors.ApiError`."""

@@ -12,8 +12,6 @@ from quorepo.rpc.client.session import Session
 from quorepo.v1 import access_pb2
 from quorepo.v1 import callback_pb2 as pb
 
-__all__ = ["Callbacks"]
-
 
 class Callbacks:
     """Calls of CallbackService, for admins of the path. All raise `quorepo.errors.ApiError`."""

@@ -28,8 +28,6 @@ from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.options import make_options
 from quorepo.rpc.client.session import Session
 
-__all__ = ["Client"]
-
 
 class Client:
     """A client of the gRPC API. Use as a context manager; may be shared. See docs/client.md.

@@ -29,8 +29,6 @@ from quorepo.rpc.client.errors import ApiError
 from quorepo.rpc.client.undo_types import HistoryCut
 from quorepo.v1 import cluster_pb2 as pb
 
-__all__ = ["Cluster"]
-
 _Answer = TypeVar("_Answer", bound=Message)
 
 

@@ -14,8 +14,6 @@ from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import DiffOptions, DiffStats, FileChange, FilePatch
 from quorepo.v1 import diff_pb2 as pb
 
-__all__ = ["Diffs"]
-
 
 class Diffs:
     """Calls of DiffService. All raise `quorepo.errors.ApiError`.

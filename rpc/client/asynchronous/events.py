@@ -14,8 +14,6 @@ from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import Event
 from quorepo.v1 import event_pb2 as pb
 
-__all__ = ["Events"]
-
 _RESUME_DELAY_S = 0.2
 # After these events, the revision that was seen at a path may be that of another repository.
 _MOVES = (

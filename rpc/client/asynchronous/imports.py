@@ -17,8 +17,6 @@ from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import LongRunningOperation, Page, Revision
 from quorepo.v1 import import_pb2 as pb
 
-__all__ = ["Imports"]
-
 _Answer = TypeVar("_Answer", bound=Message)
 
 _CHUNK_BYTES = 256 * 1024

@@ -9,8 +9,6 @@ from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import SignedBytes, Tag
 from quorepo.v1 import commit_pb2 as pb
 
-__all__ = ["Tags"]
-
 
 class Tags:
     """Calls of CommitService about tags. All raise `quorepo.errors.ApiError`."""

@@ -14,8 +14,6 @@ from quorepo.rpc.client.errors import ApiError, CutStream, OutcomeUnknown
 from quorepo.rpc.client.session import Session
 from quorepo.v1 import transfer_pb2 as pb
 
-__all__ = ["Transfers"]
-
 _CHUNK_BYTES = 256 * 1024
 
 

@@ -31,8 +31,6 @@ from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.v1 import access_pb2 as pb
 
-__all__ = ["Access"]
-
 
 class Access:
     """Calls of AccessService. All raise `quorepo.errors.ApiError`.

@@ -13,8 +13,6 @@ from quorepo.rpc.client.choices import choice
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.v1 import audit_pb2 as pb
 
-__all__ = ["Audit"]
-
 _KINDS = {
     "change": pb.AuditRecord.KIND_CHANGE,
     "refusal": pb.AuditRecord.KIND_REFUSAL,

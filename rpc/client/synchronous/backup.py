@@ -8,8 +8,6 @@ from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.v1 import backup_pb2 as pb
 
-__all__ = ["Backup"]
-
 
 class Backup:
     """Calls of BackupService. All raise `quorepo.errors.ApiError`."""

@@ -16,8 +16,6 @@ from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import BatchBlob, Blob, BlobInfo
 from quorepo.v1 import blob_pb2 as pb
 
-__all__ = ["Blobs"]
-
 
 class Blobs:
     """Calls of BlobService. All raise `quorepo.errors.ApiError`."""

@@ -29,8 +29,6 @@ from quorepo.rpc.client.synchronous.transfers import Transfers
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.synchronous.users import Users
 
-__all__ = ["Client"]
-
 
 class Client:
     """A client of the gRPC API. Use as a context manager; may be shared. See docs/client.md.

@@ -30,8 +30,6 @@ from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.undo_types import HistoryCut
 from quorepo.v1 import cluster_pb2 as pb
 
-__all__ = ["Cluster"]
-
 _Answer = TypeVar("_Answer", bound=Message)
 
 

@@ -26,8 +26,6 @@ from quorepo.rpc.client.types import (
 )
 from quorepo.v1 import commit_pb2 as pb
 
-__all__ = ["Commits"]
-
 _ORDERS = {"date": pb.COMMIT_ORDER_DATE, "topological": pb.COMMIT_ORDER_TOPOLOGICAL}
 
 

@@ -18,8 +18,6 @@ from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import LongRunningOperation, Page, Revision
 from quorepo.v1 import import_pb2 as pb
 
-__all__ = ["Imports"]
-
 _Answer = TypeVar("_Answer", bound=Message)
 
 _CHUNK_BYTES = 256 * 1024

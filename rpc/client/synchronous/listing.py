@@ -16,8 +16,6 @@ from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import Page
 
-__all__ = ["Listing", "PagedCall"]
-
 _Row = TypeVar("_Row")
 _Answer = TypeVar("_Answer", bound=Message)
 

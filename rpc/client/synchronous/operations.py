@@ -22,8 +22,6 @@ from quorepo.rpc.client.types import (
 )
 from quorepo.v1 import operation_pb2 as pb
 
-__all__ = ["Operations"]
-
 _CHUNK_BYTES = 256 * 1024
 _WHOLE_BYTES_MAX = 64 * 1024  # of a commit's actions, contents included, that travel as one message
 _MODES = {

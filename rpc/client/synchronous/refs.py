@@ -27,8 +27,6 @@ from quorepo.rpc.client.types import (
 from quorepo.rpc.client.undo_types import RefLogEntry, RefRestore
 from quorepo.v1 import ref_pb2 as pb
 
-__all__ = ["Refs"]
-
 _ORDERS = {"name": pb.REF_ORDER_NAME, "date": pb.REF_ORDER_COMMITTER_DATE}
 
 

@@ -35,8 +35,6 @@ from quorepo.rpc.client.undo_types import Purge, SharingFork
 from quorepo.v1 import access_pb2, common_pb2
 from quorepo.v1 import repository_pb2 as pb
 
-__all__ = ["Repositories"]
-
 _FORMATS = {
     "sha1": common_pb2.OBJECT_FORMAT_SHA1,
     "sha256": common_pb2.OBJECT_FORMAT_SHA256,

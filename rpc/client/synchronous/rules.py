@@ -16,8 +16,6 @@ from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.v1 import access_pb2
 from quorepo.v1 import rule_pb2 as pb
 
-__all__ = ["Rules"]
-
 
 class Rules:
     """Calls of RuleService; see docs/rules.md. All raise `quorepo.errors.ApiError`.

@@ -10,8 +10,6 @@ from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import SignedBytes, Tag
 from quorepo.v1 import commit_pb2 as pb
 
-__all__ = ["Tags"]
-
 
 class Tags:
     """Calls of CommitService about tags. All raise `quorepo.errors.ApiError`."""

@@ -15,8 +15,6 @@ from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.v1 import transfer_pb2 as pb
 
-__all__ = ["Transfers"]
-
 _CHUNK_BYTES = 256 * 1024
 
 

@@ -30,9 +30,7 @@ from quorepo.rpc.client.options import CHANNEL_OPTIONS, WORK_CHANNEL_OPTIONS, Cl
 from quorepo.rpc.client.quick_calls import QUICK_CALLS
 from quorepo.rpc.client.sent_messages import SentMessages
 from quorepo.rpc.client.session import Session
-from quorepo.rpc.endpoints import is_refusal, wrong_port
-
-__all__ = ["Transport"]
+from quorepo.rpc.common.endpoints import is_refusal, wrong_port
 
 _Answer = TypeVar("_Answer", bound=Message)
 

@@ -7,7 +7,6 @@ import dataclasses
 
 from google.protobuf.message import Message
 
-from quorepo.rpc.access.tokens import new_token, token_digest
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_arguments import lifetime_s, role_value, ssh_public_key
 from quorepo.rpc.client.access_types import AccessChange, NewCredential, User, UserGroup
@@ -17,10 +16,9 @@ from quorepo.rpc.client.literals import Role
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.synchronous.transport import Transport
+from quorepo.rpc.common.tokens import new_token, token_digest
 from quorepo.v1 import access_pb2
 from quorepo.v1 import user_pb2 as pb
-
-__all__ = ["Users"]
 
 
 class Users:

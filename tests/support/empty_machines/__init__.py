@@ -18,8 +18,6 @@ from support.git import ENVIRONMENT
 from support.machines import Machines, can_make_machines
 from support.waiting import PATIENCE_S, eventually
 
-__all__ = ["CHECKOUT", "HOME", "can_make_empty_machines", "empty_machines", "run_shell"]
-
 CHECKOUT = "/run/shared/checkout"
 HOME = "/var/root"
 _HERE = Path(__file__).parent

@@ -18,7 +18,7 @@ from support.waiting import eventually
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.audit import audit_entries
+from quorepo.rpc.edge.audit import audit_entries
 from quorepo.v1 import event_pb2, ref_pb2
 
 

@@ -2,10 +2,10 @@
 
 import pytest
 
-from quorepo.rpc.audit import trail_files
-from quorepo.rpc.audit.audit_entries import Entry, Key, Query
-from quorepo.rpc.audit.trail import Trail
-from quorepo.rpc.audit.trail_files import FileSet
+from quorepo.rpc.edge.audit import trail_files
+from quorepo.rpc.edge.audit.audit_entries import Entry, Key, Query
+from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.audit.trail_files import FileSet
 from quorepo.storage.disk.disk_space import DiskReserve
 
 

@@ -14,9 +14,9 @@ from support.access import add_user, create, mint, outcome, reading
 from support.grpc_api import Refused, serving_api
 from support.waiting import eventually
 
-from quorepo.rpc.access.rights import ANONYMOUS, Identity
-from quorepo.rpc.access.visits import Visit, user_served
-from quorepo.rpc.writes.turns import Turns
+from quorepo.rpc.edge.access.rights import ANONYMOUS, Identity
+from quorepo.rpc.edge.access.visits import Visit, user_served
+from quorepo.rpc.edge.writes.turns import Turns
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import access_pb2, event_pb2, import_pb2
 

@@ -9,9 +9,9 @@ from support.access import add_user
 from support.cli import runner
 from support.ssh import make_key, needs_openssh
 
-from quorepo.rpc.access.users_file import load_ssh_keys
-from quorepo.rpc.demo.demo_folder import prepare
-from quorepo.rpc.public_keys import openssh_line
+from quorepo.rpc.cli.demo.demo_folder import prepare
+from quorepo.rpc.common.public_keys import openssh_line
+from quorepo.rpc.edge.access.users_file import load_ssh_keys
 from quorepo.storage.errors import ConfigError
 from quorepo.v1 import user_pb2
 

@@ -8,7 +8,7 @@ from support.access import add_user, create, delete, grant, outcome, reading, re
 from support.api_calls import Call, invoke
 from support.git import refs_of
 
-from quorepo.rpc.access import access_changes
+from quorepo.rpc.edge.access import access_changes
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import access_pb2, ref_pb2, repository_pb2, user_pb2

@@ -14,7 +14,7 @@ from support.waiting import PATIENCE_S
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.grpc import event_history, event_service
+from quorepo.rpc.edge.grpc import event_history, event_service
 from quorepo.types import RefUpdate
 from quorepo.v1 import event_pb2
 

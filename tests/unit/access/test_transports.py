@@ -14,7 +14,7 @@ from support.raw_http import FETCH_TYPE, packet, request
 from support.ssh import make_key, needs_openssh, ssh_command, with_key
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.http.smart_http import HttpReply
+from quorepo.rpc.edge.http.smart_http import HttpReply
 from quorepo.v1 import user_pb2
 
 SAME = ["team/app", "team/app.git", "team/app.git/"]

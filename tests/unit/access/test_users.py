@@ -11,9 +11,9 @@ from support.ssh import make_key, needs_openssh, with_key
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.access.tokens import new_token, token_digest
+from quorepo.rpc.common.tokens import new_token, token_digest
+from quorepo.rpc.edge.writes.origin import Origin
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.rpc.writes.origin import Origin
 from quorepo.storage.errors import Unauthenticated
 from quorepo.v1 import user_pb2
 

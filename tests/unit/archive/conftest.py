@@ -4,7 +4,7 @@ import pytest
 from support.archived_cluster import ArchivedCluster
 from support.archives import ArchivedGroup
 
-from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.backup.archive.vault import Archive
 
 
 @pytest.fixture

@@ -7,9 +7,9 @@ import pytest
 from support.archived_cluster import DAY_MS, now_ms
 from support.archives import flip_byte
 
-from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnavailable
-from quorepo.cluster.archive.replay import EMPTY, starts
-from quorepo.cluster.archive.upkeep.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnavailable
+from quorepo.cluster.backup.archive.replay import EMPTY, starts
+from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
 from quorepo.storage.errors import NotFound
 
 

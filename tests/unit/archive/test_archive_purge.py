@@ -4,8 +4,8 @@ import pytest
 from support.archived_cluster import DAY_MS, id_of
 from support.archives import flip_byte
 
-from quorepo.cluster.archive.faults import ArchiveUnavailable
-from quorepo.cluster.archive.upkeep.archive_purge import Known, known_repositories, purge
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.upkeep.archive_purge import Known, known_repositories, purge
 from quorepo.storage import failpoints
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 

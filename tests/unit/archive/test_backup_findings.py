@@ -8,19 +8,19 @@ from types import SimpleNamespace
 import pytest
 from support.edge import edge_config
 
-from quorepo.cluster.archive.core_feed import ArchiveFeed, FeedSettings
+from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, FeedSettings
+from quorepo.cluster.backup.archiver.backup_picture import backup_status
 from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.raft.interface import LogExtent
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.backup.backup_metrics import BackupMetrics
-from quorepo.rpc.backup.backup_picture import backup_status
-from quorepo.rpc.cli.backup_status import _print, backup_document
+from quorepo.rpc.cli.backup.status import _print, backup_document
+from quorepo.rpc.cli.doctor.archive_check import check_archive
+from quorepo.rpc.cli.doctor.findings import Machine
 from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.config.backup_config import BackupSection
-from quorepo.rpc.doctor.archive_check import check_archive
-from quorepo.rpc.doctor.findings import Machine
-from quorepo.rpc.health.judgement import KINDS
+from quorepo.rpc.edge.health.backup_metrics import BackupMetrics
+from quorepo.rpc.edge.health.judgement import KINDS
 
 URL, DAY_MS = "file:///hidden", 86_400_000
 NOW_MS = 100 * DAY_MS
@@ -128,6 +128,6 @@ def test_the_doctor_reads_the_archive(tmp_path, root, group):
 
 
 def test_core_and_edge_do_not_load_the_object_store():
-    modules = "quorepo.cluster.core, quorepo.rpc.grpc.grpc_server, quorepo.rpc.node.edge"
+    modules = "quorepo.cluster.core, quorepo.rpc.edge.grpc.grpc_server, quorepo.rpc.edge.wiring"
     code = f"import sys, {modules}; sys.exit('obstore' in sys.modules)"
     subprocess.run([sys.executable, "-c", code], check=True)

@@ -6,12 +6,12 @@ import pytest
 from support.archived_cluster import DAY_MS, id_of, now_ms
 from support.s3_servers import fake_s3
 
-from quorepo.cluster.archive.bucket import Bucket
-from quorepo.cluster.archive.faults import ArchiveUnavailable, ArchiveUnusable
-from quorepo.cluster.archive.timelines import claim
-from quorepo.cluster.archive.upkeep.archive_expiry import expire, plan_expiry
-from quorepo.cluster.archive.upkeep.archive_purge import purge
-from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.backup.archive.bucket import Bucket
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
+from quorepo.cluster.backup.archive.timelines import claim
+from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
+from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 
 

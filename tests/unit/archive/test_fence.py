@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 from support.state_log import START_MS, command, transaction, update
 
-from quorepo.cluster.archive.timelines import claim
+from quorepo.cluster.backup.archive.timelines import claim
+from quorepo.cluster.backup.site import succession
+from quorepo.cluster.backup.site.fence import Fence, FenceSettings
+from quorepo.cluster.backup.site.inquiry import Inquiry
+from quorepo.cluster.backup.site.standing import Standing
 from quorepo.cluster.core_service import CoreService
 from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
-from quorepo.cluster.site import succession
-from quorepo.cluster.site.fence import Fence, FenceSettings
-from quorepo.cluster.site.inquiry import Inquiry
-from quorepo.cluster.site.standing import Standing
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.internal.v1.archive_pb2 import Timeline
 

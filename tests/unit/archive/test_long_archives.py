@@ -6,9 +6,9 @@ import shutil
 import pytest
 from support.archived_cluster import id_of
 
-from quorepo.cluster.archive import archived_log
-from quorepo.cluster.archive.upkeep.archive_purge import plan_purge
-from quorepo.cluster.archive.upkeep.overview import overview
+from quorepo.cluster.backup.archive import archived_log
+from quorepo.cluster.backup.archive.upkeep.archive_purge import plan_purge
+from quorepo.cluster.backup.archive.upkeep.overview import overview
 
 
 @pytest.fixture

@@ -12,13 +12,13 @@ from support.archived_cluster import DAY_MS, now_ms
 from support.cli import runner
 from support.s3_servers import fake_s3, use_keys
 
-from quorepo.cluster.archive.bucket import Bucket
-from quorepo.cluster.archive.faults import ArchiveRefused
-from quorepo.cluster.archive.store_errors import store_error
-from quorepo.cluster.archive.upkeep.archive_expiry import expire, plan_expiry
-from quorepo.cluster.archive.vault import Archive, side_by_side
-from quorepo.rpc.backup.archiver_tasks import _problem_of
-from quorepo.rpc.cli.failures import EXIT_FAILED
+from quorepo.cluster.backup.archive.bucket import Bucket
+from quorepo.cluster.backup.archive.faults import ArchiveRefused
+from quorepo.cluster.backup.archive.store_errors import store_error
+from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
+from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.backup.archiver.archiver_tasks import _problem_of
+from quorepo.rpc.cli.common.failures import EXIT_FAILED
 
 PAGE = Path(__file__).parents[3] / "docs/backup.md"
 

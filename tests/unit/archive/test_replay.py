@@ -8,12 +8,12 @@ import pytest
 from support.archives import ArchivedGroup, flip_byte
 from support.state_log import REPOSITORY, replacement, transaction, update
 
-from quorepo.cluster.archive import blob_copies
-from quorepo.cluster.archive.blob_copies import Blob
-from quorepo.cluster.archive.chain import Chain
-from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnusable
-from quorepo.cluster.archive.replay import LATEST, Moment
-from quorepo.cluster.archive.unpacking import fetch_packs, fetched_paths, plan_packs
+from quorepo.cluster.backup.archive import blob_copies
+from quorepo.cluster.backup.archive.blob_copies import Blob
+from quorepo.cluster.backup.archive.chain import Chain
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.replay import LATEST, Moment
+from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
 from quorepo.cluster.state.export import export_lines
 from quorepo.cluster.state.pack_table import live_packs
 from quorepo.internal.v1 import log_pb2

@@ -6,9 +6,9 @@ import stat
 import pytest
 from support.state_log import update
 
-from quorepo.cluster.archive import sealing
-from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnusable
-from quorepo.cluster.archive.sealing import Sealer, read_keys
+from quorepo.cluster.backup.archive import sealing
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
 from quorepo.storage.errors import ConfigError
 
 KEY, OTHER = bytes(range(32)), bytes(32)

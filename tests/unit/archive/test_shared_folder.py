@@ -5,14 +5,14 @@ import os
 import pytest
 from support.cli import runner
 
-from quorepo.cluster.archive.bucket import Bucket
-from quorepo.cluster.archive.faults import ArchiveRefused
-from quorepo.cluster.archive.timelines import claim
-from quorepo.cluster.archive.upkeep.overview import overview
-from quorepo.cluster.site.inquiry import Inquiry
-from quorepo.cluster.site.standing import Standing
+from quorepo.cluster.backup.archive.bucket import Bucket
+from quorepo.cluster.backup.archive.faults import ArchiveRefused
+from quorepo.cluster.backup.archive.timelines import claim
+from quorepo.cluster.backup.archive.upkeep.overview import overview
+from quorepo.cluster.backup.archiver.archive_survey import Surveyor
+from quorepo.cluster.backup.site.inquiry import Inquiry
+from quorepo.cluster.backup.site.standing import Standing
 from quorepo.internal.v1.archive_pb2 import Timeline
-from quorepo.rpc.backup.archive_survey import Surveyor
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root gives a folder away")

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from quorepo.cluster.archive.store_url import StoreUrl
+from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.storage.errors import InvalidArgument
 
 

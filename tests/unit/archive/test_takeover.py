@@ -14,15 +14,15 @@ from support.every_failpoint import at_every_failpoint
 from support.state_log import REPOSITORY, replacement, update
 
 from quorepo.cluster.apply import DiskActions
-from quorepo.cluster.archive.faults import ArchiveUnavailable
-from quorepo.cluster.archive.timelines import timeline_numbers
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.timelines import timeline_numbers
+from quorepo.cluster.backup.site import old_site
+from quorepo.cluster.backup.site.takeover import Takeover, TakeoverSettings
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.members.lost_majority import look, refuse_unfinished
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.journal import Journal
-from quorepo.cluster.site import old_site
-from quorepo.cluster.site.takeover import Takeover, TakeoverSettings
 from quorepo.cluster.state.pack_table import live_packs
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2

@@ -9,9 +9,9 @@ from support.archived_cluster import ALL, id_of
 from support.archives import flip_byte
 from support.state_log import update
 
-from quorepo.cluster.archive.replay import time_text
-from quorepo.cluster.archive.upkeep import overview
-from quorepo.cluster.archive.upkeep.trial_restore import Scope, verify
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.cluster.backup.archive.upkeep import overview
+from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import NotFound, StorageFull
 

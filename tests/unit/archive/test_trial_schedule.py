@@ -2,7 +2,7 @@
 
 import pytest
 
-from quorepo.rpc.backup.trial_schedule import NoVerdict, TrialSchedule
+from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict, TrialSchedule
 
 DAY_S = 86_400
 

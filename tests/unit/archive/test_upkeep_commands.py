@@ -10,8 +10,8 @@ from support.archived_cluster import id_of
 from support.archives import flip_byte
 from support.cli import runner
 
-from quorepo.cluster.archive.replay import time_text
-from quorepo.rpc.cli.failures import EXIT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE
 from quorepo.storage import failpoints
 
 

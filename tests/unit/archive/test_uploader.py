@@ -14,24 +14,28 @@ from support.archives import flip_byte
 from support.every_failpoint import at_every_failpoint
 from support.state_log import REPOSITORY, Machine, update
 
-from quorepo.cluster.archive.archived_log import ArchivedLog
-from quorepo.cluster.archive.core_feed import now_ms
-from quorepo.cluster.archive.faults import ArchiveDamaged, ArchiveUnavailable, ArchiveUnusable
-from quorepo.cluster.archive.replay import rebuild
-from quorepo.cluster.archive.sealing import Sealer
-from quorepo.cluster.archive.timelines import read_timeline
-from quorepo.cluster.archive.unpacking import fetch_packs, plan_packs
-from quorepo.cluster.archive.upkeep.archive_purge import purge
-from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.core_feed import now_ms
+from quorepo.cluster.backup.archive.faults import (
+    ArchiveDamaged,
+    ArchiveUnavailable,
+    ArchiveUnusable,
+)
+from quorepo.cluster.backup.archive.replay import rebuild
+from quorepo.cluster.backup.archive.sealing import Sealer
+from quorepo.cluster.backup.archive.timelines import read_timeline
+from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
+from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archiver import led_group, needed_objects
+from quorepo.cluster.backup.archiver.archiver_node import OwnNode
+from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
+from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
+from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.state.database import connect_writer
 from quorepo.cluster.state.export import export_lines
 from quorepo.cluster.state.generations import create_first, state_path
 from quorepo.internal.v1 import archiver_pb2, log_pb2
-from quorepo.rpc.backup import led_group, needed_objects
-from quorepo.rpc.backup.archiver_node import OwnNode
-from quorepo.rpc.backup.archiver_tasks import Archiver
-from quorepo.rpc.backup.led_group import LedGroup, PacksLost
-from quorepo.rpc.backup.own_timeline import OwnTimeline
 from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout

@@ -17,8 +17,8 @@ from support.grpc_api import Api, serving_api
 from support.http_backend import Backend, backend, bare_clone
 
 from quorepo import errors
-from quorepo.rpc.cli import repo_transfer
-from quorepo.rpc.cli.failures import EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.common.failures import EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.repo import transfer as repo_transfer
 
 SECRET = "Basic c2VjcmV0OnNlY3JldA=="
 

@@ -21,7 +21,7 @@ from support.peer_certificates import authority, now
 import quorepo
 from quorepo import errors
 from quorepo.cluster.peer.certificates import Issued, key_pem, sign_certificate
-from quorepo.rpc.endpoints import parse_endpoint
+from quorepo.rpc.common.endpoints import parse_endpoint
 
 
 @pytest.mark.parametrize(
@@ -114,8 +114,8 @@ def answering(greeting: bytes, answer: bytes, context: ssl.SSLContext | None) ->
 def endless_s(monkeypatch: pytest.MonkeyPatch) -> float:
     """A timeout far above pytest's own, so a client that waits it out fails the test."""
     day_s = 86_400.0
-    monkeypatch.setattr("quorepo.rpc.cli.node_connection._CONNECT_TIMEOUT_S_MAX", day_s)
-    monkeypatch.setattr("quorepo.rpc.cli.node_connection._WHY_TIMEOUT_S", day_s)
+    monkeypatch.setattr("quorepo.rpc.cli.common.node_connection._CONNECT_TIMEOUT_S_MAX", day_s)
+    monkeypatch.setattr("quorepo.rpc.cli.common.node_connection._WHY_TIMEOUT_S", day_s)
     return day_s
 
 

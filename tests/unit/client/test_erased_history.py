@@ -19,11 +19,11 @@ from support.waiting import eventually
 import quorepo
 from quorepo import errors
 from quorepo.cluster.state import machine_erasure
-from quorepo.rpc.fetch.purged_answers import drop_purged_answers
-from quorepo.rpc.grpc.conversions import PageKey
-from quorepo.rpc.grpc.event_cursors import WHOLE, Cursor, Mark
+from quorepo.rpc.edge.fetch.purged_answers import drop_purged_answers
+from quorepo.rpc.edge.grpc.conversions import PageKey
+from quorepo.rpc.edge.grpc.event_cursors import WHOLE, Cursor, Mark
+from quorepo.rpc.edge.upkeep.history_cuts import cut_history, cut_regularly
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.rpc.upkeep.history_cuts import cut_history, cut_regularly
 from quorepo.types import RefUpdate, Revision
 from quorepo.v1.repository_pb2 import GetRepositoryRequest
 

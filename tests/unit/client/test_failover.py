@@ -27,7 +27,7 @@ from quorepo import aio, errors
 from quorepo.rpc.client.attempts import Attempts
 from quorepo.rpc.client.quick_calls import QUICK_CALLS
 from quorepo.rpc.client.session import Session
-from quorepo.rpc.grpc.error_status import to_status
+from quorepo.rpc.edge.grpc.error_status import to_status
 from quorepo.storage.errors import (
     DamagedPack,
     InvalidArgument,

@@ -16,9 +16,9 @@ from support.grpc_api import serving_api
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.reads import forks
+from quorepo.rpc.edge.reads import forks
 from quorepo.storage.git.pack_entries import encode_header
-from quorepo.storage.packs.pack_set import COMMIT, REF_DELTA, TAG, TREE, TYPE_NAMES
+from quorepo.storage.packs.packfile import COMMIT, REF_DELTA, TAG, TREE, TYPE_NAMES
 from quorepo.types import FileAction, RefUpdate, Signature
 from quorepo.v1 import commit_pb2
 

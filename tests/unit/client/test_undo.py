@@ -14,10 +14,11 @@ from support.grpc_api import serving_api
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.cli import ref_undo, repo_undelete_below
-from quorepo.rpc.grpc import ref_log
+from quorepo.rpc.cli.ref import undo as ref_undo
+from quorepo.rpc.cli.repo import undelete_below as repo_undelete_below
+from quorepo.rpc.edge.grpc import ref_log
+from quorepo.rpc.edge.writes.transaction_gate import Gate
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.rpc.writes.transaction_gate import Gate
 from quorepo.types import RefUpdate, Revision
 
 MAIN, HIDDEN = "refs/heads/main", "refs/internal/keep"

@@ -12,7 +12,7 @@ from support.stored_histories import StoredHistory
 
 from quorepo.storage.git.pack_heads import head_of
 from quorepo.storage.git.pack_writer import write_pack
-from quorepo.storage.git.selection import Selection
+from quorepo.storage.git.tree_changes import Selection
 from quorepo.storage.packs.packfile import PackFile
 
 PUSHES = 12

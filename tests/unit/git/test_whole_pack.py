@@ -19,7 +19,8 @@ from quorepo.storage.git.fetch_jobs import BuildPack, Negotiate
 from quorepo.storage.git.fetch_request import FetchRequest
 from quorepo.storage.git.filters import parse_filter
 from quorepo.storage.git.upload_pack import included_tags
-from quorepo.storage.git.whole_pack import PackRoots, pack_roots, reaches_all
+from quorepo.storage.git.whole_pack import pack_roots, reaches_all
+from quorepo.storage.packs.pack_roots import PackRoots
 from quorepo.storage.packs.pack_set import PackCache
 
 

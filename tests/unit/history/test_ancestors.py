@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from quorepo.storage.git.commit_reader import Commit
+from quorepo.storage.git.commit_graph import Commit
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.packs.patience import TooMuchWork
 

@@ -15,8 +15,9 @@ from quorepo.storage.history.archive_files import Export
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.commit_names import Refs
 from quorepo.storage.history.conversion import Conversion
-from quorepo.storage.history.history_source import History, TooMuchWork
+from quorepo.storage.history.history_source import History
 from quorepo.storage.history.wildmatch import compile_wildcards
+from quorepo.storage.packs.patience import TooMuchWork
 
 BOM = b"\xef\xbb\xbf"
 FOLDERS = ["", "a/", "b/", "a/b/", "a/b/a/", "x y/", "a.c/"]

@@ -7,7 +7,7 @@ import base64
 import pytest
 from support.edge import edge_config, running_edge
 
-from quorepo.rpc.access.users_file import FileUsers
+from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.storage.errors import Unauthenticated
 
 

@@ -8,8 +8,8 @@ import pytest
 from support.edge import edge_config, running_edge
 from support.git import git
 
-from quorepo.rpc.config.config_watch import ConfigWatch
 from quorepo.rpc.config.node_config import load_config
+from quorepo.rpc.edge.config_watch import ConfigWatch
 
 STRICT = '[git.fsck]\n"*" = { missingSpaceBeforeDate = "error" }\n'
 
@@ -66,7 +66,7 @@ class Node:
 
 @pytest.fixture
 def node(tmp_path, caplog):
-    caplog.set_level(logging.INFO, "quorepo.rpc.config.config_watch")
+    caplog.set_level(logging.INFO, "quorepo.rpc.edge.config_watch")
     node = Node(tmp_path)
     with running_edge(node.config) as server:
         node.follow(server)

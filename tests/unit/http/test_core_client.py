@@ -18,11 +18,16 @@ from quorepo.cluster.core_service import _refuse, _response, serve_edge
 from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
-from quorepo.rpc.access.users_file import FileUsers
 from quorepo.rpc.config.proposals_config import ProposalsSection
-from quorepo.rpc.core.core_client import CoreClient, RepositoryDeleted, Reverify
-from quorepo.rpc.core.rejections import MembersTooOld, RequestExpired
-from quorepo.rpc.node.edge import open_edge
+from quorepo.rpc.edge.access.users_file import FileUsers
+from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.rpc.edge.core_client.rejections import (
+    MembersTooOld,
+    RepositoryDeleted,
+    RequestExpired,
+    Reverify,
+)
+from quorepo.rpc.edge.wiring import open_edge
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
     AlreadyExists,

@@ -12,8 +12,8 @@ from support.edge import edge_config, running_edge
 from support.git import WorkTree
 from support.waiting import eventually
 
-from quorepo.rpc.upkeep import derivation
-from quorepo.rpc.upkeep.derivation import Derivation
+from quorepo.rpc.edge.upkeep import derivation
+from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.storage.disk.layout import CHANGES_KIND
 
 

@@ -85,7 +85,7 @@ def test_a_push_that_would_eat_into_the_reserve_is_refused_while_it_arrives(
 def test_consolidation_waits_for_room(
     server: EdgeUnderTest, work: WorkTree, request: pytest.FixtureRequest
 ) -> None:
-    from quorepo.rpc.upkeep.consolidation import Upkeep
+    from quorepo.rpc.edge.upkeep.consolidation import Upkeep
     from quorepo.storage.errors import StorageFull
 
     for number in range(2):

@@ -15,12 +15,12 @@ from support.git import WorkTree, clone, git
 from support.raw_http import FETCH_TYPE, packet, request
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.fetch.fetch_cache import Answer, FetchCache
-from quorepo.rpc.fetch.fetch_files import FetchFiles
-from quorepo.rpc.fetch.fetch_keys import answer_key, negotiation_key
-from quorepo.rpc.fetch.pack_stream import send_pack, small_reply
-from quorepo.rpc.fetch.small_replies import SmallReplies
-from quorepo.rpc.shared_calls import SharedCalls, Tell
+from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
+from quorepo.rpc.edge.fetch.fetch_files import FetchFiles
+from quorepo.rpc.edge.fetch.fetch_keys import answer_key, negotiation_key
+from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
+from quorepo.rpc.edge.fetch.small_replies import SmallReplies
+from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
 from quorepo.storage.git.fetch_jobs import BuiltPack
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
@@ -249,7 +249,7 @@ class Sink:
 
 
 async def send(sink: Sink, request: FetchRequest, answer: Answer, before: bytes) -> None:
-    """As rpc/fetch/fetch.py does it."""
+    """As rpc/edge/fetch/fetch.py does it."""
     data = small_reply(request, answer, before)
     await (send_pack(sink, request, answer, before) if data is None else sink.write_last(data))
 
@@ -445,7 +445,7 @@ def test_a_fetch_whose_packs_were_replaced_looks_again(
         return None
 
     monkeypatch.setattr(server.edge.workers, "run", replaced)
-    monkeypatch.setattr("quorepo.rpc.fetch.fetch.negotiate_at_once", at_once)
+    monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch.negotiate_at_once", at_once)
     target = clone(server.url(path), tmp_path / "clone")
     assert failed
     assert git("rev-parse", "HEAD", cwd=target).stdout.strip() == work.head()

@@ -13,7 +13,7 @@ from support.git import WorkTree, git
 from support.raw_http import FETCH_TYPE, packet, packets, request
 
 from quorepo.rpc.config.git_settings import GitSection
-from quorepo.rpc.writes.push_checks import Change
+from quorepo.rpc.edge.writes.push_checks import Change
 
 HIDDEN = b"refs/internal/keep"
 

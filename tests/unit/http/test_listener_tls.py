@@ -20,11 +20,11 @@ from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.cluster.peer.certificates import Issued, issue_certificate
-from quorepo.rpc.access.tls import ListenerCertificate
 from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.listener_config import ListenerTls
-from quorepo.rpc.edge_metrics import EdgeMetrics
-from quorepo.rpc.http.http_server import start_server
+from quorepo.rpc.edge.access.tls import ListenerCertificate
+from quorepo.rpc.edge.http.http_server import start_server
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.errors import ConfigError
 
 

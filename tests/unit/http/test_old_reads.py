@@ -9,7 +9,7 @@ from support.ssh import needs_openssh, running_ssh, with_key
 from support.waiting import eventually
 
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.fetch.old_reads import age_text
+from quorepo.rpc.edge.fetch.old_reads import age_text
 
 WARNING = "remote: warning: no majority of this cluster answers: what you get may be "
 
@@ -113,7 +113,7 @@ def test_a_replica_that_lacks_something_serves_nobody(server, lost):
 
 
 def test_a_load_balancer_for_clones_keeps_the_node(server, lost, monkeypatch):
-    monkeypatch.setattr("quorepo.rpc.health.readiness._KEPT_S", -1.0)
+    monkeypatch.setattr("quorepo.rpc.edge.health.readiness._KEPT_S", -1.0)
 
     def ready(query=""):
         return request(server, "GET", f"/readyz{query}", authorized=False)

@@ -9,7 +9,7 @@ import time
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from quorepo.rpc.health.process_metrics import ProcessMetrics
+from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 
 _MIB = 1024 * 1024
 _WORKER = f"""

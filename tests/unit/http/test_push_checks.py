@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorepo.rpc.writes.push_checks import Change, early_refusals
+from quorepo.rpc.edge.writes.push_checks import Change, early_refusals
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 

@@ -290,7 +290,7 @@ def test_an_unexpected_failure_is_reported_and_the_connection_kept(
 def test_an_unexpected_failure_after_the_proposal_is_unknown(
     server: EdgeUnderTest, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorepo.rpc.writes.push_parts.Ok", lambda: 1 / 0)
+    monkeypatch.setattr("quorepo.rpc.edge.writes.push_parts.Ok", lambda: 1 / 0)
     answer = push(server, path, GOOD)
     assert answer.report() == ["unpack ok"]
     assert b"not known" in answer.bands()[2]

@@ -11,7 +11,7 @@ def ready(server, query=""):
 
 @pytest.fixture(autouse=True)
 def looks_each_time(server, monkeypatch):
-    monkeypatch.setattr("quorepo.rpc.health.readiness._KEPT_S", -1.0)
+    monkeypatch.setattr("quorepo.rpc.edge.health.readiness._KEPT_S", -1.0)
 
 
 def test_a_node_with_a_leader_is_ready_and_one_without_is_not(server):
@@ -27,7 +27,7 @@ def test_a_node_with_a_leader_is_ready_and_one_without_is_not(server):
 
 
 def test_those_who_ask_at_once_share_one_look(server, monkeypatch):
-    monkeypatch.setattr("quorepo.rpc.health.readiness._KEPT_S", 60.0)
+    monkeypatch.setattr("quorepo.rpc.edge.health.readiness._KEPT_S", 60.0)
     ready(server)
     before = server.core.read_indexes
     for _ in range(20):

@@ -9,7 +9,7 @@ import pytest
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree, git
 
-from quorepo.rpc.reads import ref_tables
+from quorepo.rpc.edge.reads import ref_tables
 from quorepo.storage.packs.pack_set import PackSet
 
 

@@ -11,9 +11,9 @@ from support.edge import edge_config, running_edge
 from support.git import WorkTree
 from support.raw_http import FETCH_TYPE, packet, request
 
-from quorepo.rpc.fetch.fetch import _Fetch
-from quorepo.rpc.fetch.small_replies import SmallReplies, SmallReply
-from quorepo.rpc.shared_calls import Tell
+from quorepo.rpc.edge.fetch.fetch import _Fetch
+from quorepo.rpc.edge.fetch.small_replies import SmallReplies, SmallReply
+from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.fetch_request import FetchRequest
 from quorepo.storage.git.small_fetch import small_pack
@@ -87,8 +87,8 @@ def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
 
         monkeypatch.setattr(server.edge.workers, "run", telling)
         monkeypatch.setattr(_Fetch, "_take_preamble", taken)
-        monkeypatch.setattr("quorepo.rpc.fetch.fetch.small_pack", long_at_first)
-        monkeypatch.setattr("quorepo.rpc.fetch.fetch.small_reply", replaced)
+        monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch.small_pack", long_at_first)
+        monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch.small_reply", replaced)
         assert b"Counting objects" in request(server, *ask).body
         assert happened == ["at once", "replaced", "at once"]
         assert request(server, *ask).body == whole

@@ -29,7 +29,7 @@ from support.peer_nodes import (
 
 from quorepo.cluster.peer.clients import open_channel
 from quorepo.cluster.peer.incoming import Incoming
-from quorepo.cluster.peer.raft_transport import TransportLimits
+from quorepo.cluster.peer.link import TransportLimits
 from quorepo.internal.v1 import peer_pb2, peer_pb2_grpc
 
 

@@ -3,7 +3,7 @@ import contextlib
 import pytest
 from support.lost_cluster import LostCluster, NewNode
 
-from quorepo.cluster.restore import installing
+from quorepo.cluster.backup.restore import installing
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from support.lost_cluster import id_of
 from support.state_log import transaction, update
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.writes.unfinished import UNFINISHED
+from quorepo.rpc.edge.writes.unfinished import UNFINISHED
 from quorepo.storage.logs import request_text
 
 

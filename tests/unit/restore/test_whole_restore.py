@@ -12,8 +12,8 @@ from support.every_failpoint import at_every_failpoint
 from support.lost_cluster import LostCluster, NewNode, contents, id_of
 from support.state_log import command, oid
 
-from quorepo.cluster.archive.replay import time_text
-from quorepo.cluster.archive.timelines import read_timeline, timeline_numbers
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
 from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import COMMAND, encode_entry

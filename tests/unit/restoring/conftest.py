@@ -11,11 +11,11 @@ from support.grpc_api import serving_api
 from support.waiting import eventually
 
 import quorepo
-from quorepo.cluster.archive.archived_log import ArchivedLog, Stamp
-from quorepo.cluster.archive.chain import Chain
-from quorepo.cluster.archive.replay import time_text
-from quorepo.cluster.archive.timelines import claim
-from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
+from quorepo.cluster.backup.archive.chain import Chain
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.cluster.backup.archive.timelines import claim
+from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
 from quorepo.types import RefUpdate
 

@@ -7,8 +7,8 @@ from support.archives import flip_byte
 from support.git import clone
 from support.lost_cluster import NewNode
 
-from quorepo.cluster.archive.upkeep.archive_purge import purge
-from quorepo.cluster.restore import installing
+from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
+from quorepo.cluster.backup.restore import installing
 from quorepo.storage.git import pack_builder, whole_pack
 from quorepo.storage.git.commit_graph import GRAPH_OBJECTS_MIN
 

@@ -11,14 +11,14 @@ import pytest
 from support.access import add_user
 from support.git import WorkTree, clone
 
-from quorepo.cluster.archive.blob_copies import Blob
-from quorepo.rpc.cli import restore_repositories
-from quorepo.rpc.cli.archive_options import ArchiveOptions
+from quorepo.cluster.backup.archive.blob_copies import Blob
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
+from quorepo.rpc.cli.restore import fetched_objects
+from quorepo.rpc.cli.restore import repositories as restore_repositories
 from quorepo.rpc.client.synchronous.backup import Backup
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
 from quorepo.rpc.client.synchronous.transfers import Transfers
-from quorepo.rpc.restoring import fetched_objects
 
 MAIN, HIDDEN = "refs/heads/main", "refs/internal/keep"
 

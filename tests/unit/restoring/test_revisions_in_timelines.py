@@ -6,11 +6,11 @@ import pytest
 from support.archives import ArchivedGroup
 from support.state_log import REPOSITORY, update
 
-from quorepo.cluster.archive.archived_log import ArchivedLog
-from quorepo.cluster.archive.chain import Chain
-from quorepo.cluster.archive.vault import Archive
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.chain import Chain
+from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.restoring.wanted import Wanted
+from quorepo.rpc.cli.restore.wanted import Wanted
 from quorepo.types import Revision
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from quorepo.rpc.reads.applied_feed import AppliedFeed
+from quorepo.rpc.edge.reads.applied_feed import AppliedFeed
 from quorepo.storage.errors import Unavailable
 
 

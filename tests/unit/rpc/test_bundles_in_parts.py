@@ -16,8 +16,8 @@ from support.raw_http import blob_entry, blob_id, pack
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.writes.unfinished import UNFINISHED
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.rpc.writes.unfinished import UNFINISHED
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.v1 import import_pb2, repository_pb2
 

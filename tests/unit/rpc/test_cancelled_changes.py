@@ -13,8 +13,8 @@ from support.grpc_api import Api, serving_api
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.members.member_changes import Members
-from quorepo.rpc.members.membership_plan import removal_way_out
+from quorepo.rpc.edge.members.member_changes import Members
+from quorepo.rpc.edge.members.membership_plan import removal_way_out
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import cluster_pb2
 

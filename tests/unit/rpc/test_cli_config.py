@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 from support.cli import Run
 
+from quorepo.rpc.cli.demo.demo_folder import prepare
 from quorepo.rpc.config.config_environment import HIDDEN, hidden_secrets
 from quorepo.rpc.config.node_config import load_config
-from quorepo.rpc.demo.demo_folder import prepare
 from quorepo.storage.errors import ConfigError
 
 

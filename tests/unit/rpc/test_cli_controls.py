@@ -13,8 +13,15 @@ from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import Api
 
-from quorepo.rpc.cli.failures import Failure
-from quorepo.rpc.cli.output import emit_done, emit_one, note, print_json, print_table, print_yaml
+from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.cli.common.output import (
+    emit_done,
+    emit_one,
+    note,
+    print_json,
+    print_table,
+    print_yaml,
+)
 from quorepo.storage.errors import NotFound
 
 # Clears the screen by ESC and by C1's CSI, sets a title, goes back to the begin of the line.

@@ -19,9 +19,9 @@ from quorepo.cluster.members.enrolment import (
     renewal_is_due,
 )
 from quorepo.cluster.peer.certificates import EXPIRY_WARNING, NODE_LIFETIME
-from quorepo.rpc.access.users_file import load_tokens
 from quorepo.rpc.cli.main import root
 from quorepo.rpc.config.node_config import load_config, load_peer_credentials
+from quorepo.rpc.edge.access.users_file import load_tokens
 from quorepo.rpc.node.enrol import enrol, tls_files
 from quorepo.rpc.node.healthcheck import main as healthcheck
 from quorepo.storage.errors import ConfigError

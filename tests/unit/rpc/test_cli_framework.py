@@ -17,10 +17,10 @@ from support.cli import TOKEN, Run, Stub, all_commands, runner, serving
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.certificates import issue_certificate, node_dns_name
-from quorepo.rpc.cli.confirm import confirm, confirm_by_name
-from quorepo.rpc.cli.contexts import contexts_path
-from quorepo.rpc.cli.failures import EXIT_CODES, Failure
-from quorepo.rpc.cli.progress import progress
+from quorepo.rpc.cli.common.confirm import confirm, confirm_by_name
+from quorepo.rpc.cli.common.contexts import contexts_path
+from quorepo.rpc.cli.common.failures import EXIT_CODES, Failure
+from quorepo.rpc.cli.common.progress import progress
 
 # They run a node, print a script or speak git: no results to give a format to.
 SHELLS = ("bash", "zsh", "fish")

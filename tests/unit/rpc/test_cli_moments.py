@@ -8,10 +8,10 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from quorepo.rpc.cli.durations import Duration
+from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.moments import PointInTime, moment_line, parse_moment
+from quorepo.rpc.cli.common.sizes import Size
 from quorepo.rpc.cli.main import root
-from quorepo.rpc.cli.moments import PointInTime, moment_line, parse_moment
-from quorepo.rpc.cli.sizes import Size
 
 NOW = datetime(2030, 1, 31, 12, tzinfo=UTC)
 BERLIN = "CET-1CEST,M3.5.0,M10.5.0/3"

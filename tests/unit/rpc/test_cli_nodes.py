@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from support.cli import Run, runner
 
-from quorepo.rpc.cli import node_wait
+from quorepo.rpc.cli.node import wait as node_wait
 from quorepo.rpc.node.places import DEFAULT_CONFIG
 from quorepo.v1 import cluster_pb2
 

@@ -13,16 +13,16 @@ from support.edge import edge_config, running_edge
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.certificates import issue_certificate
-from quorepo.rpc.access.rights import Place
-from quorepo.rpc.access.users_file import FileUsers, load_tokens
+from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.config.node_config import (
     NodeConfig,
     load_config,
     load_peer_credentials,
     section_model,
-    split_address,
 )
 from quorepo.rpc.config_reference import reference
+from quorepo.rpc.edge.access.rights import Place
+from quorepo.rpc.edge.access.users_file import FileUsers, load_tokens
 from quorepo.storage.errors import ConfigError, PermissionDenied
 
 PEERS = 'peers = { n1 = "127.0.0.1:7423", n2 = "127.0.0.1:7433" }'

@@ -19,10 +19,11 @@ from support.cli import TOKEN, Run, Stub
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.authority import issue_listener_certificate
-from quorepo.rpc.access.tokens import new_token
-from quorepo.rpc.cli import debug_bundle, status
-from quorepo.rpc.cli.debug_bundle import Scrubber
-from quorepo.rpc.cli.shared_options import Settings
+from quorepo.rpc.cli import status
+from quorepo.rpc.cli.cluster import debug_bundle
+from quorepo.rpc.cli.cluster.debug_bundle import Scrubber
+from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.rpc.common.tokens import new_token
 
 KEY = (
     "-----BEGIN PRIVATE KEY-----\nMIGHAgEAMBMGByqGSM49\nsecretsecretsecret\n"

@@ -21,14 +21,14 @@ from support.peer_certificates import now
 from support.ssh import make_key
 
 from quorepo.cluster.peer.certificates import make_authority
-from quorepo.rpc.access.users_file import load_ssh_keys, load_tokens
+from quorepo.rpc.cli.demo import run_demo as demo_run
+from quorepo.rpc.cli.demo.demo_certificates import provide_certificates
+from quorepo.rpc.cli.demo.demo_folder import DemoLayout, DemoNode, prepare
+from quorepo.rpc.cli.demo.guide import guide
+from quorepo.rpc.cli.demo.run_demo import check_ports_free, run_demo
 from quorepo.rpc.config.node_config import load_config, load_peer_credentials
-from quorepo.rpc.demo import run_demo as demo_run
-from quorepo.rpc.demo.demo_certificates import provide_certificates
-from quorepo.rpc.demo.demo_folder import DemoLayout, DemoNode, prepare
-from quorepo.rpc.demo.guide import guide
-from quorepo.rpc.demo.run_demo import check_ports_free, run_demo
-from quorepo.rpc.ssh.credentials import load_ssh_credentials
+from quorepo.rpc.edge.access.users_file import load_ssh_keys, load_tokens
+from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.storage.errors import ConfigError, Unavailable
 
 

@@ -18,11 +18,11 @@ from support.peer_certificates import authority
 from quorepo import __version__
 from quorepo.cluster.peer.certificates import issue_certificate
 from quorepo.cluster.state.rows import NodeRow
+from quorepo.rpc.cli.demo.demo_folder import DemoLayout, prepare
+from quorepo.rpc.cli.doctor import disk_checks as disk
+from quorepo.rpc.cli.doctor import network_checks as network
+from quorepo.rpc.cli.doctor.findings import CHECKS, Machine
 from quorepo.rpc.config.node_config import load_config
-from quorepo.rpc.demo.demo_folder import DemoLayout, prepare
-from quorepo.rpc.doctor import disk_checks as disk
-from quorepo.rpc.doctor import network_checks as network
-from quorepo.rpc.doctor.findings import CHECKS, Machine
 
 
 @pytest.fixture

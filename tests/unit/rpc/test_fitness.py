@@ -14,7 +14,7 @@ from support.demo import free_base_port
 from support.small_disks import can_mount, namespace
 
 from quorepo.cluster.state.store import StateStore
-from quorepo.rpc.demo.demo_folder import prepare
+from quorepo.rpc.cli.demo.demo_folder import prepare
 from quorepo.rpc.node import fitness
 from quorepo.rpc.node.init import InitPlan, initialize
 from quorepo.rpc.node.serve import serve

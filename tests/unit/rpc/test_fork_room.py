@@ -10,8 +10,8 @@ from support.links import limit_links
 import quorepo
 from quorepo import errors
 from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.edge.writes import fork_room
 from quorepo.rpc.request_ids import new_request_uuid
-from quorepo.rpc.writes import fork_room
 from quorepo.types import RefUpdate
 
 PACK_BYTES = 2_000_000

@@ -11,8 +11,8 @@ from support.api_methods import ask, good, reads
 from support.git import WorkTree, git
 from support.grpc_api import Api, push_history, serving_api
 
-from quorepo.rpc.grpc import read_messages
-from quorepo.rpc.grpc.read_messages import COMMIT_MESSAGE_BYTES_MAX
+from quorepo.rpc.edge.grpc import read_messages
+from quorepo.rpc.edge.grpc.read_messages import COMMIT_MESSAGE_BYTES_MAX
 from quorepo.v1 import commit_pb2, operation_pb2, repository_pb2
 
 PATH = "team/sizes"

@@ -19,8 +19,8 @@ from support.grpc_api import Api, Refused, push_history, serving_api
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.grpc.grpc_server import GrpcServer
-from quorepo.rpc.writes.server_commits import Operations
+from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
+from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.v1 import commit_pb2, operation_pb2, repository_pb2
 
 PB = operation_pb2
@@ -168,7 +168,7 @@ def test_a_repeat_goes_on_after_the_attempts_on_record(
         eventually(lambda: len(attempts) > 1, what="a second attempt")
         # From now on the call's deadline is too near for another attempt. A short deadline would
         # race with the answer.
-        patch.setattr("quorepo.rpc.writes.server_commits._TIME_LEFT_S_MIN", 2 * PATIENCE_S)
+        patch.setattr("quorepo.rpc.edge.writes.server_commits._TIME_LEFT_S_MIN", 2 * PATIENCE_S)
         refusal = losing.exception()
     assert isinstance(refusal, Refused)
     assert (refusal.code, refusal.info.metadata["conclusion"]) == ("UNAVAILABLE", "rejected")

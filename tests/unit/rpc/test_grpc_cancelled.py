@@ -18,7 +18,7 @@ from support.grpc_api import Api, push_history, serving_api
 from support.raw_http import packet
 from support.waiting import eventually
 
-from quorepo.rpc.grpc import interceptor
+from quorepo.rpc.edge.grpc import interceptor
 from quorepo.v1 import event_pb2, ref_pb2, transfer_pb2
 
 PATH = "team/cancelled"

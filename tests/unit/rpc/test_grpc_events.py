@@ -173,7 +173,7 @@ def test_watchers_are_limited_and_their_places_come_back(api: Api) -> None:
 def test_watchers_are_counted_and_logged(
     api: Api, pushed: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    caplog.set_level(logging.INFO, "quorepo.rpc.grpc.event_service")
+    caplog.set_level(logging.INFO, "quorepo.rpc.edge.grpc.event_service")
     metrics = api.under_test.edge.metrics
 
     def number(name: str) -> float:

@@ -12,7 +12,7 @@ from support.edge import TOKEN
 from support.git import WorkTree
 from support.grpc_api import Api, push_history, serving_api
 
-from quorepo.rpc.access.users_file import FileUsers, TokenDigest
+from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
 from quorepo.v1 import (
     commit_pb2,
     common_pb2,

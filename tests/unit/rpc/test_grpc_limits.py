@@ -17,8 +17,8 @@ from support.grpc_api import Api, Refused, push_history, serving_api
 from support.waiting import eventually
 
 from quorepo.rpc.config.api_config import ApiSection
-from quorepo.rpc.core.core_client import PROPOSE_TIMEOUT_S
-from quorepo.rpc.reads.read_deadlines import took_too_long
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.reads.read_deadlines import took_too_long
 from quorepo.storage.errors import LimitExceeded
 from quorepo.v1 import (
     blob_pb2,

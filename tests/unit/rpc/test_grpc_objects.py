@@ -9,9 +9,9 @@ from dulwich.objects import Commit
 from support.git import WorkTree, git
 from support.grpc_api import Api, Refused, push_history
 
-from quorepo.rpc.grpc.read_messages import _parsed_message, _plain_message
-from quorepo.rpc.reads.history import resolve
-from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.grpc.read_messages import _parsed_message, _plain_message
+from quorepo.rpc.edge.reads.history import resolve
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.history.history_source import History
 from quorepo.v1 import blob_pb2, commit_pb2, common_pb2, errors_pb2
 
@@ -131,7 +131,7 @@ def test_a_name_that_is_asked_for_often_is_looked_up_once(
         looked_up.append(name)
         return resolve(history, view, name)
 
-    monkeypatch.setattr("quorepo.rpc.grpc.commit_service.resolve", counted)
+    monkeypatch.setattr("quorepo.rpc.edge.grpc.commit_service.resolve", counted)
     names = [b"main", b"main~1", b"nothing"] * 100
     request = commit_pb2.CheckObjectsExistRequest(repository=pushed, revisions=names)
     objects = api.call(api.commits.CheckObjectsExist, request).objects

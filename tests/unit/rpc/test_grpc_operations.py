@@ -18,9 +18,9 @@ from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.api_config import ApiSection
-from quorepo.rpc.grpc.commit_stream import CommitStream
-from quorepo.rpc.grpc.interceptor import WRITING_METHODS
-from quorepo.rpc.writes.server_commits import Operations
+from quorepo.rpc.edge.grpc.call_record import WRITING_METHODS
+from quorepo.rpc.edge.grpc.commit_stream import CommitStream
+from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.operations.operation_jobs import make_small
 from quorepo.v1 import commit_pb2, errors_pb2, operation_pb2, repository_pb2
@@ -151,8 +151,8 @@ def test_building_takes_nothing_from_the_time_to_commit(
     api: Api, pushed: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """What took ten seconds to build had a millisecond left to reach the log."""
-    monkeypatch.setattr("quorepo.rpc.writes.server_commits.PROPOSE_TIMEOUT_S", 1.0)
-    monkeypatch.setattr("quorepo.rpc.grpc.operation_service.PROPOSE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("quorepo.rpc.edge.writes.server_commits.PROPOSE_TIMEOUT_S", 1.0)
+    monkeypatch.setattr("quorepo.rpc.edge.grpc.operation_service.PROPOSE_TIMEOUT_S", 1.0)
     core, given = api.under_test.core, []
     make, propose = Operations.make, core.propose
 
@@ -180,7 +180,7 @@ def test_a_commit_of_many_files_is_not_made_on_the_event_loop(
         made.append(arguments[2])
         return make_small(*arguments)
 
-    monkeypatch.setattr("quorepo.rpc.writes.server_commits.make_small", noted)
+    monkeypatch.setattr("quorepo.rpc.edge.writes.server_commits.make_small", noted)
     commit(api, header(pushed), *(action("WRITE", f"d/{n}") for n in range(101)))
     assert made == []
 

@@ -425,7 +425,7 @@ def test_wrong_types_are_named(api: Api, work: WorkTree) -> None:
 
 def forge(api: Api, content: bytes) -> commit_pb2.ListCommitsRequest:
     """A request whose token was made by somebody who knows how."""
-    from quorepo.rpc.grpc.conversions import PageKey
+    from quorepo.rpc.edge.grpc.conversions import PageKey
 
     request = commit_pb2.ListCommitsRequest(repository=PATH)
     key = PageKey("log", request.SerializeToString(deterministic=True))
@@ -499,10 +499,10 @@ def test_a_diff_above_its_limits_is_cut_and_marked(tight: Api) -> None:
 def test_a_worker_answers_what_is_too_much_for_the_edge(
     api: Api, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("quorepo.rpc.reads.history._BUDGET", 0)
+    monkeypatch.setattr("quorepo.rpc.edge.reads.history._BUDGET", 0)
     for question in Question.__subclasses__():
         monkeypatch.setattr(question, "starts_in", "worker")
-    monkeypatch.setattr("quorepo.rpc.reads.history._STREAMED_HERE_BYTES_MAX", 0)
+    monkeypatch.setattr("quorepo.rpc.edge.reads.history._STREAMED_HERE_BYTES_MAX", 0)
     asked: list[str] = []
     run = api.under_test.edge.workers.run
 

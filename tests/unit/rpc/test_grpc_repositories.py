@@ -11,7 +11,7 @@ from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 from support.grpc_api import Api
 from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.grpc import grpc_server as server
+from quorepo.rpc.edge.grpc import grpc_server as server
 from quorepo.storage.errors import ConfigError
 from quorepo.v1 import cluster_pb2, common_pb2, repository_pb2
 

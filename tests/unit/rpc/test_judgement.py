@@ -8,7 +8,7 @@ import json
 import pytest
 from support.cli import Run
 
-from quorepo.rpc.health.judgement import KINDS, judge
+from quorepo.rpc.edge.health.judgement import KINDS, judge
 from quorepo.v1 import cluster_pb2
 
 HOUR_MS = 3_600_000

@@ -11,9 +11,9 @@ from support.git import WorkTree
 from support.grpc_api import Api
 from support.raw_http import FETCH_TYPE, packet, request
 
-from quorepo.rpc.access import visible_refs
 from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.fetch import fetch
+from quorepo.rpc.edge.access import visible_refs
+from quorepo.rpc.edge.fetch import fetch
 from quorepo.storage.git.ref_table import RefMap, RefRow, RefTable
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -38,7 +38,7 @@ def test_hidden_refs_are_counted_without_a_look_at_each(
         looks.append(name)
         return is_hidden(name, hidden)
 
-    monkeypatch.setattr("quorepo.rpc.access.visible_refs.is_hidden", counted)
+    monkeypatch.setattr("quorepo.rpc.edge.access.visible_refs.is_hidden", counted)
     for hidden in (
         (b"refs/a",),
         (b"refs/a/b", b"refs/a", b"refs/a/b"),

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.members.membership_plan import (
+from quorepo.rpc.edge.members.membership_plan import (
     add_plan,
     drain_plan,
     promote_plan,

@@ -16,7 +16,7 @@ from support.packing import git_bytes
 from support.upkeep import looked_after, optimize_elsewhere, packs_of, push_many, run_upkeep
 from support.waiting import eventually
 
-from quorepo.rpc.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import Unavailable
 
 pytestmark = pytest.mark.thorough

@@ -16,10 +16,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.access.refused_logins import ADDRESSES_MAX, LINES_MAX, RefusedLogins
-from quorepo.rpc.access.rights import Identity
-from quorepo.rpc.record import REFS_MAX, Change, current_change
-from quorepo.rpc.writes.push_checks import Change as RefChange
+from quorepo.rpc.edge.access.refused_logins import ADDRESSES_MAX, LINES_MAX, RefusedLogins
+from quorepo.rpc.edge.access.rights import Identity
+from quorepo.rpc.edge.record import REFS_MAX, Change, current_change
+from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.storage.errors import (
     AppliedBefore,
     InvalidArgument,
@@ -192,7 +192,7 @@ async def test_work_that_goes_on_without_its_client_has_the_last_word() -> None:
 
 
 async def test_a_flood_of_refused_logins_has_few_lines(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "quorepo.rpc.access.refused_logins")
+    caplog.set_level(logging.INFO, "quorepo.rpc.edge.access.refused_logins")
     logins = RefusedLogins(window_s=0.01)
     for number in range(100):
         logins.tell("http", "10.0.0.1")
@@ -210,7 +210,7 @@ async def test_a_flood_of_refused_logins_has_few_lines(caplog: pytest.LogCapture
 
 
 async def test_a_flood_from_everywhere_has_few_lines(caplog: pytest.LogCaptureFixture) -> None:
-    caplog.set_level(logging.INFO, "quorepo.rpc.access.refused_logins")
+    caplog.set_level(logging.INFO, "quorepo.rpc.edge.access.refused_logins")
     logins = RefusedLogins(window_s=60)
     for number in range(5 * ADDRESSES_MAX):
         logins.tell("http", f"10.0.{number // 256}.{number % 256}")

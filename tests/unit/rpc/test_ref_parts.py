@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from support.edge import edge_config
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.writes.push_checks import Change
-from quorepo.rpc.writes.ref_parts import PART_REFS_MAX, Room, in_order
+from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.writes.ref_parts import PART_REFS_MAX, Room, in_order
 from quorepo.storage.errors import LimitExceeded
 
 OID = b"\xaa" * 32

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from quorepo.rpc.shared_rounds import Rounds
+from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import Unavailable
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from quorepo.rpc.writes.turns import Turns
+from quorepo.rpc.edge.writes.turns import Turns
 from quorepo.storage.errors import Unavailable
 
 

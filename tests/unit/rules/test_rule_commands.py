@@ -9,8 +9,8 @@ from support.edge import TOKEN
 from support.issuers import Platform
 
 from quorepo import errors
-from quorepo.rpc.access import rule_reach
-from quorepo.rpc.access.ref_patterns import checked_pattern, compile_patterns, meant_by
+from quorepo.rpc.edge.access import rule_reach
+from quorepo.rpc.edge.access.ref_patterns import checked_pattern, compile_patterns, meant_by
 
 REFS = "heads/main heads/main2 heads/x/main heads/release/1/é tags/main tags/v1.0 notes/main"
 

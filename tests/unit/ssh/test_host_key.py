@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from support.edge import edge_config
 
 from quorepo.cluster.peer.certificates import make_authority
-from quorepo.rpc.ssh.credentials import host_key
+from quorepo.rpc.edge.ssh.credentials import host_key
 from quorepo.storage.errors import ConfigError
 
 

@@ -15,7 +15,7 @@ from quorepo.cluster.state.glance import Glance
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.reads.glances import Found, Glances
+from quorepo.rpc.edge.reads.glances import Found, Glances
 from quorepo.storage.disk.layout import GroupLayout
 
 MAIN = "refs/heads/main"

@@ -10,8 +10,8 @@ from support.state_log import REPOSITORY, Log, transaction, update
 from support.swept_replica import stage_pack
 
 from quorepo.cluster.apply import DiskActions
-from quorepo.cluster.archive.unpacking import fetched_paths
-from quorepo.cluster.restore.installing import install_packs
+from quorepo.cluster.backup.archive.unpacking import fetched_paths
+from quorepo.cluster.backup.restore.installing import install_packs
 from quorepo.cluster.state.database import connect_reader
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import (

@@ -34,7 +34,9 @@ from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_roots import decode_roots
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE
 from quorepo.storage.verify import ingest, resolve
-from quorepo.storage.verify.ingest import FsckPolicy, check_tips, ingest_pack
+from quorepo.storage.verify.connectivity import check_tips
+from quorepo.storage.verify.fsck_policy import FsckPolicy
+from quorepo.storage.verify.ingest import ingest_pack
 
 SMALL_CACHE = StorageLimits(worker_cache_bytes_max=1024 * 1024)
 

@@ -5,7 +5,7 @@ from unittest.mock import AsyncMock
 from support.access import add_user, delete, outcome, revoke, unique
 from support.importing import PB, STATES, end_of, exists, hanging
 
-from quorepo.rpc.access import access_changes
+from quorepo.rpc.edge.access import access_changes
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unavailable
 

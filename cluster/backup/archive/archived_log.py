@@ -1,0 +1,208 @@
+"""One group's part of one timeline: the names of its segments, bases and receipts, and reading its
+segments in order."""
+
+from __future__ import annotations
+
+import bisect
+import dataclasses
+import hashlib
+import itertools
+from collections.abc import Generator, Iterable, Iterator
+from typing import NamedTuple, cast
+
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.raft.interface import Entry, EntryKind
+from quorepo.cluster.state.effects import next_checksum
+from quorepo.internal.v1 import archive_pb2
+
+SEGMENT_ENTRIES_MAX = 10_000  # part of the format: a reader looks this far back for an entry
+_ENTRIES_PER_FOLDER = 100_000
+
+
+class Stamp(NamedTuple):
+    """The name of a base or of a receipt. A listing is enough to choose among them."""
+
+    log_index: int
+    time_ms: int  # the log time at that index
+    made_ms: int  # Unix time; of a receipt: all that was acknowledged before is at most `log_index`
+
+    def __str__(self) -> str:
+        return f"{self.log_index:020}-{self.time_ms}-{self.made_ms}"
+
+
+class Hole(NamedTuple):
+    """Entries that the archive cannot give."""
+
+    first_index: int
+    why: str
+    segment: int = 0  # the first index of the segment that is damaged or missing; 0: a gap
+
+
+def segment_digest(segment: archive_pb2.Segment) -> bytes:
+    """Covers the entries, which name their packs by digest. So a purge can take the bytes of a pack
+    out of a segment without breaking the chain."""
+    digest = hashlib.sha256(b"%d %d" % (segment.first_index, segment.last_index))
+    for entry in segment.entries:
+        head = b"\n%d %d %s %d " % (entry.term, entry.time_ms, entry.kind.encode(), len(entry.data))
+        digest.update(head + entry.data)
+    return next_checksum(segment.previous_digest, [digest.digest()])
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ArchivedLog:
+    """Holds no state of its own."""
+
+    archive: Archive
+    timeline: int
+    group: int
+
+    @property
+    def folder(self) -> str:
+        return f"log/{self.timeline}/{self.group}"
+
+    @property
+    def cut_name(self) -> str:
+        """This object says that the log's beginning has expired, even if segments of it remain."""
+        return f"{self.folder}/cut"
+
+    def segment_name(self, first_index: int) -> str:
+        return f"{self.folder}/segments/{first_index // _ENTRIES_PER_FOLDER:015}/{first_index:020}"
+
+    def base_name(self, stamp: Stamp) -> str:
+        return f"{self.folder}/bases/{stamp}"
+
+    def receipt_name(self, stamp: Stamp) -> str:
+        return f"{self.folder}/receipts/{stamp}"
+
+    def floor_name(self, stamp: Stamp) -> str:
+        return f"{self.folder}/floors/{stamp}"
+
+    def segment(self, first_index: int) -> archive_pb2.Segment | None:
+        """Raises ArchiveDamaged."""
+        return self.archive.record(self.segment_name(first_index), archive_pb2.Segment)
+
+    def base(self, stamp: Stamp) -> archive_pb2.Base:
+        """Raises ArchiveDamaged."""
+        base = self.archive.record(self.base_name(stamp), archive_pb2.Base)
+        if base is None:
+            raise ArchiveDamaged(f"{self.base_name(stamp)} is missing")
+        return base
+
+    def segment_indexes(self, after: int = 0) -> list[int]:
+        """The first indexes of the listed segments, in order."""
+        return list(self._indexes(after))
+
+    def _indexes(self, after: int) -> Iterator[int]:
+        """Lists one folder at a time, so a reader that stops early does not pay for the rest."""
+        for folder in filter(str.isdecimal, self.archive.bucket.folders(f"{self.folder}/segments")):
+            lowest = int(folder) * _ENTRIES_PER_FOLDER
+            if after < lowest + _ENTRIES_PER_FOLDER:
+                offset = self.segment_name(after) if after >= lowest else None
+                names = self._names(f"segments/{folder}", offset)
+                yield from sorted(int(name) for name in names if name.isdecimal())
+
+    def bases(self) -> list[Stamp]:
+        """Oldest first."""
+        return self._stamps("bases", 0)
+
+    def receipts(self, from_index: int = 0) -> list[Stamp]:
+        """Oldest first. They show how far the log went, even if its last segments are gone."""
+        return self._stamps("receipts", from_index)
+
+    def floors(self) -> list[Stamp]:
+        """The last is the oldest base that an expiry left. It reveals the loss of that base."""
+        return self._stamps("floors", 0)
+
+    def _stamps(self, kind: str, from_index: int) -> list[Stamp]:
+        names = (n.split("-") for n in self._names(kind, f"{self.folder}/{kind}/{from_index:020}"))
+        return sorted(
+            Stamp(*map(int, parts))
+            for parts in names
+            if len(parts) == len(Stamp._fields) and all(map(str.isdecimal, parts))
+        )
+
+    def _names(self, kind: str, after: str | None) -> Iterator[str]:
+        listed = self.archive.bucket.listing(f"{self.folder}/{kind}", after)
+        return (one.name.rpartition("/")[2] for one in listed)
+
+    def entries(self, segment: archive_pb2.Segment) -> list[Entry]:
+        return [
+            Entry(self.group, index, one.term, one.time_ms, cast(EntryKind, one.kind), one.data)
+            for index, one in enumerate(segment.entries, segment.first_index)
+        ]
+
+    def walk(
+        self, after: int, hint: int = 0, listed: list[int] | None = None
+    ) -> Generator[archive_pb2.Segment | Hole, None, None]:
+        """The segments with entries after index `after`, and the holes between them, to the end.
+
+        A segment may begin with entries that came before. Each segment gives the name of the next,
+        so an outdated listing loses nothing. `hint` is the first index of the first segment.
+        A caller that walks many times passes its `segment_indexes` as `listed`.
+        """
+        wanted, previous = after + 1, None
+        if listed is None:
+            indexes = self._indexes(wanted - SEGMENT_ENTRIES_MAX)
+        else:
+            indexes = iter(listed[bisect.bisect(listed, wanted - SEGMENT_ENTRIES_MAX) :])
+        is_in_hole = False
+        for first, found in self._in_order(_from_entry(wanted, hint, indexes)):
+            if isinstance(found, archive_pb2.Segment) and found.last_index < wanted:
+                continue
+            if first > wanted and not is_in_hole:
+                why = f"{self.folder} lacks the entries {wanted} to {first - 1}"
+                yield Hole(wanted, why, wanted)
+            wanted = max(wanted, first)
+            if isinstance(found, ArchiveDamaged):
+                is_in_hole = True
+                yield Hole(wanted, str(found), first)
+                continue
+            is_in_hole = False
+            if not _follows(found, previous):
+                yield Hole(wanted, f"{self.segment_name(first)} continues another log", first)
+            if found.entries:
+                yield found
+            else:
+                span = f"{wanted} to {found.last_index}"
+                yield Hole(wanted, f"the entries {span} of {self.folder} were never archived")
+            wanted, previous = found.last_index + 1, found
+
+    def _in_order(
+        self, listed: Iterable[int]
+    ) -> Iterator[tuple[int, archive_pb2.Segment | ArchiveDamaged]]:
+        """The listed segments, each followed by its successors that the listing lacks."""
+        asked, firsts, later = itertools.tee(listed, 3)
+        answers = side_by_side(self._segment_or_fault, asked)
+        followers = itertools.chain(itertools.islice(later, 1, None), [None])
+        for first, following, found in zip(firsts, followers, answers, strict=True):
+            while found is not None:
+                yield first, found
+                if isinstance(found, ArchiveDamaged):
+                    break
+                first = found.last_index + 1
+                is_unlisted = following is None or first < following
+                found = self._segment_or_fault(first) if is_unlisted else None
+
+    def _segment_or_fault(self, first_index: int) -> archive_pb2.Segment | ArchiveDamaged | None:
+        try:
+            return self.segment(first_index)
+        except ArchiveDamaged as fault:
+            return fault
+
+
+def _from_entry(wanted: int, hint: int, indexes: Iterator[int]) -> Iterator[int]:
+    """The segments that may hold the wanted entry, and all later segments."""
+    start = wanted
+    while (first := next(indexes, None)) is not None and first <= wanted:
+        start = first
+    yield from sorted({hint or start, wanted})
+    if first is not None:
+        yield first
+        yield from indexes
+
+
+def _follows(segment: archive_pb2.Segment, previous: archive_pb2.Segment | None) -> bool:
+    if previous is None or previous.last_index + 1 != segment.first_index:
+        return True
+    return segment.previous_digest in (b"", segment_digest(previous))

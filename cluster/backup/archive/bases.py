@@ -1,0 +1,181 @@
+"""Writes a base: the packs that the archive lacks, then state and catalog, then the record.
+
+A base counts only on objects that are listed and have no mark. So it also closes a gap in the log,
+and heals an archive that lost objects.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import logging
+import sqlite3
+import time
+from pathlib import Path
+from typing import NamedTuple
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
+from quorepo.cluster.backup.archive.blob_copies import PACKS, Blob, download, upload
+from quorepo.cluster.backup.archive.catalog import Catalog, Source
+from quorepo.cluster.backup.archive.chain import PackPlaces
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.timelines import timeline_numbers
+from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.state.database import connect_reader
+from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.pack_table import live_additions, live_packs
+from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.failpoints import failpoint
+from quorepo.storage.logs import fields
+
+logger = logging.getLogger(__name__)
+
+_BUSY_TIMEOUT_S = 5.0
+# An expiry may mark packs that no record names yet. A base that took longer looks again.
+_STOCK_AGE_S_MAX = 3600.0
+
+
+class WrittenBase(NamedTuple):
+    """A new base, and the packs (repository id, digest) that neither disk nor archive has."""
+
+    stamp: Stamp
+    base: archive_pb2.Base
+    lost: list[tuple[str, bytes]]
+
+
+class Stock:
+    """The sources that a new base may count on, by one listing."""
+
+    def __init__(self, log: ArchivedLog) -> None:
+        self._log = log
+        self.purged = log.archive.purged()
+        self._marks = log.archive.marks()
+        self._pieces = {one.name for one in log.archive.bucket.listing(PACKS)}
+        self._segments: dict[int, set[int]] = {}
+
+    def has(self, source: Source) -> bool:
+        if not source.segment:
+            blob = Blob.of_pack(source.pack)
+            copy = blob.current_copy(self._marks)
+            return self._pieces.issuperset(blob.pieces(copy))
+        log = dataclasses.replace(self._log, timeline=source.timeline)
+        if source.timeline not in self._segments:
+            self._segments[source.timeline] = set(log.segment_indexes())
+        is_listed = source.segment in self._segments[source.timeline]
+        return is_listed and log.segment_name(source.segment) not in self._marks
+
+
+def write_base(log: ArchivedLog, state: Path, places: PackPlaces, parts_max: int) -> WrittenBase:
+    """Archives `state`, a copy of the group's state in a scratch folder of its own.
+
+    The log must be archived, or skipped, up to the state's index. A
+    merged pack with more than `parts_max` parts is uploaded itself.
+    """
+    catalog = state.with_name("catalog.sqlite3")
+    with contextlib.closing(connect_reader(state, _BUSY_TIMEOUT_S)) as connection:
+        position = load_position(connection)
+        base = archive_pb2.Base(index=position.applied_index, time_ms=position.log_time_ms)
+        with contextlib.closing(_known(log, state.with_name("known.sqlite3"), base)) as known:
+            started = -_STOCK_AGE_S_MAX
+            while time.monotonic() - started >= _STOCK_AGE_S_MAX:
+                started = time.monotonic()
+                catalog.unlink(missing_ok=True)
+                with contextlib.closing(Catalog(catalog)) as own:
+                    lacking = _fill(own, known, Stock(log), connection, parts_max)
+                lost = _upload_packs(log.archive, lacking, places)
+                for _, source in lacking:
+                    known.add(source)
+        base.pack_bytes = sum(p.pack_bytes + p.index_bytes for _, p in live_additions(connection))
+    failpoint("archive.base.after_packs")
+    base.state.CopyFrom(_upload_file(log.archive, state))
+    base.catalog.CopyFrom(_upload_file(log.archive, catalog))
+    failpoint("archive.base.before_record")
+    base.made_ms = time.time_ns() // 1_000_000
+    stamp = Stamp(base.index, base.time_ms, base.made_ms)
+    log.archive.create(log.base_name(stamp), base.SerializeToString())
+    return WrittenBase(stamp, base, lost)
+
+
+def _known(log: ArchivedLog, path: Path, base: archive_pb2.Base) -> Catalog:
+    """The newest catalog with the segments since. Also sets `base.segment`.
+
+    The first base of a timeline starts from the timeline before, which has nearly all its packs.
+    """
+    path.unlink(missing_ok=True)
+    base.segment = base.index + 1
+    earlier = [number for number in timeline_numbers(log.archive) if number < log.timeline]
+    stretches = []
+    for number in (log.timeline, *reversed(earlier)):
+        part = dataclasses.replace(log, timeline=number)
+        start = _fetch_newest_catalog(part, path, base.index if part == log else None)
+        stretches.append((part, start or archive_pb2.Base()))
+        if start:
+            break
+    with contextlib.ExitStack() as on_failure:
+        catalog = on_failure.enter_context(contextlib.closing(Catalog(path)))
+        for part, start in reversed(stretches):
+            for segment in part.walk(start.index, start.segment):
+                if part == log and segment.first_index > base.index:
+                    break
+                if not isinstance(segment, Hole):
+                    catalog.add_segment(part.timeline, segment)
+                    if part == log and segment.last_index > base.index:
+                        base.segment = segment.first_index
+        on_failure.pop_all()
+    return catalog
+
+
+def _fetch_newest_catalog(
+    log: ArchivedLog, path: Path, index_max: int | None
+) -> archive_pb2.Base | None:
+    for stamp in reversed(log.bases()):
+        if index_max is not None and stamp.log_index > index_max:
+            continue  # a rival was faster
+        try:
+            base = log.base(stamp)
+            download(log.archive, Blob.of_base(base.catalog), [path])
+        except ArchiveDamaged as fault:
+            logger.warning("a base of the archive is damaged", extra=fields(error=str(fault)))
+        else:
+            return base
+    return None
+
+
+def _fill(
+    own: Catalog, known: Catalog, stock: Stock, state: sqlite3.Connection, parts_max: int
+) -> list[tuple[str, Source]]:
+    """Enters the state's packs; returns those to upload, each with a repository that has it."""
+    lacking = []
+    # The cluster may still have a repository that was purged only from the archive.
+    wanted = {one.digest for one in live_packs(state) if one.repository_id not in stock.purged}
+    for repository_id, pack in live_additions(state):
+        if pack.digest not in wanted:
+            continue
+        sources = known.sources(pack.digest)
+        if not 0 < len(sources) <= parts_max or not all(map(stock.has, sources)):
+            sources = [Source(pack)]
+            lacking.append((repository_id, sources[0]))
+        for source in sources:
+            own.add(source)
+        own.add_merge(pack.digest, [source.pack.digest for source in sources])
+    return lacking
+
+
+def _upload_packs(
+    archive: Archive, packs: list[tuple[str, Source]], places: PackPlaces
+) -> list[tuple[str, bytes]]:
+    def lost(item: tuple[str, Source]) -> tuple[str, bytes] | None:
+        key = item[0], item[1].pack.digest
+        return None if upload(archive, Blob.of_pack(item[1].pack), places(*key)) else key
+
+    return [key for key in side_by_side(lost, packs, 4) if key]
+
+
+def _upload_file(archive: Archive, path: Path) -> archive_pb2.BaseFile:
+    with path.open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").digest()
+    described = archive_pb2.BaseFile(digest=digest, size_bytes=path.stat().st_size)
+    if not upload(archive, Blob.of_base(described), [[path]]):
+        raise OSError(f"{path} changed while it was read")
+    return described

@@ -1,0 +1,191 @@
+"""Blobs: large files in the archive, named by their digest.
+
+A blob is a pack with its index behind it, or a file of a base. It is stored in pieces,
+`<kind>/<2 hex>/<digest>.<copy>.<piece>`, because a conditional write must fit into one request. So
+an interrupted upload also goes on where it stopped. Nothing is overwritten: if a copy is marked,
+the writer makes the next copy.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import itertools
+import os
+from collections.abc import Container, Iterable, Iterator, Sequence
+from pathlib import Path
+from typing import BinaryIO
+
+from quorepo.cluster.backup.archive.derived_piece import upload_derived
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.internal.v1 import archive_pb2, log_pb2
+
+PACKS, STATES = "packs", "states"
+PIECE_BYTES = 8 * 1024**2  # part of the format
+_PIECES_AT_ONCE = 4
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Blob:
+    """The name and the expected content of a blob."""
+
+    kind: str
+    files: tuple[tuple[bytes, int], ...]  # the SHA-256 and the size of each
+
+    @classmethod
+    def of_pack(cls, pack: log_pb2.PackAddition) -> Blob:
+        return cls(PACKS, ((pack.digest, pack.pack_bytes), (pack.index_digest, pack.index_bytes)))
+
+    @classmethod
+    def of_base(cls, file: archive_pb2.BaseFile) -> Blob:
+        return cls(STATES, ((file.digest, file.size_bytes),))
+
+    @property
+    def name(self) -> str:
+        """The start of the names of its copies."""
+        digest = self.files[0][0].hex()
+        return f"{self.kind}/{digest[:2]}/{digest}"
+
+    @property
+    def size_bytes(self) -> int:
+        return sum(size for _, size in self.files)
+
+    def copy_names(self) -> Iterator[str]:
+        """The names that its copies get, without end. A mark names a copy."""
+        return (f"{self.name}.{number}" for number in itertools.count())
+
+    def current_copy(self, marks: Container[str]) -> str:
+        """The copy that a writer counts on."""
+        return next(name for name in self.copy_names() if name not in marks)
+
+    def pieces(self, copy: str) -> list[str]:
+        return [f"{copy}.{number}" for number in range(-(-self.size_bytes // PIECE_BYTES))]
+
+    def derived_piece(self, copy: str) -> str:
+        """The piece behind the others. Only a large pack has it, and no copy needs it."""
+        return f"{copy}.{len(self.pieces(copy))}"
+
+
+def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bool:
+    """Makes sure that the archive has a whole copy without a mark.
+
+    `places` are where this disk may have the blob's files. Returns False if the archive lacks the
+    blob and no place has the right bytes.
+    """
+    # The mark comes first here, and goes last in an expiry. So a copy that is being deleted never
+    # looks both whole and unmarked.
+    copy = next(name for name in blob.copy_names() if not archive.is_marked(name))
+    pieces = blob.pieces(copy)
+    present = side_by_side(archive.bucket.exists, pieces)
+    lacking = [number for number, exists in enumerate(present) if not exists]
+    if not lacking:
+        return True
+    with _opened(blob, places) as files:
+        if not files:
+            return False
+        if blob.kind == PACKS:  # first, because nobody adds to a whole copy
+            upload_derived(archive, blob.derived_piece(copy), Path(files[0].name), blob.files[0][0])
+
+        def send(number: int) -> bool:
+            piece = _read_piece(blob, files, number * PIECE_BYTES)
+            return archive.create(pieces[number], piece, compress=blob.kind != PACKS)
+
+        list(side_by_side(send, lacking, _PIECES_AT_ONCE))
+    return True
+
+
+def has_content(blob: Blob, paths: Sequence[Path]) -> bool:
+    """Whether these files exist and are the blob's files."""
+    with _opened(blob, [paths]) as files:
+        return bool(files)
+
+
+@contextlib.contextmanager
+def _opened(blob: Blob, places: Iterable[Sequence[Path]]) -> Iterator[Sequence[BinaryIO]]:
+    """The files of the first place that has the right bytes. They stay readable if they move."""
+    for paths in places:
+        with contextlib.ExitStack() as stack:
+            try:
+                files = [stack.enter_context(path.open("rb")) for path in paths]
+            except FileNotFoundError:
+                continue
+            digests = [hashlib.file_digest(file, "sha256").digest() for file in files]
+            if digests == [digest for digest, _ in blob.files]:
+                yield files
+                return
+    yield ()
+
+
+def _read_piece(blob: Blob, files: Sequence[BinaryIO], offset: int) -> bytes:
+    piece = b""
+    for file, (_, size) in zip(files, blob.files, strict=True):
+        piece += os.pread(file.fileno(), PIECE_BYTES - len(piece), offset)
+        offset = max(0, offset - size)
+    return piece
+
+
+def download(archive: Archive, blob: Blob, targets: Sequence[Path]) -> str:
+    """Writes the blob's files from the first sound copy, and returns that copy's name.
+
+    Raises ArchiveDamaged if no copy is sound.
+    """
+
+    def read(name: str) -> memoryview:
+        piece = archive.view(name)
+        if piece is None:
+            raise ArchiveDamaged(f"{name} is missing")
+        return piece
+
+    faults = []
+    for copy in stored_copies(archive, blob):
+        try:
+            write_checked(blob, side_by_side(read, blob.pieces(copy), _PIECES_AT_ONCE), targets)
+        except ArchiveDamaged as fault:
+            faults.append(fault)
+        else:
+            return copy
+    raise faults[-1]
+
+
+def stored_copies(archive: Archive, blob: Blob) -> Iterator[str]:
+    """The names of the copies that may exist."""
+    first = next(blob.copy_names())
+    yield first  # almost always the only copy
+    listed = archive.bucket.listing(blob.name.rpartition("/")[0], after=blob.name)
+    names = {one.name.rpartition(".")[0] for one in listed if one.name.startswith(blob.name)}
+    yield from sorted(names - {first})
+
+
+def write_checked(
+    blob: Blob, chunks: Iterable[bytes | memoryview], targets: Sequence[Path]
+) -> None:
+    """Writes the blob's files, without a sync. A file gets its name only if its digest is right.
+
+    Raises ArchiveDamaged.
+    """
+    coming, rest = iter(chunks), memoryview(b"")
+    for target, (expected, left) in zip(targets, blob.files, strict=True):
+        digest, partial = hashlib.sha256(), target.with_name(f"{target.name}.tmp")
+        try:
+            with open(partial, "wb", opener=lambda path, how: os.open(path, how, 0o600)) as file:
+                while left and (rest := rest or memoryview(next(coming, b""))):
+                    taken, rest = rest[:left], rest[left:]
+                    digest.update(taken)
+                    left -= file.write(taken)
+                    if left:
+                        _start_writeback(file)
+            if digest.digest() != expected:
+                raise ArchiveDamaged(f"{blob.name} is damaged: its digest differs")
+            partial.replace(target)
+        except BaseException:
+            partial.unlink(missing_ok=True)
+            raise
+
+
+def _start_writeback(file: BinaryIO) -> None:
+    """The disk then works during the download, and not only in the sync after it."""
+    if hasattr(os, "posix_fadvise"):
+        start = max(0, file.tell() - PIECE_BYTES)
+        os.posix_fadvise(file.fileno(), start, 0, os.POSIX_FADV_DONTNEED)

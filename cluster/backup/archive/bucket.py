@@ -1,0 +1,253 @@
+"""An object store or a folder, through obstore: named bytes that appear whole or not at all.
+
+Every method blocks, may be called from any thread, and raises ArchiveUnavailable. This module must
+not know what the bytes mean.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import threading
+import time
+import uuid
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import unquote, urlsplit
+
+import obstore
+from obstore.exceptions import (
+    AlreadyExistsError,
+    BaseError,
+    NotSupportedError,
+    PermissionDeniedError,
+    PreconditionError,
+)
+from obstore.store import LocalStore, ObjectStore, S3Store, from_url
+
+from quorepo.cluster.backup.archive.faults import (
+    ArchiveRefused,
+    ArchiveUnavailable,
+    ArchiveUnusable,
+)
+from quorepo.cluster.backup.archive.shared_folder import SharedFolder
+from quorepo.cluster.backup.archive.store_errors import store_error
+from quorepo.cluster.backup.archive.store_url import StoreUrl
+from quorepo.storage.disk.layout import fsync_dir, fsync_file
+from quorepo.storage.failpoints import failpoint
+
+INCOMING = "incoming"  # files that do not have their names yet, and probes; an expiry deletes them
+_PROBE = "conditional-write"
+_LARGE_BYTES, _LARGEST_BYTES = 256 * 1024, 8 * 1024**2
+_LARGE_AT_ONCE = 32  # about the most large objects that one process moves at a time
+_SLOW_LINK_TIMEOUTS = 5  # then a piece of 8 MiB needs 112 kbit/s
+
+
+class Listed(NamedTuple):
+    """One object of a listing."""
+
+    name: str
+    size_bytes: int
+    modified_ms: int
+
+
+class Bucket:
+    """The objects below one URL."""
+
+    def __init__(self, url: str, *, create: bool = False, timeout_s: float = 120.0) -> None:
+        """`create` makes a missing folder. Raises InvalidArgument for a wrong URL.
+
+        A store may be silent for `timeout_s`. A failed request is repeated for a quarter of that.
+        """
+        self.url, self._timeout_s = StoreUrl.parse(url), timeout_s
+        self._denies_taken_names = self._is_link_slow = False
+        self._one_at_a_time = threading.Lock()
+        root = self.url.folder
+        with self._doing("open"):
+            if root and create:
+                root.mkdir(mode=0o700, parents=True, exist_ok=True)
+            self._folder = SharedFolder(root) if root else None
+            self._store = LocalStore(root) if root else self._connect(timeout_s)
+
+    def check_writer(self) -> None:
+        """Raises ArchiveRefused if this process must not write to the folder. It writes nothing."""
+        if self._folder:
+            with self._doing("write to"):
+                self._folder.check_writer()
+
+    def check_conditional_writes(self) -> None:
+        """Raises ArchiveUnusable for a store that would let two writers create one name."""
+        if self.create(_PROBE, b"") and self.create(_PROBE, b""):
+            raise self._unconditional()
+        if self._denies_taken_names:  # so does a store that denies all writes
+            self.create(f"{INCOMING}/{uuid.uuid4().hex}", b"")
+
+    def create(self, name: str, data: bytes) -> bool:
+        """Writes an object durably. Returns False, and changes nothing, if the name is taken."""
+        with self._doing(f"write {name} to"):
+            failpoint("archive.create.before")
+            try:
+                self._put(name, data, overwrite=False)
+            except (AlreadyExistsError, PreconditionError):
+                # S3 also answers so while a rival's write is under way, which may still fail.
+                if self.exists(name):
+                    return False
+                raise
+            except PermissionDeniedError:
+                # A store may check the right to overwrite before it checks the condition.
+                with contextlib.suppress(ArchiveUnavailable):  # the first answer says more
+                    if self.exists(name):
+                        self._denies_taken_names = True
+                        return False
+                raise
+            except (NotSupportedError, NotImplementedError) as error:
+                raise self._unconditional() from error
+            except BaseError as error:
+                has_own_cause = isinstance(store_error("", error), ArchiveRefused)
+                if "501 Not Implemented" in str(error) and not has_own_cause:
+                    raise self._unconditional() from error
+                raise
+            failpoint("archive.create.after")
+        return True
+
+    def replace(self, name: str, data: bytes) -> None:
+        """Overwrites an object. Only an operator's command may do this; a node never does."""
+        with self._doing(f"rewrite {name} in"):
+            self._put(name, data, overwrite=True)
+
+    def delete(self, name: str) -> None:
+        """Removes an object, if it exists. A node never does this."""
+        with self._doing(f"delete {name} from"), _unless_absent():
+            obstore.delete(self._store, name)
+
+    def get(self, name: str) -> memoryview | None:
+        """An object's bytes; None if it does not exist."""
+        with self._doing(f"read {name} from"), _unless_absent():
+            return memoryview(obstore.get(self._store, name).bytes())
+        return None
+
+    def exists(self, name: str) -> bool:
+        with self._doing(f"look for {name} in"), _unless_absent():
+            obstore.head(self._store, name)
+            return True
+        return False
+
+    def exists_by_now(self, name: str) -> bool:
+        """`exists` for a name that is asked for again and again, in a folder with few objects.
+
+        NFS remembers for a minute that a name is absent, but checks a folder when it is opened.
+        """
+        if self._folder is None:
+            return self.exists(name)
+        path = self._folder.root / name
+        with self._doing(f"look for {name} in"):
+            return path in path.parent.iterdir()
+
+    def listing(self, folder: str = "", after: str | None = None) -> Iterator[Listed]:
+        """The objects below `folder` whose names sort after `after`. The listing has no order,
+        and may be out of date."""
+        with self._doing(f"list {folder}/ in"):
+            for page in obstore.list(self._store, folder or None, offset=after, chunk_size=1000):
+                for one in page:
+                    yield Listed(
+                        one["path"], one["size"], int(one["last_modified"].timestamp() * 1000)
+                    )
+
+    def folders(self, folder: str) -> list[str]:
+        """The names of the folders directly in `folder`."""
+        with self._doing(f"list {folder}/ in"):
+            found = obstore.list_with_delimiter(self._store, folder)["common_prefixes"]
+        return sorted(name.rstrip("/").rpartition("/")[2] for name in found)
+
+    def _put(self, name: str, data: bytes, *, overwrite: bool) -> None:
+        if self._folder is None:
+            self._send(name, data, "overwrite" if overwrite else "create")
+            return
+        self._folder.check_writer()
+        # obstore syncs nothing, so a power cut could leave an empty file under the final name.
+        root = self._folder.root
+        temporary = f"{INCOMING}/{uuid.uuid4().hex}"
+        try:
+            obstore.put(self._store, temporary, data, use_multipart=False)
+            (root / temporary).chmod(0o600)
+            fsync_file(root / temporary)
+            obstore.rename(self._store, temporary, name, overwrite=overwrite)
+        finally:
+            (root / temporary).unlink(missing_ok=True)
+        for parent in Path(name).parents:
+            fsync_dir(root / parent)
+
+    def _send(self, name: str, data: bytes, mode: Any) -> None:
+        """An upload shows no progress, so it must end within the timeout. After a timeout, large
+        objects get more time and go one by one, until one shows that the link is fast again."""
+        put = functools.partial(obstore.put, path=name, file=data, mode=mode, use_multipart=False)
+        is_large, started = len(data) >= _LARGE_BYTES, time.monotonic()
+        if not (is_large and self._is_link_slow):
+            try:
+                put(self._store)
+                return
+            except BaseError:
+                if not is_large or time.monotonic() - started < self._timeout_s:
+                    raise
+            self._is_link_slow = True
+        with self._one_at_a_time:
+            started = time.monotonic()
+            put(self._patient_store)
+            bytes_in_timeout = len(data) * self._timeout_s / (time.monotonic() - started)
+            self._is_link_slow = bytes_in_timeout < _LARGE_AT_ONCE * _LARGEST_BYTES
+
+    @functools.cached_property
+    def _patient_store(self) -> ObjectStore:
+        return self._connect(_SLOW_LINK_TIMEOUTS * self._timeout_s)
+
+    def _connect(self, silence_s: float) -> ObjectStore:
+        config, url = self.url.library_options(), urlsplit(self.url.location)
+        make: Any = functools.partial(from_url, self.url.location)
+        if url.scheme == "s3":  # `from_url` refuses the option aws_endpoint_url_s3
+            prefix = unquote(url.path).lstrip("/") or None
+            make = functools.partial(S3Store, url.netloc, prefix=prefix)
+        store: ObjectStore = make(
+            config=config,
+            client_options={
+                "allow_http": self.url.allows_http,
+                "read_timeout": timedelta(seconds=silence_s),
+                "timeout": timedelta(seconds=_LARGE_AT_ONCE * silence_s),
+            },
+            # The pauses are random, and the library's ten retries may end within two seconds.
+            retry_config={
+                "max_retries": 1000,
+                "retry_timeout": timedelta(seconds=self._timeout_s / 4),
+                "backoff": {
+                    "init_backoff": timedelta(seconds=0.1),
+                    "max_backoff": timedelta(seconds=2),
+                    "base": 3,
+                },
+            },
+        )
+        return store
+
+    def _unconditional(self) -> ArchiveUnusable:
+        return ArchiveUnusable(
+            f"the store of {self.url.location} has no conditional writes (If-None-Match), so two "
+            "nodes could overwrite each other",
+            next_step="upgrade the store, or use another store",
+        )
+
+    @contextlib.contextmanager
+    def _doing(self, action: str) -> Iterator[None]:
+        try:
+            yield
+        except (BaseError, OSError, ValueError) as error:
+            raise store_error(f"cannot {action} {self.url.location}", error) from error
+
+
+@contextlib.contextmanager
+def _unless_absent() -> Iterator[None]:
+    """Ends the block quietly if the object is missing, but not if its bucket is."""
+    try:
+        yield
+    except FileNotFoundError as error:
+        if "NoSuchBucket" in str(error) or "ContainerNotFound" in str(error):
+            raise

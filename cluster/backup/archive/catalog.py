@@ -1,0 +1,111 @@
+"""The catalog: where the archive has each pack of a group.
+
+A pack is a blob, lies in a segment, or was merged from parts that the catalog knows. Every base has
+a catalog for its packs, and the later segments add to it. Its facts hold in every timeline.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from quorepo.cluster.backup.archive.chain import is_blob
+from quorepo.internal.v1 import archive_pb2, log_pb2
+from quorepo.storage.disk.layout import DIGEST_BYTES
+
+_SCHEMA = """
+PRAGMA journal_mode=OFF;
+PRAGMA synchronous=OFF;
+CREATE TABLE IF NOT EXISTS sources (
+    digest    BLOB PRIMARY KEY,
+    pack      BLOB NOT NULL,     -- a PackAddition without bytes
+    timeline  INTEGER NOT NULL,
+    segment   INTEGER NOT NULL   -- first index; 0: a blob
+) STRICT, WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS merges (digest BLOB PRIMARY KEY, parts BLOB NOT NULL) STRICT;
+"""
+
+
+class Source(NamedTuple):
+    """A pack whose bytes the archive has."""
+
+    pack: log_pb2.PackAddition
+    timeline: int = 0
+    segment: int = 0  # the first index of the segment that holds it; 0: it is a blob
+
+
+class Catalog:
+    """A scratch file, for one thread at a time; `close` completes it."""
+
+    def __init__(self, path: Path) -> None:
+        self.path = path
+        self._is_closed = False
+        self._connection = sqlite3.connect(path, check_same_thread=False)
+        self._connection.executescript(_SCHEMA)
+
+    def close(self) -> None:
+        """May be called again."""
+        if not self._is_closed:
+            self._is_closed = True
+            self._connection.commit()
+            self._connection.close()
+
+    def add_segment(self, timeline: int, segment: archive_pb2.Segment) -> None:
+        """Adds the packs of the next segment."""
+        for archived in segment.packs:
+            if archived.parts:
+                self.add_merge(archived.pack.digest, archived.parts)
+            elif is_blob(archived):
+                self.add(Source(archived.pack))
+            else:
+                self.add(Source(archived.pack, timeline, segment.first_index))
+
+    def add(self, source: Source) -> None:
+        """The newest source of a pack counts."""
+        pack = log_pb2.PackAddition()
+        pack.CopyFrom(source.pack)
+        pack.encoding, pack.pack, pack.index = log_pb2.PACK_ENCODING_FILE, b"", b""
+        self._connection.execute(
+            "INSERT OR REPLACE INTO sources VALUES (?, ?, ?, ?)",
+            (pack.digest, pack.SerializeToString(), source.timeline, source.segment),
+        )
+
+    def add_merge(self, digest: bytes, parts: Sequence[bytes]) -> None:
+        """Takes only a new pack with known parts, so no pack can be a part of itself."""
+        if not self._knows(digest) and all(map(self._knows, parts)):
+            self._connection.execute("INSERT INTO merges VALUES (?, ?)", (digest, b"".join(parts)))
+
+    def sources(self, digest: bytes) -> list[Source]:
+        """The pack itself, or packs that together hold exactly its objects; none if unknown."""
+        found, seen, waiting = [], {digest}, [digest]
+        while waiting:
+            if source := self._source(one := waiting.pop()):
+                found.append(source)
+            else:
+                parts = [part for part in self._parts(one) if part not in seen]
+                seen.update(parts)
+                waiting += parts
+        return found
+
+    def __iter__(self) -> Iterator[Source]:
+        rows = self._connection.execute("SELECT pack, timeline, segment FROM sources")
+        return (_source_of(*row) for row in rows)
+
+    def _knows(self, digest: bytes) -> bool:
+        return bool(self._source(digest) or self._parts(digest))
+
+    def _source(self, digest: bytes) -> Source | None:
+        query = "SELECT pack, timeline, segment FROM sources WHERE digest = ?"
+        row = self._connection.execute(query, (digest,)).fetchone()
+        return None if row is None else _source_of(*row)
+
+    def _parts(self, digest: bytes) -> list[bytes]:
+        query = "SELECT parts FROM merges WHERE digest = ?"
+        (parts,) = self._connection.execute(query, (digest,)).fetchone() or (b"",)
+        return [parts[at : at + DIGEST_BYTES] for at in range(0, len(parts), DIGEST_BYTES)]
+
+
+def _source_of(pack: bytes, timeline: int, segment: int) -> Source:
+    return Source(log_pb2.PackAddition.FromString(pack), timeline, segment)

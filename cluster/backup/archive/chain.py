@@ -1,0 +1,119 @@
+"""Appends committed entries to an archived log: first their packs, then the segment.
+
+Any number of writers may run at once. They hold the same entries, and only one of them can create
+the next segment; the others read that segment and go on behind it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.archived_log import (
+    SEGMENT_ENTRIES_MAX,
+    ArchivedLog,
+    segment_digest,
+)
+from quorepo.cluster.backup.archive.blob_copies import Blob, upload
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.vault import side_by_side
+from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state.commands import command_scope, decode_command
+from quorepo.cluster.state.machine_packs import pack_problem
+from quorepo.internal.v1 import archive_pb2, log_pb2
+from quorepo.storage.failpoints import failpoint
+
+# Where this disk may have the pack and the index, given a repository id and a digest.
+PackPlaces = Callable[[str, bytes], Iterable[Sequence[Path]]]
+
+
+def is_blob(archived: archive_pb2.ArchivedPack) -> bool:
+    """Whether the pack is stored apart from its segment."""
+    return not archived.parts and archived.pack.encoding != log_pb2.PACK_ENCODING_INLINE
+
+
+class Chain:
+    """One writer's view of the end of an archived log. Call `find_end` first."""
+
+    def __init__(self, log: ArchivedLog, places: PackPlaces) -> None:
+        self.log = log
+        self._places = places
+        self.last_index = 0
+        self.last_segment = 0  # its first index
+        self.last_entry: tuple[int, int] | None = None  # its term and time; None after a gap
+        self._digest = b""
+
+    def find_end(self) -> None:
+        """Moves to the newest segment. Raises ArchiveDamaged; then `begin_after` goes on."""
+        for first in reversed(self.log.segment_indexes(self.last_index)):
+            if segment := self.log.segment(first):
+                self._note(segment)
+                break
+        while segment := self.log.segment(self.last_index + 1):
+            self._note(segment)
+
+    def begin_after(self, index: int) -> None:
+        """Goes on without a link, behind a segment that is unreadable. A base must follow."""
+        self.last_index, self.last_segment, self._digest = index, 0, b""
+        self.last_entry = None
+
+    def skip_to(self, index: int) -> None:
+        """Records that the entries up to `index` will never come. A base must follow."""
+        while self.last_index < index:
+            self._write(archive_pb2.Segment(last_index=index))
+
+    def append(self, entries: Sequence[Entry]) -> list[bytes]:
+        """Writes one segment, unless a rival was first; `last_index` tells how far the log goes.
+
+        Returns the digests of the packs that this disk lost. The next base tries them again.
+        """
+        assert entries[0].index == self.last_index + 1
+        segment = _segment_of(entries[:SEGMENT_ENTRIES_MAX])
+        blobs = {one.pack.digest: one for one in segment.packs if is_blob(one)}
+        kept = list(side_by_side(self._upload, blobs.values(), 4))
+        failpoint("archive.segment.after_packs")
+        self._write(segment)
+        return [digest for digest, is_kept in zip(blobs, kept, strict=True) if not is_kept]
+
+    def _upload(self, archived: archive_pb2.ArchivedPack) -> bool:
+        places = self._places(archived.repository_id, archived.pack.digest)
+        return upload(self.log.archive, Blob.of_pack(archived.pack), places)
+
+    def _write(self, segment: archive_pb2.Segment) -> None:
+        segment.first_index, segment.previous_digest = self.last_index + 1, self._digest
+        name = self.log.segment_name(segment.first_index)
+        if self.log.archive.create(name, segment.SerializeToString()):
+            self._note(segment)
+        elif rivals := self.log.segment(segment.first_index):
+            self._note(rivals)
+        else:
+            raise ArchiveDamaged(f"{name} is missing")
+
+    def _note(self, segment: archive_pb2.Segment) -> None:
+        self.last_index, self.last_segment = segment.last_index, segment.first_index
+        self._digest = segment_digest(segment)
+        self.last_entry = next(((one.term, one.time_ms) for one in segment.entries[-1:]), None)
+
+
+def _segment_of(entries: Sequence[Entry]) -> archive_pb2.Segment:
+    segment = archive_pb2.Segment(last_index=entries[-1].index)
+    for entry in entries:
+        data = _move_packs(entry.data, segment) if entry.kind == "command" else entry.data
+        segment.entries.add(term=entry.term, time_ms=entry.time_ms, kind=entry.kind, data=data)
+    return segment
+
+
+def _move_packs(data: bytes, segment: archive_pb2.Segment) -> bytes:
+    """Adds the command's packs to the segment. Returns the command without their bytes, which
+    gives the same rows when it is applied."""
+    command = decode_command(data)
+    merge = command.replace_packs
+    packs = [*command.transaction.packs_added, *merge.added, *command.prune.added]
+    if not packs or pack_problem(packs, inline=command.HasField("transaction")):
+        return data  # apply must refuse it again
+    # Only a single result holds exactly the objects of its parts.
+    parts = merge.removed if len(merge.added) == 1 else ()
+    for pack in packs:
+        segment.packs.add(pack=pack, repository_id=command_scope(command), parts=parts)
+        pack.encoding, pack.pack, pack.index = log_pb2.PACK_ENCODING_FILE, b"", b""
+    return command.SerializeToString(deterministic=True)

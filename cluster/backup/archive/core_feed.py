@@ -1,0 +1,201 @@
+"""The core's part of the backup: it hands applied entries to the archiver, keeps the journal for
+it, and measures how far the archive is behind.
+
+The core measures, so the figure stays true while the archiver is dead. This module must not import
+the object store, and never waits for the archiver.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import functools
+import time
+from collections.abc import Iterable, Sequence
+
+from quorepo.cluster.raft.entries import decode_entry
+from quorepo.cluster.raft.group import RaftGroup
+from quorepo.cluster.raft.host import RaftHost
+from quorepo.cluster.raft.interface import LogExtent
+from quorepo.cluster.raft.journal import LogEntry
+from quorepo.internal.v1 import archiver_pb2, core_pb2
+from quorepo.storage.disk.disk_space import DiskReserve
+
+_SEGMENT_BYTES = 8 * 1024**2
+_READ_BYTES = 128 * 1024  # per errand on the Raft thread
+_ROOM_BYTES_MIN = 128 * 1024**2  # above the reserve: more than the journal grows between two cuts
+_LOOK_INTERVAL_S = 1.0
+_WISH_LIFE_S = 5.0  # after its caller last repeated it
+
+
+def now_ms() -> int:
+    return time.time_ns() // 1_000_000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class FeedSettings:
+    """The core's share of the section [backup]."""
+
+    url: str
+    journal_bytes_max: int
+
+
+@dataclasses.dataclass(slots=True)
+class _Backlog:
+    """The entries of a group that are not archived."""
+
+    oldest_ms: int  # none of them is older
+    measured_after: int = -1  # the archived index for which `oldest_ms` is exact
+    fills_segment: bool = False
+    unknown_since: float | None = None  # while the group has a leader that tells no progress
+
+
+class ArchiveFeed:
+    """Lives in the core's event loop."""
+
+    def __init__(
+        self,
+        settings: FeedSettings,
+        host: RaftHost,
+        groups: Sequence[int],
+        space: DiskReserve,
+        cluster_id: str,
+    ) -> None:
+        self._settings, self._host, self._space = settings, host, space
+        self._known = archiver_pb2.CoreBackup(url=settings.url, cluster_id=cluster_id)
+        self._backlogs = {group: _Backlog(now_ms()) for group in groups}
+        self._wishes: dict[bytes, tuple[archiver_pb2.BackupWish, float]] = {}
+        self._news = asyncio.Event()
+        self._called_at = time.monotonic()
+
+    async def run(self) -> None:
+        """Runs for ever."""
+        while True:
+            await self._measure()
+            await asyncio.sleep(_LOOK_INTERVAL_S)
+
+    async def _measure(self) -> None:
+        for group, backlog in self._backlogs.items():
+            archived = self._known.groups[group].progress.index
+            status = self._host.status(group)
+            since = backlog.unknown_since or time.monotonic()
+            backlog.unknown_since = since if status.leader and not archived else None
+            if status.commit_index <= archived:
+                backlog.oldest_ms, backlog.fills_segment = now_ms(), False
+                continue
+            errand = self._host.run_on(group, functools.partial(_backlog_after, archived))
+            oldest, backlog.fills_segment = await asyncio.wrap_future(errand)
+            if oldest and backlog.measured_after != archived:  # a later cut must not hide its age
+                data, index, term = oldest[0]
+                backlog.oldest_ms = decode_entry(group, index, term, data).time_ms
+                backlog.measured_after = archived
+
+    def describe(self) -> archiver_pb2.CoreBackup:
+        """What this node knows now."""
+        now = time.monotonic()
+        self._wishes = {key: kept for key, kept in self._wishes.items() if kept[1] > now}
+        view = archiver_pb2.CoreBackup(
+            silent_ms=int((now - self._called_at) * 1000),
+            wishes=[wish for wish, _ in self._wishes.values()],
+        )
+        view.MergeFrom(self._known)
+        for number, backlog in self._backlogs.items():
+            status, group = self._host.status(number), view.groups[number]
+            group.leading_term = status.term if status.role == "leader" else 0
+            group.applied_index, group.segment_full = status.applied_index, backlog.fills_segment
+            group.behind_entries = max(0, status.commit_index - group.progress.index)
+            is_behind = group.behind_entries or not group.progress.index
+            since = (backlog.oldest_ms if is_behind else 0, group.progress.broken_ms)
+            group.behind_ms = max((max(1, now_ms() - ms) for ms in since if ms), default=0)
+            group.unknown_ms = int((now - (backlog.unknown_since or now)) * 1000)
+        return view
+
+    def pinned_index(self, group: int, extent: LogExtent) -> int | None:
+        """The first entry that the journal must keep for the archive."""
+        bytes_max = self._settings.journal_bytes_max
+        self._known.journal_used = extent.journal_bytes / max(1, bytes_max)
+        room_bytes = self._space.free_bytes() - self._space.reserve_bytes
+        if extent.journal_bytes > bytes_max or room_bytes < _ROOM_BYTES_MIN or self._space.low():
+            return None
+        archived = self._known.groups[group].progress.index
+        if 0 < archived < extent.first_index:
+            return None  # the gap is there, and only a base can close it
+        # The next leader compares the last archived entry with its own.
+        return max(1, archived - 1)
+
+    def wish(self, wish: archiver_pb2.BackupWish) -> None:
+        """Passes a caller's wish on to the archiver."""
+        if wish.id not in self._wishes:
+            self._news.set()
+        self._wishes[wish.id] = wish, time.monotonic() + _WISH_LIFE_S
+
+    def hear(self, peers: Iterable[core_pb2.CoreStatus]) -> None:
+        """Learns the progress from each group's leader, or from any peer if none is known."""
+        known = self._known
+        for told in (peer.backup for peer in peers):
+            if (told.url, told.cluster_id) != (known.url, known.cluster_id):
+                continue
+            for number in self._backlogs.keys() & told.groups.keys():
+                theirs, own = told.groups[number], known.groups[number]
+                leads = theirs.leading_term >= max(1, self._host.status(number).term)
+                if theirs.HasField("progress") and (leads or not own.HasField("progress")):
+                    own.progress.CopyFrom(theirs.progress)
+                    if number == min(self._backlogs):
+                        known.survey.CopyFrom(told.survey)
+
+    # ---- the archiver's calls
+
+    async def wait(self, timeout_s: float) -> archiver_pb2.CoreBackup:
+        """Answers early when a new wish arrives."""
+        self._called_at = time.monotonic()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._news.wait()
+        self._news.clear()
+        return self.describe()
+
+    async def report(self, report: archiver_pb2.ArchiverReport) -> None:
+        known = self._known
+        known.has_report, known.written_bytes = True, report.written_bytes
+        known.key_id = report.key_id
+        del known.problems[:]
+        known.problems.extend(report.problems)
+        for group, progress in report.groups.items():
+            known.groups[group].progress.CopyFrom(progress)
+        if report.HasField("survey"):
+            known.survey.CopyFrom(report.survey)
+        await self._measure()
+
+    async def read(
+        self, request: archiver_pb2.ReadAppliedRequest
+    ) -> archiver_pb2.ReadAppliedResponse:
+        """Reads in small errands, so that the Raft thread has its turns in between."""
+        answer, size_bytes = archiver_pb2.ReadAppliedResponse(), 0
+        start = request.first_index
+        while start <= request.last_index and size_bytes < _SEGMENT_BYTES:
+            errand = functools.partial(_applied, start, request.last_index)
+            found = await asyncio.wrap_future(self._host.run_on(request.group, errand))
+            if not found:
+                answer.gone = found is None and not answer.entries
+                break
+            for data, index, term in found:
+                entry = decode_entry(request.group, index, term, data)
+                answer.entries.add(
+                    term=term, time_ms=entry.time_ms, kind=entry.kind, data=entry.data
+                )
+                size_bytes += len(data)
+            start += len(found)
+        return answer
+
+
+def _applied(first: int, last: int, raft: RaftGroup) -> list[LogEntry] | None:
+    # After a snapshot, the log's first entry is only a placeholder.
+    if first <= raft.log.first_index and (first, raft.log.first_index) != (1, 1):
+        return None
+    return raft.log.read(first, min(last, raft.engine.applied_index) + 1, _READ_BYTES)
+
+
+def _backlog_after(archived: int, raft: RaftGroup) -> tuple[list[LogEntry], bool]:
+    oldest = max(archived, raft.log.first_index) + 1
+    return raft.log.read(oldest, oldest + 1, 1), raft.log.exceeds(oldest, _SEGMENT_BYTES)

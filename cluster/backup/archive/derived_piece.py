@@ -1,0 +1,60 @@
+"""The derived files of a large pack, as one more piece behind the pack's blob.
+
+Without them, the first clone after a restore reads every tree of the pack. They decide nothing
+about a restore: a node derives what is missing. An expiry and a purge remove the piece with the
+other pieces of its copy. Must not know what the files hold.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.disk.layout import DERIVED_KINDS, derived_path
+from quorepo.storage.disk.links import CopyFailed, share
+from quorepo.storage.logs import fields
+
+logger = logging.getLogger(__name__)
+
+_BYTES_MAX = 32 * 1024**2  # one request; it takes the graph of 350,000 commits
+
+
+def upload_derived(archive: Archive, name: str, pack_path: Path, digest: bytes) -> None:
+    """Archives the files that this node has of the pack in a repository, if any."""
+    derived, left = archive_pb2.DerivedFiles(), _BYTES_MAX
+    for kind in DERIVED_KINDS:
+        path = derived_path(pack_path, digest, kind)
+        with contextlib.suppress(OSError):  # most packs have none
+            if path.stat().st_size <= left:
+                derived.files[kind] = content = path.read_bytes()
+                left -= len(content)
+    if derived.files:
+        archive.create(name, derived.SerializeToString(), compress=False)
+
+
+def fetch_derived(archive: Archive, name: str, folder: Path, digest: bytes) -> None:
+    """Writes the files into `folder`, if the archive has them. Each has a checksum of its own."""
+    try:
+        derived = archive.record(name, archive_pb2.DerivedFiles) or archive_pb2.DerivedFiles()
+    except ArchiveDamaged as fault:
+        logger.warning("a node must derive files again", extra=fields(error=str(fault)))
+        return
+    for kind in DERIVED_KINDS:
+        if kind in derived.files:
+            _fetched_path(folder, digest, kind).write_bytes(derived.files[kind])
+
+
+def link_derived(folder: Path, pack_path: Path, digest: bytes, copies: Path) -> None:
+    """Puts the files that were fetched into `folder` where readers of the pack look for them."""
+    for kind in DERIVED_KINDS:
+        with contextlib.suppress(FileNotFoundError, FileExistsError, CopyFailed):
+            target = derived_path(pack_path, digest, kind)
+            share(_fetched_path(folder, digest, kind), target, copies)
+
+
+def _fetched_path(folder: Path, digest: bytes, kind: str) -> Path:
+    return folder / f"{digest.hex()}.{kind}"

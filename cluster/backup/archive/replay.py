@@ -1,0 +1,236 @@
+"""Rebuilds a group's state at a moment: the newest base before it, then the log, through the same
+state machine as on a node. It fetches no pack; unpacking.py does that for the state that comes out.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import itertools
+import sqlite3
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
+from quorepo.cluster.backup.archive.blob_copies import Blob, download
+from quorepo.cluster.backup.archive.catalog import Catalog
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.timelines import groups_of, read_timeline, timeline_numbers
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.state.database import check_format, connect_writer, create_schema
+from quorepo.cluster.state.levels import LEVEL, cluster_level
+from quorepo.cluster.state.machine import Position, apply_entries, load_position
+from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.errors import FatalError, NotFound
+
+_NEVER = 1 << 62
+_LIST = "quorepo backup list shows the moments and timelines that can be restored"
+EMPTY = Stamp(0, 0, 0)  # a log that begins at index 1 needs no base
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Moment:
+    """The last log time and the last index that a restore includes."""
+
+    time_ms: int = _NEVER
+    index: int = _NEVER
+
+    @classmethod
+    def at(cls, time: datetime) -> Moment:
+        """Rounds down, so that no later entry is included."""
+        return cls((time - datetime.fromtimestamp(0, UTC)) // timedelta(milliseconds=1))
+
+    def includes(self, index: int, time_ms: int) -> bool:
+        return index <= self.index and time_ms <= self.time_ms
+
+
+LATEST = Moment()
+
+
+@dataclasses.dataclass(slots=True)
+class Rebuilt:
+    """A group's state in a scratch file, which the caller may change. The caller closes it."""
+
+    log: ArchivedLog
+    path: Path
+    state: sqlite3.Connection
+    catalog: Catalog
+    missing: str = ""  # why entries up to the moment may be lacking; empty: none are known to be
+    # The archive cannot know what was acknowledged after this time. None: it went past the moment.
+    known_until_ms: int | None = None
+    passed_over: list[str] = dataclasses.field(default_factory=list)  # damage that cost nothing
+
+    @property
+    def position(self) -> Position:
+        return load_position(self.state)
+
+    def close(self) -> None:
+        self.catalog.close()
+        self.state.close()
+
+
+def time_text(time_ms: int) -> str:
+    """ISO 8601 in UTC, as `--at` takes it."""
+    text = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    return text.replace("+00:00", "Z")
+
+
+def starts(log: ArchivedLog) -> list[Stamp]:
+    """The states from which a replay can start, oldest first."""
+    try:
+        first = None if log.archive.bucket.exists(log.cut_name) else log.segment(1)
+    except ArchiveDamaged:
+        first = None  # the bases remain
+    return [EMPTY, *log.bases()] if first and first.entries else log.bases()
+
+
+def start_ms(log: ArchivedLog, start: Stamp) -> int:
+    """The first log time that one of the `starts` gives; 0 if it has only the founding entry."""
+    if start == EMPTY and (segment := log.segment(1)):
+        return next(filter(None, (entry.time_ms for entry in segment.entries)), 0)
+    return start.time_ms
+
+
+def oldest_moment(archive: Archive, from_timeline: int = 0) -> tuple[int, int] | None:
+    """The timeline and the log time of the first moment that all groups can give."""
+    for number in (one for one in timeline_numbers(archive) if one >= from_timeline):
+        times = [_first_ms(ArchivedLog(archive, number, g)) for g in groups_of(archive, number)]
+        if times and all(times):
+            return number, max(times)
+    return None
+
+
+def _first_ms(log: ArchivedLog) -> int:
+    return min(filter(None, (start_ms(log, start) for start in starts(log))), default=0)
+
+
+def refuse_too_old(archive: Archive, timeline: int, moment: Moment) -> None:
+    """Raises NotFound. A log that begins at its first entry would give an empty state instead."""
+    oldest = oldest_moment(archive, timeline) if moment.time_ms != _NEVER else None
+    if oldest and moment.time_ms < oldest[1]:
+        when = time_text(oldest[1])
+        raise NotFound(
+            f"that is too early: the oldest moment is {when}, in timeline {oldest[0]}",
+            next_step=f"give --at {when} or later; {_LIST}",
+        )
+
+
+def timeline_at(archive: Archive, moment: Moment = LATEST) -> int:
+    """The timeline that was in force at the moment. Raises NotFound for an empty archive."""
+    numbers = timeline_numbers(archive)
+    if not numbers:
+        raise NotFound(
+            f"{archive.bucket.url.location} holds no archive",
+            next_step="give the backup.url of the cluster",
+        )
+    begun = (n for n in reversed(numbers[1:]) if _begun_ms(archive, n) <= moment.time_ms)
+    return next(begun, numbers[0])
+
+
+def _begun_ms(archive: Archive, number: int) -> int:
+    with contextlib.suppress(ArchiveDamaged):  # the bases tell nearly the same
+        if record := read_timeline(archive, number):
+            return record.begun_ms
+    logs = (ArchivedLog(archive, number, group) for group in groups_of(archive, number))
+    return min((stamp.time_ms for log in logs for stamp in log.bases()), default=_NEVER)
+
+
+def rebuild(log: ArchivedLog, folder: Path, moment: Moment = LATEST) -> Rebuilt:
+    """The state at the moment, in files in `folder`. It stops at a hole, and says so in `missing`.
+
+    Raises:
+        NotFound: the archive does not reach back to the moment.
+        ArchiveDamaged: no base before the moment is sound.
+    """
+    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    state, catalog = (folder / f"{kind}-{log.group}.sqlite3" for kind in ("state", "catalog"))
+    known, faults = starts(log), []
+    for stamp in reversed([one for one in known if moment.includes(one.log_index, one.time_ms)]):
+        try:
+            base = fetch_base(log, stamp, state, catalog)
+        except ArchiveDamaged as fault:
+            faults.append(str(fault))
+            continue
+        rebuilt = Rebuilt(log, state, connect_writer(state), Catalog(catalog), passed_over=faults)
+        with contextlib.ExitStack() as on_failure:
+            on_failure.callback(rebuilt.close)
+            _replay(rebuilt, moment, base.segment)
+            on_failure.pop_all()
+        return rebuilt
+    if faults:
+        raise ArchiveDamaged(f"{log.folder} has no sound base: {'; '.join(faults)}")
+    oldest = oldest_moment(log.archive, log.timeline)
+    reach = f"begins at {time_text(known[0].time_ms)}" if known else "has no base"
+    raise NotFound(
+        f"group {log.group} in timeline {log.timeline} of the archive {reach}",
+        next_step=f"the oldest moment is {time_text(oldest[1])}; {_LIST}" if oldest else _LIST,
+    )
+
+
+def fetch_base(log: ArchivedLog, stamp: Stamp, state: Path, catalog: Path) -> archive_pb2.Base:
+    """Writes the two files of one of the `starts`. Raises ArchiveDamaged."""
+    for leftover in (catalog, *state.parent.glob(f"{state.name}*")):
+        leftover.unlink(missing_ok=True)
+    if stamp == EMPTY:
+        create_schema(state, log.group)
+        return archive_pb2.Base()
+    base = log.base(stamp)
+    download(log.archive, Blob.of_base(base.state), [state])
+    download(log.archive, Blob.of_base(base.catalog), [catalog])
+    return base
+
+
+def _replay(rebuilt: Rebuilt, moment: Moment, hint: int) -> None:
+    try:
+        check_format(rebuilt.state, rebuilt.path, rebuilt.log.group)
+        rebuilt.state.execute("BEGIN")
+        if not _apply_log(rebuilt, moment, hint):
+            _judge_end(rebuilt, moment)
+        rebuilt.state.execute("COMMIT")
+        if (level := cluster_level(rebuilt.state)) > LEVEL:
+            raise FatalError(f"its cluster has level {level}, and this program knows {LEVEL}")
+    except FatalError as error:  # fatal for a replica, but this state is only a scratch file
+        raise ArchiveUnusable(
+            f"{rebuilt.log.folder} cannot be applied: {error}",
+            next_step="use the quorepo that wrote the archive, or a newer one",
+        ) from error
+
+
+def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
+    """Returns whether the log was seen to go past the moment."""
+    log = rebuilt.log
+    with contextlib.closing(log.walk(rebuilt.position.applied_index, hint)) as segments:
+        for segment in segments:
+            if isinstance(segment, Hole):
+                rebuilt.missing = segment.why
+                return False
+            entries = log.entries(segment)
+            due = list(itertools.takewhile(lambda e: moment.includes(e.index, e.time_ms), entries))
+            apply_entries(rebuilt.state, due)
+            rebuilt.catalog.add_segment(log.timeline, segment)
+            if len(due) < len(entries):
+                return True
+    return False
+
+
+def _judge_end(rebuilt: Rebuilt, moment: Moment) -> None:
+    """Asks the receipts and the bases whether the log really ended where the replay did."""
+    log, reached = rebuilt.log, rebuilt.position.applied_index
+    receipts = log.receipts(reached)
+    furthest = max((*receipts, *log.bases()), default=EMPTY)
+    # A running cluster may have added segments since the replay ended.
+    if furthest.log_index > reached and not rebuilt.missing and _apply_log(rebuilt, moment, 0):
+        return
+    position = rebuilt.position
+    reached = position.applied_index
+    confirmed_ms = max((one.made_ms for one in receipts if one.log_index == reached), default=0)
+    if confirmed_ms > moment.time_ms or reached >= moment.index:
+        rebuilt.passed_over += filter(None, [rebuilt.missing])
+        rebuilt.missing = ""
+        return
+    rebuilt.known_until_ms = max(confirmed_ms, position.log_time_ms)
+    if furthest.log_index > reached and not rebuilt.missing:
+        rebuilt.missing = (
+            f"{log.folder} lacks the entries {reached + 1} to {furthest.log_index}, "
+            f"which go until {time_text(furthest.time_ms)}"
+        )

@@ -1,0 +1,108 @@
+"""The URL of an archive. Importing this module does not load the object store's library."""
+
+from __future__ import annotations
+
+import dataclasses
+import ipaddress
+import os
+from pathlib import Path
+from urllib.parse import parse_qsl, unquote, urlsplit
+
+from quorepo.cluster.backup.archive.faults import ArchiveRefused
+from quorepo.storage.errors import InvalidArgument
+
+_BY_HOST = "virtual_hosted_style_request"
+_CHECKSUMS = ("sha256", "crc64nvme", "none")
+_OPTIONS = {
+    "s3": ("endpoint", "region", _BY_HOST, "checksum_algorithm", "allow_http"),
+    "gs": (),
+    "az": ("account_name", "endpoint", "allow_http"),
+}
+_FORMS = "write s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///FOLDER"
+_NO_SECRETS = "credentials come from the environment, such as AWS_ACCESS_KEY_ID"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class StoreUrl:
+    """A checked URL. It holds no secret, so logs and statuses may show it."""
+
+    location: str  # without the options
+    options: dict[str, str]
+    folder: Path | None = None
+
+    @classmethod
+    def parse(cls, text: str) -> StoreUrl:
+        """Also takes an absolute path. Raises InvalidArgument, which never quotes a value."""
+        text = text.strip()
+        try:
+            url = urlsplit(Path(text).as_uri() if text.startswith("/") else text)
+            options = dict(parse_qsl(url.query, keep_blank_values=True))
+            endpoint = urlsplit(options.get("endpoint", ""))
+        except ValueError:
+            raise InvalidArgument("the archive's URL is malformed", next_step=_FORMS) from None
+        if "@" in text and url.scheme != "file":  # a secret may contain a slash
+            raise InvalidArgument("the archive's URL names a user", next_step=_NO_SECRETS)
+        known = _OPTIONS.get(url.scheme, ())
+        if unknown := sorted(set(options) - set(known)):
+            raise InvalidArgument(
+                f"the archive's URL has the unknown option {unknown[0]!r}",
+                next_step=f"its options are: {', '.join(known) or 'none'}; {_NO_SECRETS}",
+            )
+        if url.scheme == "file" and url.netloc in ("", "localhost") and url.path.startswith("/"):
+            folder = Path(unquote(url.path))
+            return cls(folder.as_uri(), {}, folder)
+        if url.scheme not in _OPTIONS or not url.netloc:
+            raise InvalidArgument("the archive's URL names no known store", next_step=_FORMS)
+        if "endpoint" in options and endpoint.scheme not in ("http", "https"):
+            raise InvalidArgument("the archive's endpoint must begin with https://")
+        if options.get("checksum_algorithm", "none").lower() not in _CHECKSUMS:
+            raise InvalidArgument(f"checksum_algorithm must be one of: {', '.join(_CHECKSUMS)}")
+        parsed = cls(f"{url.scheme}://{url.netloc}{url.path.rstrip('/')}", options)
+        if endpoint.scheme == "http" and not parsed.allows_http:
+            raise InvalidArgument(
+                "the archive's endpoint is on another machine and has no TLS",
+                next_step="use https, or add allow_http=true to the URL",
+            )
+        return parsed
+
+    @property
+    def allows_http(self) -> bool:
+        """Plain HTTP stays on this machine, unless the URL allows more."""
+        if self.options.get("allow_http", "").lower() == "true":
+            return True
+        host = urlsplit(self._endpoint).hostname or ""
+        try:
+            return host == "localhost" or ipaddress.ip_address(host).is_loopback
+        except ValueError:
+            return False
+
+    @property
+    def _endpoint(self) -> str:
+        names = ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT")
+        return next(filter(None, (self.options.get("endpoint"), *map(os.environ.get, names))), "")
+
+    def library_options(self) -> dict[str, str]:
+        """The options for obstore, such that the environment cannot lead it to another place.
+
+        Raises ArchiveRefused if obstore would drop the bucket's name.
+        """
+        options = {key: value for key, value in self.options.items() if key != "allow_http"}
+        if not self.location.startswith("s3:"):
+            return options
+        if "endpoint" in options:  # AWS_ENDPOINT_URL_S3 beats the plain option
+            options["aws_endpoint_url_s3"] = options["endpoint"]
+        # A bucket with Object Lock refuses a write without a checksum.
+        default = os.environ.get("AWS_CHECKSUM_ALGORITHM", "sha256")
+        if (checksum := options.pop("checksum_algorithm", default).lower()) != "none":
+            options["checksum_algorithm"] = checksum
+        by_host = options.get(_BY_HOST, os.environ.get(f"AWS_{_BY_HOST.upper()}", ""))
+        if self._endpoint and by_host.lower() in ("1", "true", "on", "yes", "y"):
+            bucket, endpoint = urlsplit(self.location).netloc, urlsplit(self._endpoint)
+            is_in_host = f"{endpoint.hostname}.".startswith(f"{bucket}.")
+            if not is_in_host and endpoint.path.strip("/") != bucket:
+                raise ArchiveRefused(
+                    f"cannot open {self.location}",
+                    f"with {_BY_HOST}, the endpoint must name the bucket",
+                    f"write endpoint=https://BUCKET.HOST, or {_BY_HOST}=false",
+                )
+        return options

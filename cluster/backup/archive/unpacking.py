@@ -1,0 +1,126 @@
+"""Fetches the packs of a rebuilt state. A merged pack comes back as its parts."""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain
+from pathlib import Path
+from typing import NamedTuple
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.blob_copies import (
+    PIECE_BYTES,
+    Blob,
+    download,
+    has_content,
+    write_checked,
+)
+from quorepo.cluster.backup.archive.catalog import Source
+from quorepo.cluster.backup.archive.derived_piece import fetch_derived
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.replay import Rebuilt
+from quorepo.cluster.backup.archive.vault import side_by_side
+from quorepo.cluster.state.machine_packs import add_packs
+from quorepo.cluster.state.pack_table import live_additions
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
+
+_LARGE_AT_ONCE = 8  # each has several pieces under way
+
+
+class Fetched(NamedTuple):
+    """The end of one pack's download."""
+
+    source: Source
+    fault: str = ""  # why the archive could not give it
+
+
+def plan_packs(
+    rebuilt: Rebuilt,
+    repository_id: str | None = None,
+    is_held: Callable[[bytes], bool] = lambda digest: False,
+) -> list[Source]:
+    """The packs to fetch for one repository, or for all; none that `is_held`.
+
+    It changes the state's pack table: the parts of a merged pack take its place.
+    """
+    state, wanted = rebuilt.state, {}
+    state.execute("BEGIN")
+    for _, pack in list(live_additions(state, repository_id)):
+        if is_held(pack.digest):
+            continue
+        # A later base may have uploaded a pack that this catalog does not know.
+        sources = rebuilt.catalog.sources(pack.digest) or [Source(pack)]
+        wanted.update({one.pack.digest: one for one in sources if not is_held(one.pack.digest)})
+        if sources[0].pack.digest != pack.digest:
+            holders = state.execute(
+                "DELETE FROM packs WHERE digest = ?"
+                " RETURNING repository_id, added_counter, arrived_ms",
+                (pack.digest,),
+            ).fetchall()
+            for holder, counter, arrived_ms in holders:
+                add_packs(state, holder, counter, arrived_ms, [one.pack for one in sources])
+    state.execute("COMMIT")
+    return list(wanted.values())
+
+
+def fetched_paths(folder: Path, digest: bytes) -> tuple[Path, Path]:
+    """The pack and its index. They have the same names in a node's quarantine."""
+    return folder / f"{digest.hex()}.pack", folder / f"{digest.hex()}.idx"
+
+
+def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> Iterator[Fetched]:
+    """Writes the packs into `folder`, checked and without a sync. It keeps the sound files of an
+    earlier run, and reads each segment once."""
+    batches: dict[object, list[Source]] = {}
+    for source in sources:
+        key = (source.timeline, source.segment) if source.segment else source.pack.digest
+        batches.setdefault(key, []).append(source)
+    large = [one for one in batches.values() if _has_many_pieces(one[0])]
+    small = [one for one in batches.values() if not _has_many_pieces(one[0])]
+    fetch = functools.partial(_fetch, log, folder)
+    for fetched in chain(side_by_side(fetch, large, _LARGE_AT_ONCE), side_by_side(fetch, small)):
+        yield from fetched
+
+
+def _has_many_pieces(source: Source) -> bool:
+    return source.pack.pack_bytes + source.pack.index_bytes > PIECE_BYTES
+
+
+def _fetch(log: ArchivedLog, folder: Path, sources: list[Source]) -> list[Fetched]:
+    fetched = []
+    in_segment = functools.cache(lambda: _segments_packs(log, sources[0]))
+    for source in sources:
+        blob, paths = Blob.of_pack(source.pack), fetched_paths(folder, source.pack.digest)
+        fault = ""
+        if not has_content(blob, paths):
+            packs, why_not = in_segment()
+            try:
+                if inline := packs.get(source.pack.digest):
+                    write_checked(blob, [inline.pack, inline.index], paths)
+                else:  # also if its segment is lost: a later base then made it a blob
+                    piece = blob.derived_piece(download(log.archive, blob, paths))
+                    if source.pack.object_count >= ROOTS_OBJECTS_MIN:
+                        fetch_derived(log.archive, piece, folder, source.pack.digest)
+            except ArchiveDamaged as error:
+                fault = why_not or str(error)
+        fetched.append(Fetched(source, fault))
+    return fetched
+
+
+def _segments_packs(
+    log: ArchivedLog, source: Source
+) -> tuple[dict[bytes, log_pb2.PackAddition], str]:
+    """The packs in the source's segment by digest, or why it cannot be read."""
+    if not source.segment:
+        return {}, ""
+    log = dataclasses.replace(log, timeline=source.timeline)
+    try:
+        segment = log.segment(source.segment)
+    except ArchiveDamaged as fault:
+        return {}, str(fault)
+    if segment is None:
+        return {}, f"{log.segment_name(source.segment)} is missing"
+    return {one.pack.digest: one.pack for one in segment.packs if one.pack.pack}, ""

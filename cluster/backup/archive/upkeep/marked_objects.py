@@ -1,0 +1,30 @@
+"""Deletes marked objects. A writer never counts on them, so no deletion races an upload."""
+
+from __future__ import annotations
+
+import re
+
+from quorepo.cluster.backup.archive.bucket import Listed
+from quorepo.cluster.backup.archive.vault import Archive
+
+COPY = re.compile(r"(?:packs|states)/[0-9a-f]{2}/(?P<digest>[0-9a-f]{64})\.[0-9]+")
+
+
+def listed_copies(archive: Archive, kind: str) -> dict[str, list[Listed]]:
+    """The pieces of each copy. Objects with foreign names are left out."""
+    copies: dict[str, list[Listed]] = {}
+    for one in archive.bucket.listing(kind):
+        copy, _, piece = one.name.rpartition(".")
+        if COPY.fullmatch(copy) and piece.isdecimal():
+            copies.setdefault(copy, []).append(one)
+    return copies
+
+
+def delete_pieces(archive: Archive, copy: str, listed: list[Listed]) -> None:
+    """Also finds pieces that the listing lacks. The last piece goes first, so that a second run
+    finds what an interrupted run left."""
+    count = max((int(one.name.rpartition(".")[2]) + 1 for one in listed), default=0)
+    while archive.bucket.exists(f"{copy}.{count}"):
+        count += 1
+    for number in reversed(range(count)):
+        archive.bucket.delete(f"{copy}.{number}")

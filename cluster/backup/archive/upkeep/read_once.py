@@ -1,0 +1,74 @@
+"""An archive that asks the store for each segment once, for work that walks the log many times."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import tempfile
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO
+
+from quorepo.cluster.backup.archive.archived_log import Stamp
+from quorepo.cluster.backup.archive.replay import EMPTY, starts
+from quorepo.cluster.backup.archive.upkeep.stretches import all_logs, stretches
+from quorepo.cluster.backup.archive.vault import Archive, M
+from quorepo.internal.v1 import archive_pb2
+
+
+class ReadOnce(Archive):
+    """Keeps the segments in a scratch file.
+
+    A small pack is cut to its first byte there, so a segment from here must not be written back.
+    """
+
+    def __init__(self, whole: Archive, scratch: Path, file: IO[bytes]) -> None:
+        super().__init__(whole.bucket, whole.sealer)
+        self.whole, self._scratch, self._file = whole, scratch, file
+        self._places: dict[str, tuple[int, int]] = {}  # the size and the offset of each segment
+        self._appending = threading.Lock()
+        self._held: set[tuple[str, bytes]] = set()
+        self._base_faults: dict[str, None] = {}
+        self._resume_at: dict[str, Stamp] = {}  # the newest sound base of each log
+
+    def record(self, name: str, kind: type[M]) -> M | None:
+        if place := self._places.get(name):
+            return kind.FromString(os.pread(self._file.fileno(), *place))
+        found = super().record(name, kind)
+        if isinstance(found, archive_pb2.Segment):
+            for one in found.packs:
+                one.pack.pack, one.pack.index = one.pack.pack[:1], b""
+            data = found.SerializeToString()
+            with self._appending:
+                offset = self._file.tell()
+                self._file.write(data)
+                self._file.flush()
+                self._places[name] = len(data), offset
+        return found
+
+    def holdings(self) -> tuple[set[tuple[str, bytes]], list[str]]:
+        """Each repository id with each pack that it had at any moment, and the faults of bases.
+
+        The first call replays every log, because a fork may have lived between two bases. A later
+        call goes on at the newest base.
+        """
+        for log in all_logs(self):
+            due = [one for one in starts(log) if one >= self._resume_at.get(log.folder, EMPTY)]
+            for stretch in stretches(log, due, self._scratch, compare_rows=False):
+                self._held |= stretch.held
+                if stretch.base_fault:
+                    self._base_faults[stretch.base_fault] = None
+                else:
+                    self._resume_at[log.folder] = stretch.start
+        return set(self._held), list(self._base_faults)
+
+
+@contextlib.contextmanager
+def read_once(archive: Archive, scratch: Path) -> Iterator[ReadOnce]:
+    """An archive that already reads once keeps what it has read."""
+    if isinstance(archive, ReadOnce):
+        yield archive
+        return
+    with tempfile.TemporaryFile(dir=scratch) as file:
+        yield ReadOnce(archive, scratch, file)

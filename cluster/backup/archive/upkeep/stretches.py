@@ -1,0 +1,198 @@
+"""Replays an archived log from each base to the next, and tells what those moments need."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import itertools
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
+from quorepo.cluster.backup.archive.catalog import Catalog, Source
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.replay import EMPTY, fetch_base
+from quorepo.cluster.backup.archive.timelines import groups_of, timeline_numbers
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.state.database import check_format, connect_writer
+from quorepo.cluster.state.export import export_lines
+from quorepo.cluster.state.machine import apply_entries
+from quorepo.cluster.state.pack_table import live_additions, live_packs
+from quorepo.internal.v1 import archive_pb2, log_pb2
+from quorepo.storage.errors import FatalError
+
+# Raises StorageFull if the scratch folder may not take this many more bytes.
+Room = Callable[[int], None]
+
+
+class Use(NamedTuple):
+    """A pack that repositories need from a log time on."""
+
+    source: Source
+    from_ms: int
+    repository_ids: set[str]
+
+
+@dataclasses.dataclass(slots=True)
+class Stretch:
+    """The moments from one start of a replay to the next."""
+
+    start: Stamp
+    end: Stamp | None  # None: the end of the log
+    reached_ms: int  # the log time until which the replay came
+    base_fault: str = ""
+    is_bridged: bool = False  # the log before stands in for the damaged base
+    holes: list[Hole] = dataclasses.field(default_factory=list)
+    rows_differ: bool = False  # the log before does not give the rows of `start`
+    differing: set[str] = dataclasses.field(default_factory=set)  # see `Applied.differs`
+    uses: dict[tuple[bytes, int, int], Use] = dataclasses.field(default_factory=dict)
+    held: set[tuple[str, bytes]] = dataclasses.field(default_factory=set)  # merged packs too
+
+
+def logs_of(archive: Archive, timeline: int) -> list[ArchivedLog]:
+    return [ArchivedLog(archive, timeline, group) for group in groups_of(archive, timeline)]
+
+
+def all_logs(archive: Archive) -> list[ArchivedLog]:
+    """Oldest timeline first."""
+    return [log for number in timeline_numbers(archive) for log in logs_of(archive, number)]
+
+
+def segments_between(
+    log: ArchivedLog, listed: list[int], start: Stamp, end: Stamp | None, hint: int = 0
+) -> Iterator[archive_pb2.Segment | Hole]:
+    """Like `walk`, but a log that ends before `end`, or before its last receipt, has a hole."""
+    reached, is_in_hole = start.log_index, False
+    # The receipts come first, because the log may grow meanwhile.
+    goal = (end or max(log.receipts(reached), default=start)).log_index
+    if end and reached >= goal:
+        return
+    with contextlib.closing(log.walk(reached, hint, listed)) as segments:
+        for segment in segments:
+            if end and segment.first_index > goal:
+                break
+            yield segment
+            is_in_hole = isinstance(segment, Hole)
+            if not isinstance(segment, Hole):
+                reached = segment.last_index
+    if reached < goal and not is_in_hole:
+        first = reached + 1
+        yield Hole(first, f"{log.folder} lacks the entries {first} to {goal}", first)
+
+
+def stretches(
+    log: ArchivedLog,
+    starts: Sequence[Stamp],
+    scratch: Path,
+    room: Room = lambda size_bytes: None,
+    *,
+    compare_rows: bool = True,
+) -> Iterator[Stretch]:
+    """One stretch for each start. The scratch folder holds at most two states at a time."""
+    with contextlib.closing(_Replayer(log, scratch, room, compare_rows)) as replayer:
+        for start, end in itertools.zip_longest(starts, starts[1:]):
+            stretch = Stretch(start, end, start.time_ms)
+            try:
+                replayer.run(stretch)
+            except FatalError as error:
+                raise ArchiveUnusable(
+                    f"{log.folder} cannot be applied: {error}",
+                    next_step="use the quorepo that wrote the archive, or a newer one",
+                ) from error
+            yield stretch
+
+
+class _Replayer:
+    def __init__(self, log: ArchivedLog, scratch: Path, room: Room, compare_rows: bool) -> None:
+        self._log, self._scratch, self._room = log, scratch, room
+        self._compare_rows = compare_rows
+        self._listed = log.segment_indexes()
+        self._files = contextlib.ExitStack()
+        self._open: tuple[sqlite3.Connection, Catalog] | None = None  # None behind a hole
+
+    def close(self) -> None:
+        self._open = None
+        self._files.close()
+
+    def run(self, stretch: Stretch) -> None:
+        hint = 0
+        try:
+            hint = self._install(stretch)
+        except ArchiveDamaged as fault:
+            stretch.base_fault, stretch.is_bridged = str(fault), self._open is not None
+        if self._open:
+            state, catalog = self._open
+            packs = {pack.digest: pack for _, pack in live_additions(state)}
+            for place in live_packs(state):
+                _use(stretch, catalog, place.repository_id, place.digest, packs.get(place.digest))
+        for segment in segments_between(self._log, self._listed, stretch.start, stretch.end, hint):
+            if isinstance(segment, Hole):
+                stretch.holes.append(segment)
+                self.close()
+            elif self._open:
+                self._apply(stretch, segment, *self._open)
+
+    def _install(self, stretch: Stretch) -> int:
+        """Replaces the state by the stretch's base. Returns the base's first segment."""
+        log, start = self._log, stretch.start
+        if start != EMPTY:
+            record = log.base(start)
+            self._room(record.state.size_bytes + record.catalog.size_bytes)
+        paths = [self._scratch / f"{start}.{kind}" for kind in ("state", "catalog")]
+        with contextlib.ExitStack() as files:
+            for path in paths:
+                files.callback(path.unlink, missing_ok=True)
+            base = fetch_base(log, start, *paths)
+            state = files.enter_context(contextlib.closing(connect_writer(paths[0])))
+            catalog = files.enter_context(contextlib.closing(Catalog(paths[1])))
+            check_format(state, paths[0], log.group)
+            state.execute("BEGIN")
+            if self._open and self._compare_rows:
+                stretch.rows_differ = _rows_digest(self._open[0]) != _rows_digest(state)
+            self.close()
+            self._open, self._files = (state, catalog), files.pop_all()
+        return base.segment
+
+    def _apply(
+        self,
+        stretch: Stretch,
+        segment: archive_pb2.Segment,
+        state: sqlite3.Connection,
+        catalog: Catalog,
+    ) -> None:
+        self._room(0)
+        last = stretch.end.log_index if stretch.end else segment.last_index
+        entries = [entry for entry in self._log.entries(segment) if entry.index <= last]
+        catalog.add_segment(self._log.timeline, segment)
+        packs = {one.pack.digest: one.pack for one in segment.packs}
+        for entry, applied in zip(entries, apply_entries(state, entries), strict=True):
+            stretch.reached_ms = max(stretch.reached_ms, entry.time_ms)
+            if applied.differs:
+                stretch.differing.add(applied.differs)
+            for repository_id, digest, _ in applied.promote:
+                _use(stretch, catalog, repository_id, digest, packs.get(digest))
+
+
+def _use(
+    stretch: Stretch,
+    catalog: Catalog,
+    repository_id: str,
+    digest: bytes,
+    pack: log_pb2.PackAddition | None,
+) -> None:
+    stretch.held.add((repository_id, digest))
+    for source in catalog.sources(digest) or ([Source(pack)] if pack else []):
+        key = source.pack.digest, source.timeline, source.segment
+        use = stretch.uses.setdefault(key, Use(source, stretch.reached_ms, set()))
+        use.repository_ids.add(repository_id)
+        stretch.held.add((repository_id, source.pack.digest))
+
+
+def _rows_digest(state: sqlite3.Connection) -> bytes:
+    digest = hashlib.sha256()
+    for line in export_lines(state):
+        digest.update(line)
+    return digest.digest()

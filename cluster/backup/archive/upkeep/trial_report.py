@@ -1,0 +1,96 @@
+"""The report of a trial restore, and its record in the archive."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+import re
+import time
+from typing import Any
+
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.cluster.backup.archive.vault import Archive
+
+VERIFICATIONS = "verifications"
+_NAME = re.compile(VERIFICATIONS + r"/([0-9]{1,14})-(?:passed|failed)")
+_RECORDED_FINDINGS_MAX = 1000
+
+
+@dataclasses.dataclass(slots=True)
+class Finding:
+    """One thing that is wrong, and the moments that it may cost."""
+
+    text: str
+    fails: bool
+    timeline: int = 0
+    from_ms: int | None = None  # None: no moment is lost
+    until_ms: int | None = None  # None: until the end of the timeline
+    repositories: set[str] = dataclasses.field(default_factory=set)  # none: all of its group
+
+    @property
+    def moments(self) -> str:
+        if self.from_ms is None:
+            return "no moment is lost"
+        first = time_text(self.from_ms) if self.from_ms else "its beginning"
+        last = "its end" if self.until_ms is None else time_text(self.until_ms)
+        return f"timeline {self.timeline} from {first} until {last}"
+
+
+@dataclasses.dataclass(slots=True)
+class Report:
+    """`repositories` counts those whose present was restored and found whole."""
+
+    scope: str
+    timeline: int
+    repositories: int = 0
+    packs: int = 0
+    pack_bytes: int = 0
+    present_is_sound: bool = True
+    findings: list[Finding] = dataclasses.field(default_factory=list)
+    damaged: set[str] = dataclasses.field(default_factory=set)  # names that need a mark
+
+    @property
+    def passed(self) -> bool:
+        return not any(finding.fails for finding in self.findings)
+
+    def document(self) -> dict[str, Any]:
+        return {
+            "passed": self.passed,
+            "present_is_sound": self.present_is_sound,
+            "scope": self.scope,
+            "timeline": self.timeline,
+            "repositories": self.repositories,
+            "packs": self.packs,
+            "pack_bytes": self.pack_bytes,
+            "findings": [
+                {
+                    "text": finding.text,
+                    "fails": finding.fails,
+                    "moments": finding.moments,
+                    "repositories": sorted(finding.repositories),
+                }
+                for finding in self.findings
+            ],
+        }
+
+
+def record_report(archive: Archive, report: Report) -> None:
+    """Marks the damaged objects, so that the next base does without them, and stores the report."""
+    for name in sorted(report.damaged):
+        archive.mark(name, "damaged")
+    document = report.document()
+    del document["findings"][_RECORDED_FINDINGS_MAX:]
+    name = f"{time.time_ns() // 1_000_000}-{'passed' if report.passed else 'failed'}"
+    archive.create(f"{VERIFICATIONS}/{name}", json.dumps(document).encode())
+
+
+def verification_times(archive: Archive) -> list[tuple[int, str]]:
+    """The Unix time in ms and the name of each record, oldest first."""
+    names = (_NAME.fullmatch(one.name) for one in archive.bucket.listing(VERIFICATIONS))
+    return sorted((int(name[1]), name[0]) for name in names if name)
+
+
+def last_verification(archive: Archive) -> tuple[int, bool]:
+    """Its Unix time in ms, or 0, and whether it passed."""
+    time_ms, name = max(verification_times(archive), default=(0, ""))
+    return time_ms, name.endswith("passed")

@@ -1,0 +1,330 @@
+"""Verifies an archive by restoring from it into a scratch folder. It writes nothing to the store.
+
+Damage to the present always fails a trial. Damage to older moments, which no base can heal, is
+reported by every trial that meets it, but fails only a trial of everything.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import random
+import tempfile
+from collections.abc import Iterable, Iterator
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
+from quorepo.cluster.backup.archive.blob_copies import Blob, download, stored_copies
+from quorepo.cluster.backup.archive.catalog import Source
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, starts, timeline_at
+from quorepo.cluster.backup.archive.timelines import timeline_name, timeline_numbers
+from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
+from quorepo.cluster.backup.archive.upkeep.stretches import (
+    Room,
+    Stretch,
+    all_logs,
+    logs_of,
+    stretches,
+)
+from quorepo.cluster.backup.archive.upkeep.trial_report import VERIFICATIONS, Finding, Report
+from quorepo.cluster.backup.archive.vault import MARKS, Archive, side_by_side
+from quorepo.storage.errors import CorruptPack, DamagedPack, NotFound
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import PackFile
+from quorepo.storage.upkeep.retention import retained_objects
+
+_BATCH_BYTES = 64 * 1024**2
+_BLOCK_BYTES = 4096
+_CLOCK_SKEW_MS = 60_000  # between the store and the nodes
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Scope:
+    """What a trial restores. By default: the present of all repositories."""
+
+    sample: int = 0
+    path: str = ""
+    everything: bool = False  # also all that older moments need
+
+    def __str__(self) -> str:
+        if self.path:
+            return f"repository {self.path}"
+        return "all" if self.everything else f"sample of {self.sample or 'all'}"
+
+
+def verify(
+    archive: Archive, scope: Scope, scratch: Path, room: Room = lambda size_bytes: None
+) -> Report:
+    """Any exception means that there is no verdict, as when the store does not answer."""
+    trial = _Trial(archive, scope, scratch, room)
+    newest = logs_of(archive, trial.report.timeline)
+    has_begun = any(log.bases() or log.receipts() for log in newest)
+    if not has_begun and len(timeline_numbers(archive)) > 1:
+        raise NotFound(
+            f"timeline {trial.report.timeline} has archived nothing yet",
+            next_step="start its node, run quorepo backup now, and verify again",
+        )
+    trial.check_present(newest)
+    for log in all_logs(archive) if scope.everything else newest:
+        trial.check_log(log)
+    trial.check_records()
+    return trial.report
+
+
+class _Trial:
+    def __init__(self, archive: Archive, scope: Scope, scratch: Path, room: Room) -> None:
+        self._archive, self._scope, self._scratch, self._room = archive, scope, scratch, room
+        self.report = Report(str(scope), timeline_at(archive))
+        self._purged = archive.purge_times()
+        self._paths: dict[str, str] = {}
+        self._findings: dict[tuple[int, str], Finding] = {}
+        self._faults: dict[tuple[int, bytes, int, int], str] = {}  # of the fetched packs
+
+    def check_present(self, logs: list[ArchivedLog]) -> None:
+        with self._folder() as folder, contextlib.ExitStack() as stack:
+            found: list[tuple[Rebuilt, str]] = []
+            for log in logs:
+                if rebuilt := self._rebuild(log, folder):
+                    stack.callback(rebuilt.close)
+                    found += [(rebuilt, one) for one in self._repositories(rebuilt)]
+                    self._check_purged(rebuilt)
+            if path := self._scope.path:
+                found = [one for one in found if self._paths.get(one[1]) == path]
+                if not found and self.report.passed:
+                    raise NotFound(
+                        f"the archive has no repository {path!r}",
+                        next_step="quorepo backup list --repositories",
+                    )
+            elif 0 < self._scope.sample < len(found):
+                found = random.sample(found, self._scope.sample)
+            for rebuilt, repository_id in found:
+                self._check_repository(rebuilt, repository_id)
+        if not logs:
+            self._add(Finding("the newest timeline has no log", True, self.report.timeline, 0))
+        self.report.present_is_sound = all(one.from_ms is None for one in self.report.findings)
+
+    def _rebuild(self, log: ArchivedLog, folder: Path) -> Rebuilt | None:
+        for stamp in log.bases()[-1:]:
+            with contextlib.suppress(ArchiveDamaged):  # `rebuild` reports it
+                base = log.base(stamp)
+                self._room(2 * (base.state.size_bytes + base.catalog.size_bytes))  # with its WAL
+        try:
+            rebuilt = rebuild(log, folder)
+        except (ArchiveDamaged, NotFound) as fault:
+            self._add(Finding(fault.message, True, log.timeline, 0))
+            return None
+        for text in rebuilt.passed_over:
+            self._add(Finding(text, True, log.timeline))
+        if rebuilt.missing:
+            self._add(Finding(rebuilt.missing, True, log.timeline, rebuilt.position.log_time_ms))
+        return rebuilt
+
+    def _repositories(self, rebuilt: Rebuilt) -> list[str]:
+        """The ids that a restore brings back. Also learns their paths."""
+        state = rebuilt.state
+        self._paths.update(state.execute("SELECT repository_id, path FROM paths"))
+        query = "SELECT repository_id, deleted_path FROM repositories WHERE deleted_path != ''"
+        self._paths.update((one, f"{path} (deleted)") for one, path in state.execute(query))
+        query = "SELECT repository_id FROM repositories WHERE deleted_ms IS NULL OR purge_ms > ?"
+        rows = state.execute(query, (rebuilt.position.log_time_ms,))
+        return [one for (one,) in rows if one not in self._purged]
+
+    def _check_purged(self, rebuilt: Rebuilt) -> None:
+        """A cluster that a purge left out can undelete the repository, and no restore has it."""
+        query = "SELECT repository_id FROM repositories WHERE deleted_ms IS NULL"
+        # The note of a purge may reach the archive before the deletion does.
+        before_ms = (rebuilt.known_until_ms or 0) - _CLOCK_SKEW_MS
+        for (one,) in rebuilt.state.execute(query):
+            if self._purged.get(one, before_ms) < before_ms:
+                path = self._paths.get(one, one)
+                text = (
+                    f"{path} is in use, but was purged from the archive and has no backup: delete "
+                    "it; to keep its content, first push that to a new repository"
+                )
+                self._add(Finding(text, True, rebuilt.log.timeline, 0, None, {path}))
+
+    def _check_repository(self, rebuilt: Rebuilt, repository_id: str) -> None:
+        log, sources = rebuilt.log, plan_packs(rebuilt, repository_id)
+        with self._folder() as folder:
+            faults = self._fetch(log, sources, folder)
+            if not faults and (fault := _unreachable(rebuilt, repository_id, sources, folder)):
+                faults = [fault]
+        for text in faults:
+            from_ms, names = rebuilt.position.log_time_ms, self._names([repository_id])
+            self._add(Finding(text, True, log.timeline, from_ms, None, names))
+        self.report.repositories += not faults
+
+    def _fetch(self, log: ArchivedLog, sources: list[Source], folder: Path) -> list[str]:
+        """Returns the faults."""
+        self._room(sum(map(_disk_bytes, sources)))
+        faults = []
+        for source, fault in fetch_packs(log, sources, folder):
+            self._room(0)  # the node writes to this disk too
+            self._faults[_key(log, source)] = fault
+            blob = Blob.of_pack(source.pack)
+            if not fault:
+                self.report.packs += 1
+                self.report.pack_bytes += blob.size_bytes
+                continue
+            faults.append(fault)
+            self._note_copies(blob)
+            if source.segment:
+                holder = dataclasses.replace(log, timeline=source.timeline)
+                self.report.damaged.add(holder.segment_name(source.segment))
+        return faults
+
+    def check_log(self, log: ArchivedLog) -> None:
+        known, everything = starts(log), self._scope.everything
+        if everything and not self._archive.bucket.exists(log.cut_name):
+            self._check_beginning(log, known)
+        for floor in log.floors()[-1:]:
+            if not known or floor.log_index < known[0].log_index:
+                text = f"{log.base_name(floor)} is missing"
+                until_ms = known[0].time_ms if known else None
+                self._add(Finding(text, everything, log.timeline, floor.time_ms, until_ms))
+        for stretch in stretches(log, known[0 if everything else -2 :], self._scratch, self._room):
+            self._check_stretch(log, stretch)
+            if everything:
+                self._check_uses(log, stretch)
+
+    def _check_beginning(self, log: ArchivedLog, known: list[Stamp]) -> None:
+        """`starts` passes over a lost first segment."""
+        if not known and not log.segment_indexes():  # its cluster may never have started
+            self._add(Finding(f"{log.folder} is empty", False, log.timeline, 0))
+        elif fault := self._fault_of(name := log.segment_name(1)):
+            self._add(Finding(fault, True, log.timeline, 0, known[0].time_ms if known else None))
+            self.report.damaged.add(name)
+
+    def _check_stretch(self, log: ArchivedLog, stretch: Stretch) -> None:
+        start, fails = stretch.start, self._scope.everything
+        until_ms = stretch.end.time_ms if stretch.end else None
+        if stretch.base_fault:
+            from_ms = None if stretch.is_bridged else start.time_ms
+            self._add(Finding(stretch.base_fault, fails, log.timeline, from_ms, until_ms))
+            self._note_base_files(log, start)
+        for hole in stretch.holes:
+            is_damage = fails and bool(hole.segment)
+            self._add(Finding(hole.why, is_damage, log.timeline, stretch.reached_ms, until_ms))
+            if hole.segment:
+                self.report.damaged.add(log.segment_name(hole.segment))
+        differences: list[tuple[str, set[str]]] = []
+        if stretch.rows_differ:
+            differences.append((f"{log.base_name(start)} has other rows than its log gives", set()))
+        if names := self._names(stretch.differing):
+            differences.append((f"{log.folder} gives other checksums than the cluster had", names))
+        for text, names in differences:
+            self._add(Finding(text, True, log.timeline, start.time_ms, until_ms, names))
+            if log.timeline == self.report.timeline and not stretch.end:
+                self.report.present_is_sound = False
+
+    def _check_uses(self, log: ArchivedLog, stretch: Stretch) -> None:
+        uses = [use for use in stretch.uses.values() if use.repository_ids.difference(self._purged)]
+        new = [use.source for use in uses if _key(log, use.source) not in self._faults]
+        for batch in _batches(new):
+            with self._folder() as folder:
+                self._fetch(log, batch, folder)
+        until_ms = stretch.end.time_ms if stretch.end else None
+        for use in uses:
+            if fault := self._faults[_key(log, use.source)]:
+                names = self._names(use.repository_ids)
+                self._add(Finding(fault, True, log.timeline, use.from_ms, until_ms, names))
+
+    def check_records(self) -> None:
+        """A restore does without the content of these objects, and nothing writes them anew. So
+        each fails only the trial that finds it first."""
+        archive = self._archive
+        names = [timeline_name(number) for number in timeline_numbers(archive)]
+        if self._scope.everything:
+            logs = all_logs(archive)
+            names += [log.cut_name for log in logs]
+            stamps = (f"{log.folder}/{kind}" for log in logs for kind in ("receipts", "floors"))
+            for folder in (*stamps, MARKS, VERIFICATIONS, "purges", "leases"):
+                names += [one.name for one in archive.bucket.listing(folder)]
+        for name, fault in zip(names, side_by_side(self._fault_of, names), strict=True):
+            # An outdated listing names objects that have expired.
+            if fault and (name.startswith("timelines/") or archive.bucket.exists(name)):
+                self._add(Finding(fault, not archive.is_marked(name)))
+                self.report.damaged.add(name)
+
+    def _fault_of(self, name: str) -> str:
+        try:
+            return f"{name} is missing" if self._archive.read(name) is None else ""
+        except ArchiveDamaged as fault:
+            return str(fault)
+
+    def _note_base_files(self, log: ArchivedLog, stamp: Stamp) -> None:
+        try:
+            base = log.base(stamp)
+        except ArchiveDamaged:
+            return  # no later base counts on this record
+        for blob in map(Blob.of_base, (base.state, base.catalog)):
+            with self._folder() as folder:
+                try:
+                    download(self._archive, blob, [folder / "file"])
+                except ArchiveDamaged:
+                    self._note_copies(blob)
+
+    def _note_copies(self, blob: Blob) -> None:
+        for copy in stored_copies(self._archive, blob):
+            if any(map(self._archive.bucket.exists, blob.pieces(copy))):
+                self.report.damaged.add(copy)
+
+    def _add(self, new: Finding) -> None:
+        """One finding for each fault, however many repositories and moments meet it."""
+        old = self._findings.setdefault((new.timeline, new.text), new)
+        if old is new:
+            self.report.findings.append(new)
+            return
+        old.fails |= new.fails
+        old.repositories |= new.repositories
+        if old.from_ms is None:
+            old.from_ms, old.until_ms = new.from_ms, new.until_ms
+        elif new.from_ms is not None:
+            old.from_ms = min(old.from_ms, new.from_ms)
+            old.until_ms = old.until_ms and new.until_ms and max(old.until_ms, new.until_ms)
+
+    def _names(self, repository_ids: Iterable[str]) -> set[str]:
+        return {self._paths.get(one, one) for one in repository_ids if one not in self._purged}
+
+    @contextlib.contextmanager
+    def _folder(self) -> Iterator[Path]:
+        with tempfile.TemporaryDirectory(dir=self._scratch) as folder:
+            yield Path(folder)
+
+
+def _key(log: ArchivedLog, source: Source) -> tuple[int, bytes, int, int]:
+    return log.group, source.pack.digest, source.timeline, source.segment
+
+
+def _disk_bytes(source: Source) -> int:
+    return source.pack.pack_bytes + source.pack.index_bytes + 2 * _BLOCK_BYTES
+
+
+def _batches(sources: list[Source]) -> Iterator[list[Source]]:
+    """Two sources of one pack never share a batch, because their files have the same name."""
+    batch: dict[bytes, Source] = {}
+    size_bytes = 0
+    for source in sorted(sources, key=lambda one: (one.timeline, one.segment)):
+        if size_bytes >= _BATCH_BYTES or source.pack.digest in batch:
+            yield list(batch.values())
+            batch, size_bytes = {}, 0
+        batch[source.pack.digest] = source
+        size_bytes += _disk_bytes(source)
+    yield list(batch.values())
+
+
+def _unreachable(rebuilt: Rebuilt, repository_id: str, sources: list[Source], folder: Path) -> str:
+    """Names an object that a ref reaches and the packs lack; empty if there is none."""
+    state, key = rebuilt.state, (repository_id,)
+    query = "SELECT object_format, detached_head FROM repositories WHERE repository_id = ?"
+    number, detached = state.execute(query, key).fetchone()
+    tips = [oid for (oid,) in state.execute("SELECT oid FROM refs WHERE repository_id = ?", key)]
+    kind, digests = ObjectFormat.from_number(number), (one.pack.digest for one in sources)
+    try:
+        packs = PackSet([PackFile(*fetched_paths(folder, d), d, kind) for d in digests], kind)
+        retained_objects(packs, filter(None, [detached, *tips]), (), PackSet((), kind))
+    except (CorruptPack, DamagedPack) as fault:
+        return fault.message
+    return ""

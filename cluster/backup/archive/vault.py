@@ -1,0 +1,110 @@
+"""An opened archive: sealed records, marks and purges. DESIGN.md lists the names of all objects."""
+
+from __future__ import annotations
+
+import collections
+import threading
+from collections.abc import Callable, Iterable, Iterator
+from concurrent.futures import Future, ThreadPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from quorepo.cluster.backup.archive.bucket import INCOMING, Bucket, Listed
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
+
+MARKS = "marks"
+_PURGES = "purges"
+_FOLDERS = ("timelines", "log", "packs", "states", "verifications", "leases", MARKS, _PURGES)
+
+M = TypeVar("M", bound=Message)
+A = TypeVar("A")
+B = TypeVar("B")
+
+
+class Archive:
+    """Blocks; any thread may use it. Every method may raise the errors of faults.py."""
+
+    def __init__(self, bucket: Bucket, sealer: Sealer | None = None) -> None:
+        self.bucket = bucket
+        self.sealer = sealer or Sealer()
+        self.written_bytes = 0
+        self._counting = threading.Lock()
+
+    @classmethod
+    def open(cls, url: str, key_file: Path | None = None, *, create: bool = False) -> Archive:
+        """Reads nothing from the store yet. `create` makes a missing folder."""
+        return cls(Bucket(url, create=create), Sealer(read_keys(key_file) if key_file else ()))
+
+    def create(self, name: str, body: bytes = b"", *, compress: bool = True) -> bool:
+        """Returns False if the name is taken."""
+        sealed = self.sealer.seal(name, body, compress=compress)
+        created = self.bucket.create(name, sealed)
+        with self._counting:
+            self.written_bytes += len(sealed)
+        return created
+
+    def read(self, name: str) -> bytes | None:
+        """None if the object does not exist."""
+        body = self.view(name)
+        return None if body is None else bytes(body)
+
+    def view(self, name: str) -> memoryview | None:
+        """`read` without a copy of the bytes."""
+        stored = self.bucket.get(name)
+        return None if stored is None else self.sealer.open(name, stored)
+
+    def record(self, name: str, kind: type[M]) -> M | None:
+        """None if the object does not exist."""
+        body = self.read(name)
+        try:
+            return None if body is None else kind.FromString(body)
+        except DecodeError as error:
+            raise ArchiveDamaged(f"{name} is damaged: {error}") from error
+
+    def objects(self) -> Iterator[Listed]:
+        """Leaves foreign folders alone, such as the unreadable `lost+found` of a volume."""
+        for folder in (*_FOLDERS, INCOMING):
+            yield from self.bucket.listing(folder)
+
+    def mark(self, name: str, why: str) -> None:
+        """Tells writers not to count on a segment or on a blob's copy. Readers still use it."""
+        self.create(f"{MARKS}/{name}", why.encode())
+
+    def is_marked(self, name: str) -> bool:
+        return self.bucket.exists(f"{MARKS}/{name}")
+
+    def marks(self) -> dict[str, int]:
+        """The marked names, with the time of each mark in Unix ms."""
+        listed = self.bucket.listing(MARKS)
+        return {one.name.removeprefix(f"{MARKS}/"): one.modified_ms for one in listed}
+
+    def note_purge(self, repository_id: str) -> None:
+        """Binds every later restore, of any moment and timeline, to leave the repository out."""
+        self.create(f"{_PURGES}/{repository_id}")
+
+    def purged(self) -> set[str]:
+        """The ids of the repositories that no restore may bring back."""
+        return set(self.purge_times())
+
+    def purge_times(self) -> dict[str, int]:
+        """The same ids, with the time of each purge in Unix ms."""
+        listed = self.bucket.listing(_PURGES)
+        return {one.name.rpartition("/")[2]: one.modified_ms for one in listed}
+
+
+def side_by_side(work: Callable[[A], B], items: Iterable[A], width: int = 32) -> Iterator[B]:
+    """`map` with `width` calls under way, because a store answers slowly but answers many.
+
+    Each call may hold an object of several MiB, so work on several objects takes a smaller width.
+    """
+    with ThreadPoolExecutor(width, thread_name_prefix="archive") as pool:
+        running: collections.deque[Future[B]] = collections.deque()
+        for item in items:
+            running.append(pool.submit(work, item))
+            if len(running) >= width:
+                yield running.popleft().result()
+        while running:
+            yield running.popleft().result()

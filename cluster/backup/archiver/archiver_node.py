@@ -1,0 +1,129 @@
+"""The archiver's view of its own node: the core's log, the states and the packs on the disk.
+
+Every method blocks, and any thread may call it. Must not know the archive.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import sqlite3
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+import grpc
+
+from quorepo.cluster.raft.interface import Entry, EntryKind
+from quorepo.cluster.state.database import connect_reader
+from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.machine import load_position
+from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import GroupLayout, pack_copies
+from quorepo.storage.errors import Unavailable
+
+_CALL_TIMEOUT_S = 30.0
+_READ_INDEX_TIMEOUT_MS = 5000
+_BUSY_TIMEOUT_S = 5.0
+
+T = TypeVar("T")
+
+
+class CoreAway(Unavailable):
+    """The core is not running, or a group has no leader. Health reports both by itself."""
+
+
+class OwnNode:
+    """Survives restarts of the core."""
+
+    def __init__(self, socket_path: Path, data_dir: Path, space: DiskReserve) -> None:
+        options = [
+            ("grpc.initial_reconnect_backoff_ms", 100),
+            ("grpc.max_reconnect_backoff_ms", 500),
+            ("grpc.max_receive_message_length", -1),
+        ]
+        self._stub = core_pb2_grpc.CoreStub(grpc.insecure_channel(f"unix:{socket_path}", options))
+        self._data_dir, self._space = data_dir, space
+        self._scratch = data_dir / "backup-bases"
+
+    def wait(self, timeout_s: float) -> archiver_pb2.CoreBackup:
+        """What the core knows, after `timeout_s` or a new wish."""
+        request = archiver_pb2.AwaitBackupRequest(timeout_ms=int(timeout_s * 1000))
+        return _call(self._stub.AwaitBackup, request)
+
+    def report(self, report: archiver_pb2.ArchiverReport) -> None:
+        _call(self._stub.ReportBackup, report)
+
+    def read_index(self, group: int) -> int:
+        """An applied index that includes everything acknowledged before this call."""
+        request = core_pb2.CoreReadIndexRequest(groups=[group], timeout_ms=_READ_INDEX_TIMEOUT_MS)
+        return _call(self._stub.ReadIndex, request).positions[0].index
+
+    def entries(self, group: int, first: int, last: int) -> list[Entry] | None:
+        """Applied entries for at most one segment. None: the journal no longer has `first`."""
+        request = archiver_pb2.ReadAppliedRequest(group=group, first_index=first, last_index=last)
+        answer = _call(self._stub.ReadApplied, request)
+        if answer.gone:
+            return None
+        if not answer.entries:
+            raise CoreAway(f"entry {first} of group {group} is not applied yet")
+        return [
+            Entry(group, index, one.term, one.time_ms, cast(EntryKind, one.kind), one.data)
+            for index, one in enumerate(answer.entries, first)
+        ]
+
+    def read(self, group: int, function: Callable[[sqlite3.Connection], T]) -> T:
+        """What `function` reads from the group's state."""
+        layout = GroupLayout(self._data_dir, group)
+        path = state_path(layout, current_generation(layout) or 1)
+        with contextlib.closing(connect_reader(path, _BUSY_TIMEOUT_S)) as state:
+            return function(state)
+
+    def clear_scratch(self) -> None:
+        """Removes the copies that a killed archiver left."""
+        with contextlib.suppress(FileNotFoundError):
+            shutil.rmtree(self._scratch)
+
+    @contextlib.contextmanager
+    def scratch(self, group: int) -> Iterator[Path]:
+        """An empty private folder, for one thread of the group at a time."""
+        self._scratch.mkdir(mode=0o700, exist_ok=True)
+        folder = self._scratch / str(group)
+        try:
+            folder.mkdir(mode=0o700)
+            yield folder
+        finally:
+            shutil.rmtree(folder)
+
+    def copy_state(self, group: int, target: Path) -> int:
+        """Returns the copy's index. Raises StorageFull rather than use the disk's reserve."""
+
+        def copy(state: sqlite3.Connection) -> None:
+            query = "SELECT page_count * page_size FROM pragma_page_count, pragma_page_size"
+            size_bytes = state.execute(query).fetchone()[0]
+            self._space.check_new(2 * size_bytes)  # a base also makes two catalogs
+            state.execute("PRAGMA query_only=OFF")  # VACUUM INTO writes, though not to this file
+            state.execute("VACUUM INTO ?", (str(target),))
+
+        self.read(group, copy)
+        with contextlib.closing(connect_reader(target, _BUSY_TIMEOUT_S)) as copied:
+            return load_position(copied).applied_index
+
+    def places(self, group: int, repository_id: str, digest: bytes) -> Iterator[Sequence[Path]]:
+        """Where a pack and its index may be. Apply moves them meanwhile, one after the other."""
+        layout = GroupLayout(self._data_dir, group)
+        known = [
+            layout.pack_paths(repository_id, digest),
+            *layout.pack_paths_elsewhere(repository_id, digest),
+        ]
+        yield from known
+        yield from ((pack, index) for pack, _ in known for _, index in known)
+        yield from pack_copies(layout, digest)
+
+
+def _call(method: Callable[..., T], request: Any) -> T:
+    try:
+        return method(request, timeout=_CALL_TIMEOUT_S)
+    except grpc.RpcError as error:
+        raise CoreAway(f"the core does not answer: {error.details()}") from error

@@ -1,0 +1,249 @@
+"""The archiver's threads: two for each group, and one that surveys the archive.
+
+The main thread only talks to the core, so a store that hangs does not look like a dead archiver.
+A task that fails is repeated, and its problem is reported until it succeeds.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable
+from typing import NoReturn
+
+from quorepo.cluster.backup.archive.faults import (
+    ArchiveDamaged,
+    ArchiveRefused,
+    ArchiveUnavailable,
+    ArchiveUnusable,
+)
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archiver.archive_survey import Surveyor
+from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
+from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
+from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
+from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict
+from quorepo.internal.v1 import archiver_pb2
+from quorepo.rpc.config.backup_config import BackupSection
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_TICK_S_MIN, _TICK_S_MAX = 0.05, 1.0
+_RETRY_S_MIN, _RETRY_S_MAX = 0.25, 30.0
+_SHARING_INTERVAL_S = 300.0
+
+
+class Archiver:
+    """Waits for the core when it is made."""
+
+    def __init__(self, config: BackupSection, node: OwnNode) -> None:
+        self._config, self._node = config, node
+        self.view = self._ask_core(0)
+        self._groups = sorted(self.view.groups)
+        self._timeline: OwnTimeline | None = None
+        self._led: dict[int, LedGroup] = {}
+        self._refused: set[int] = set()  # groups whose archive is unusable
+        self._surveyor: Surveyor | None = None
+        self._survey: archiver_pb2.ArchiveSurvey | None = None
+        self._shared: dict[int, tuple[str, float]] = {}  # the leader's base, and when it was seen
+        self._problems: dict[str, archiver_pb2.ArchiverProblem] = {}
+        self._reported: archiver_pb2.ArchiverReport | None = None
+        self._opening, self._reporting = threading.Lock(), threading.Lock()
+        self._alarms: list[threading.Event] = []
+
+    def run(self) -> NoReturn:
+        """Runs until the process is killed, which is safe at any moment."""
+        self._node.clear_scratch()
+        for group in self._groups:
+            self.spawn(f"log {group}", functools.partial(self._upload, group))
+            self.spawn(f"bases {group}", functools.partial(self._keep_restorable, group))
+        self.spawn("survey", self._look)
+        tick_s = min(max(self._config.segment_interval_s, _TICK_S_MIN), _TICK_S_MAX)
+        while True:
+            self.view = self._ask_core(tick_s)
+            if not self.view.has_report:  # the core has restarted
+                self._reported = None
+            self._report()
+            for alarm in self._alarms:
+                alarm.set()
+
+    def spawn(self, name: str, step: Callable[[], None]) -> None:
+        """Calls `step` on a thread of its own, about once a second."""
+        self._alarms.append(alarm := threading.Event())
+        arguments = (name, step, alarm)
+        threading.Thread(target=self._repeat, args=arguments, name=name, daemon=True).start()
+
+    def archive(self) -> Archive:
+        """Opens the archive at the first call that succeeds."""
+        return self._own_timeline().archive
+
+    def leads_directory(self) -> bool:
+        """Whether this node does the work that one node does for all groups."""
+        return self._current(self._groups[0]) is not None
+
+    def _own_timeline(self) -> OwnTimeline:
+        with self._opening:
+            if self._timeline is None:
+                archive = Archive.open(self._config.url, self._config.key_file, create=True)
+                cluster_id = self.view.cluster_id
+                self._timeline = OwnTimeline(archive, self._node, cluster_id, self._groups)
+            return self._timeline
+
+    def _ask_core(self, timeout_s: float) -> archiver_pb2.CoreBackup:
+        while True:
+            try:
+                return self._node.wait(timeout_s)
+            except CoreAway:  # it starts, or has no cluster yet
+                time.sleep(_RETRY_S_MIN)
+
+    # ---- the tasks
+
+    def _current(self, group: int) -> LedGroup | None:
+        led, view = self._led.get(group), self.view.groups[group]
+        if led is None or led.view.leading_term != view.leading_term:
+            return None
+        led.view = view
+        return led
+
+    def _upload(self, group: int) -> None:
+        view = self.view.groups[group]
+        if not view.leading_term:
+            self._led.pop(group, None)
+            self._refused.discard(group)
+            self._check_shared(group, view.progress.base_name)
+            return
+        try:
+            led = self._led[group] = self._current(group) or LedGroup(
+                self._own_timeline(), group, view, self._config, self._report
+            )
+            led.upload()
+        except ArchiveUnusable:
+            self._refuse(group)
+            raise
+        self._refused.discard(group)
+
+    def _keep_restorable(self, group: int) -> None:
+        try:
+            if led := self._current(group):
+                led.keep_restorable(self.view.wishes)
+            elif group in self._refused:
+                raise CoreAway("the archive is still refused")  # keeps this task's problem
+        except ArchiveUnusable:
+            self._refuse(group)
+            raise
+
+    def _refuse(self, group: int) -> None:
+        self._refused.add(group)
+        self._led.pop(group, None)
+
+    def _check_shared(self, group: int, base_name: str) -> None:
+        """A follower reads the leader's base: that proves its folder, credentials and key."""
+        archive = self.archive()
+        seen, seen_at = self._shared.get(group, ("", -math.inf))
+        if not base_name or (
+            seen == base_name and time.monotonic() < seen_at + _SHARING_INTERVAL_S
+        ):
+            return
+        # An expiry may have removed the base since the leader told of it.
+        later = archive.bucket.listing(base_name.rpartition("/")[0], after=base_name)
+        if archive.read(base_name) is None and not any(later):
+            raise ArchiveDamaged(
+                "this node does not see what the leader has archived",
+                next_step="all nodes must share the folder or bucket of backup.url",
+            )
+        self._shared[group] = base_name, time.monotonic()
+
+    def _look(self) -> None:
+        if self.leads_directory():
+            self._surveyor = self._surveyor or Surveyor(self.archive())
+            self._survey = self._surveyor.look(self.view.wishes)
+        else:
+            self._surveyor = self._survey = None
+
+    # ---- failures and reports
+
+    def _repeat(self, name: str, step: Callable[[], None], alarm: threading.Event) -> None:
+        pause_s = 0.0
+        while True:
+            urges = self._urges()
+            has_failed = not self._attempt(name, step)
+            pause_s = min(max(2 * pause_s, _RETRY_S_MIN), _RETRY_S_MAX) if has_failed else 0.0
+            self._report()
+            again_at = time.monotonic() + pause_s
+            while alarm.wait():
+                alarm.clear()
+                if self._urges() - urges:
+                    pause_s = 0.0
+                if not pause_s or time.monotonic() >= again_at:
+                    break
+
+    def _urges(self) -> set[object]:
+        """What ends the pause after a failure when it is new."""
+        groups = self.view.groups.items()
+        return {
+            *((number, one.leading_term) for number, one in groups),
+            *(one.progress.base_name for _, one in groups if not one.leading_term),
+            *(wish.id for wish in self.view.wishes if wish.archive),
+        }
+
+    def _attempt(self, name: str, step: Callable[[], None]) -> bool:
+        wishes = [wish.id for wish in self.view.wishes if wish.archive]
+        try:
+            step()
+        except CoreAway as error:
+            log.debug("the backup waits", extra=fields(task=name, error=str(error)))
+        except Exception as error:  # a thread that ended would stop the backup unseen
+            problem, before = _problem_of(error, self.view.url), self._problems.get(name)
+            if isinstance(error, ArchiveRefused | ArchiveUnusable | PacksLost):
+                problem.refused.extend(wishes)
+            if before is None or before.what != problem.what:
+                is_bug = not isinstance(error, QuorepoError | OSError)
+                details = fields(task=name, error=str(error))
+                log.error("the backup fails", extra=details, exc_info=is_bug)
+            self._problems[name] = problem
+        else:
+            if self._problems.pop(name, None):
+                log.info("the backup's problem has ended", extra=fields(task=name))
+        return name not in self._problems
+
+    def _report(self) -> None:
+        with self._reporting, contextlib.suppress(CoreAway):  # the next tick repeats it
+            report = archiver_pb2.ArchiverReport(
+                survey=self._survey if self.leads_directory() else None,
+                problems=list(self._problems.values()),
+                written_bytes=self._timeline.archive.written_bytes if self._timeline else 0,
+                key_id=self._timeline.archive.sealer.key_id if self._timeline else "",
+            )
+            for group in self._groups:
+                if (led := self._current(group)) and (progress := led.progress()).index:
+                    report.groups[group].CopyFrom(progress)
+                elif group in self._refused:
+                    report.groups[group].index = 0
+            if report != self._reported:
+                self._node.report(report)
+                self._reported = report
+
+
+def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
+    look = "quorepo backup status shows the cause to admins"
+    if isinstance(error, ArchiveUnusable | ArchiveDamaged | PacksLost):
+        what = str(error).removesuffix(f"; {error.next_step}").replace(url, "the archive")
+        return archiver_pb2.ArchiverProblem(
+            what=what, next_step=error.next_step or "check the store; quorepo backup verify"
+        )
+    if isinstance(error, ArchiveRefused):
+        what, step = error.cause, error.next_step
+    elif isinstance(error, ArchiveUnavailable):
+        what, step = "the store fails", f"check backup.url, the credentials and the store; {look}"
+    elif isinstance(error, NoVerdict):
+        what, step = "the trial restore gave no verdict", f"run quorepo backup verify; {look}"
+    else:
+        what, step = "the archiver fails", f"look at the node's disk and log; {look}"
+    detail = str(error).removesuffix(f"; {step}")
+    return archiver_pb2.ArchiverProblem(what=what, detail=detail[:1000], next_step=step)

@@ -1,0 +1,156 @@
+"""The status of the backup, from what the cores report. Pure; the edge uses it, so it must not
+import the object store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from quorepo.internal.v1 import archiver_pb2, core_pb2
+from quorepo.rpc.config.backup_config import BackupSection
+from quorepo.v1 import backup_pb2
+
+_SILENT_MS_MAX = 30_000
+_GAP_SHOWN_MS = 86_400_000
+_JOURNAL_USED_MAX = 0.5
+_BACKLOG_MS_MIN = 30_000
+_VERIFICATION_GRACE_S = 3600.0
+
+_Reports = Mapping[str, archiver_pb2.CoreBackup]
+
+
+def backup_reports(status: core_pb2.CoreStatus) -> _Reports:
+    """By node; only of the nodes that answered and have a backup.url."""
+    return {view.node: view.backup for view in status.views if view.backup.url}
+
+
+def backup_status(
+    status: core_pb2.CoreStatus, config: BackupSection, *, for_admin: bool = False
+) -> backup_pb2.BackupStatus:
+    """Only an admin learns where the archive is."""
+    reports, now_ms = backup_reports(status), status.condition.clock_ms
+    answer = backup_pb2.BackupStatus(
+        enabled=bool(reports or config.url), written_bytes=status.backup.written_bytes
+    )
+    if for_admin:
+        answer.url, answer.key_file = config.url, str(config.key_file or "")
+        answer.key_id = status.backup.key_id
+    if not reports:
+        return answer
+    answer.problems.extend(_of_nodes(status, reports, for_admin))
+    # A leader without a backup.url reports nothing, and archives nothing.
+    may_lead_unseen = any(view.groups and not view.backup.url for view in status.views)
+    behind_ms = unknown_ms = 0
+    for number in sorted(group.group for group in status.groups):
+        node = _best_informed(reports, number)
+        known = reports[node].groups[number]
+        group = answer.groups.add(
+            group=number,
+            node=node if known.leading_term else "",
+            archived_index=known.progress.index,
+        )
+        # Without a leader, more may have been archived or acknowledged than this node has heard.
+        is_led = known.leading_term or may_lead_unseen
+        if is_led and known.progress.index:
+            group.behind_entries, group.behind_s = known.behind_entries, known.behind_ms / 1000
+            behind_ms = max(behind_ms, known.behind_ms)
+        else:
+            group.behind_unknown = True
+            untold_ms = known.unknown_ms if known.HasField("unknown_ms") else known.behind_ms
+            unknown_ms = max(unknown_ms, untold_ms if is_led else 0)
+        if known.progress.base_ms:
+            group.base_time.FromMilliseconds(known.progress.base_ms)
+        answer.timeline = max(answer.timeline, known.progress.timeline)
+        answer.problems.extend(_of_gap(known.progress, now_ms))
+    if not any(group.behind_unknown for group in answer.groups):
+        answer.behind_s = behind_ms / 1000
+    directory = answer.groups[0].group
+    surveyed = reports[_best_informed(reports, directory)]
+    survey = surveyed.survey
+    answer.size_bytes, answer.verification_passed = survey.size_bytes, survey.verification_passed
+    if survey.oldest_ms:
+        answer.oldest_time.FromMilliseconds(survey.oldest_ms)
+    if survey.verified_ms:
+        answer.verification_time.FromMilliseconds(survey.verified_ms)
+    begun_ms = surveyed.groups[directory].progress.begun_ms
+    answer.problems.extend(_of_lag(behind_ms, unknown_ms, reports, config))
+    answer.problems.extend(_of_verification(survey, begun_ms, now_ms, config))
+    return answer
+
+
+def _best_informed(reports: _Reports, group: int) -> str:
+    known = {node: report.groups[group] for node, report in reports.items()}
+    return max(known, key=lambda node: (known[node].leading_term, known[node].progress.index))
+
+
+def _warning(kind: str, what: str, next_step: str, detail: str = "") -> backup_pb2.BackupProblem:
+    return backup_pb2.BackupProblem(
+        kind=kind, severity="warning", what=what, next_step=next_step, detail=detail
+    )
+
+
+def _of_nodes(
+    status: core_pb2.CoreStatus, reports: _Reports, for_admin: bool
+) -> Iterator[backup_pb2.BackupProblem]:
+    same = "give every node the same [backup] section and version, and restart it"
+    variants: dict[str, list[str]] = {}
+    for view in sorted(status.views, key=lambda view: view.node):
+        if view.groups and view.phase != "removed":
+            variants.setdefault(view.backup.url, []).append(view.node)
+    for node in variants.pop("", ()):
+        what = f"{node} has no backup.url: nothing is archived while it leads"
+        yield _warning("backup_differs", what, same)
+    if len(variants) > 1:
+        sides = " against ".join(", ".join(nodes) for nodes in variants.values())
+        yield _warning("backup_differs", f"backup.url differs between the nodes: {sides}", same)
+    for node, report in sorted(reports.items()):
+        if report.silent_ms > _SILENT_MS_MAX:
+            what = f"the archiver of {node} has been silent for {report.silent_ms // 1000} s"
+            yield _warning("backup_failing", what, f"look at the log of {node}")
+        for one in {problem.what: problem for problem in report.problems}.values():
+            what, detail = f"backup on {node}: {one.what}", one.detail if for_admin else ""
+            yield _warning("backup_failing", what, one.next_step, detail)
+
+
+def _of_gap(
+    progress: archiver_pb2.ArchiveProgress, now_ms: int
+) -> Iterator[backup_pb2.BackupProblem]:
+    what = f"the archive has a gap: {progress.gap}"
+    if progress.gap and progress.broken_ms:
+        yield _warning("backup_gap", what, "quorepo backup now waits for the base that closes it")
+    elif progress.gap and now_ms - progress.gap_ms < _GAP_SHOWN_MS:
+        step = "nothing: a new base has closed it; quorepo backup list shows the moments left"
+        yield backup_pb2.BackupProblem(
+            kind="backup_gap", severity="info", what=what, next_step=step
+        )
+
+
+def _of_lag(
+    behind_ms: int, unknown_ms: int, reports: _Reports, config: BackupSection
+) -> Iterator[backup_pb2.BackupProblem]:
+    lag_ms = max(behind_ms, unknown_ms)
+    if lag_ms > config.behind_s_max * 1000:
+        what = f"the backup is {lag_ms / 1000:.0f} s behind"
+        if unknown_ms > behind_ms:
+            what = f"for {lag_ms / 1000:.0f} s it has not been known how far the backup is"
+        yield _warning("backup_behind", what, "quorepo backup status; check the store's speed")
+    full = sorted(node for node, one in reports.items() if one.journal_used > _JOURNAL_USED_MAX)
+    if full and lag_ms > _BACKLOG_MS_MIN:
+        yield _warning(
+            "backup_backlog",
+            f"the journal of {', '.join(full)} is above half of backup.journal_bytes_max; at the "
+            "limit the archive gets a gap",
+            "bring the store back, or raise backup.journal_bytes_max",
+        )
+
+
+def _of_verification(
+    survey: archiver_pb2.ArchiveSurvey, begun_ms: int, now_ms: int, config: BackupSection
+) -> Iterator[backup_pb2.BackupProblem]:
+    age_s = (now_ms - (max(survey.verified_ms, begun_ms) or now_ms)) / 1000
+    is_late = age_s > 2 * config.verify_interval_s + _VERIFICATION_GRACE_S
+    if survey.verified_ms and not survey.verification_passed:
+        what = "the last verification of the backup failed"
+        yield _warning("backup_unsound", what, "quorepo backup now, then quorepo backup verify")
+    elif config.verify_interval_s and survey.size_bytes and is_late:
+        what = f"the backup was not verified for {age_s / 3600:.0f} hours"
+        yield _warning("backup_unverified", what, "quorepo backup verify")

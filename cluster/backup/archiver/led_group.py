@@ -1,0 +1,194 @@
+"""The backup of one group during one term of leadership: when to check the archive, when to write a
+base, and when a wish is granted.
+
+One thread calls `upload`, and another calls `keep_restorable`, so a base delays no segment.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Sequence
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
+from quorepo.cluster.backup.archive.bases import write_base
+from quorepo.cluster.backup.archive.core_feed import now_ms
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
+from quorepo.cluster.backup.archiver.log_upload import LogUpload
+from quorepo.cluster.backup.archiver.needed_objects import NeededObjects, ObjectLost, PackPurged
+from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
+from quorepo.internal.v1 import archiver_pb2
+from quorepo.rpc.config.backup_config import BackupSection
+from quorepo.storage.errors import Rejected
+from quorepo.storage.logs import fields
+
+logger = logging.getLogger(__name__)
+
+_ROUNDS_PER_CHECK = 30
+_CHECK_INTERVAL_S_MAX = 60.0
+_SMALL_BASE_BYTES = 1024**2  # such a base need not wait for the log to outweigh it
+
+
+class PacksLost(Rejected):
+    """Neither this disk nor the archive has a pack that the state names."""
+
+
+class LedGroup:
+    """A former leader may finish its step beside the new leader; the archive allows rivals."""
+
+    def __init__(
+        self,
+        timeline: OwnTimeline,
+        group: int,
+        view: archiver_pb2.CoreBackupGroup,
+        config: BackupSection,
+        on_progress: Callable[[], None],
+    ) -> None:
+        self.view = view  # the caller keeps it current
+        self._timeline, self._node, self._config = timeline, timeline.node, config
+        self._record = timeline.secure()
+        self._on_progress = on_progress
+        self._log = ArchivedLog(timeline.archive, self._record.number, group)
+        self._upload = LogUpload(
+            self._log, self._node, on_progress=on_progress, on_gap=self._note_broken
+        )
+        self._needed: NeededObjects | None = None
+        self._base = view.progress.base_name, view.progress.base_ms
+        self._gap = view.progress.gap, view.progress.gap_ms
+        self._broken_ms = view.progress.broken_ms
+        self._breaks = 0
+        self._lost: dict[tuple[str, bytes], set[int]] = {}  # with the files that were of no use
+        self._granted: list[bytes] = []
+        self._checked_at = -math.inf
+        self._answered_failure_ms = 0
+
+    def progress(self) -> archiver_pb2.ArchiveProgress:
+        return archiver_pb2.ArchiveProgress(
+            granted=self._granted,  # first, so that the rest is not older
+            timeline=self._record.number,
+            begun_ms=self._record.begun_ms,
+            index=self._upload.index,
+            base_name=self._base[0],
+            base_ms=self._base[1],
+            broken_ms=self._broken_ms,
+            gap=self._gap[0],
+            gap_ms=self._gap[1],
+        )
+
+    def upload(self) -> None:
+        """Writes the segments and the receipt that are due."""
+        interval_s = 0 if self.view.segment_full else self._config.segment_interval_s
+        self._upload.step(self.view.applied_index, interval_s)
+
+    def keep_restorable(self, wishes: Sequence[archiver_pb2.BackupWish]) -> None:
+        """Checks the archive and writes a base, if either is due. Then grants the wishes."""
+        waiting = [wish for wish in wishes if wish.archive and wish.id not in self._granted]
+        pause_s = min(_ROUNDS_PER_CHECK * self._config.segment_interval_s, _CHECK_INTERVAL_S_MAX)
+        if waiting or time.monotonic() - self._checked_at >= pause_s or self._is_base_due():
+            self._checked_at, breaks = -math.inf, self._breaks
+            self._record = self._timeline.secure()
+            if waiting or not self._upload.index:
+                self._upload.write_receipt()
+            why = self._lack(again=bool(waiting)) or self._reason_for_base(waiting)
+            if why:
+                self._write_base(why)
+            if breaks != self._breaks:
+                return  # a new gap: the next step checks again
+            self._checked_at = time.monotonic()
+            self._broken_ms = (self._broken_ms or now_ms()) if self._lost else 0
+        if self._lost:
+            raise PacksLost(
+                f"{len(self._lost)} packs of group {self._log.group} are neither on this node's "
+                "disk nor in the archive",
+                next_step="quorepo cluster verify repairs them from other nodes",
+            )
+        self._granted = [wish.id for wish in wishes if wish.archive]
+
+    def _note_broken(self) -> None:
+        self._broken_ms = self._broken_ms or now_ms() - self.view.behind_ms
+        self._breaks += 1
+        self._checked_at = -math.inf
+
+    def _lack(self, *, again: bool) -> str:
+        """Why the newest moment cannot be restored; empty: it can."""
+        index, needed = self._upload.index, self._needed
+        # A restore takes the newest base, which may be a rival's.
+        stamp = max([*self._log.bases(), *([needed.stamp] if needed else [])], default=None)
+        try:
+            if stamp is None:
+                if self._base[0].startswith(f"{self._log.folder}/"):  # from the last leader
+                    raise ObjectLost(f"{self._base[0]} is missing")
+                return "the group has no base"
+            if needed is None or needed.stamp != stamp:
+                needed = self._adopt(stamp)
+            needed.check(index, again=again)
+        except PackPurged as fault:
+            return str(fault)
+        except ObjectLost as fault:
+            self._note_gap(f"the store has lost objects ({fault})", f"before {time_text(now_ms())}")
+            self._upload.write_receipt()  # it also writes the notes of purges again
+            return str(fault)
+        except ArchiveDamaged as fault:
+            assert stamp is not None
+            since_ms = needed.time_ms if needed and needed.index < index else stamp.time_ms
+            self._note_gap(str(fault), f"from {time_text(since_ms)} to {time_text(now_ms())}")
+            return str(fault)
+        return ""
+
+    def _note_gap(self, cause: str, span: str) -> None:
+        self._broken_ms = self._broken_ms or now_ms()
+        self._gap = f"{cause}, so the moments {span} may not be restorable", now_ms()
+        logger.warning("the archive has a gap", extra=fields(gap=self._gap[0]))
+        self._on_progress()
+
+    def _adopt(self, stamp: Stamp) -> NeededObjects:
+        with self._node.scratch(self._log.group) as folder:
+            lost = {digest for _, digest in self._lost}
+            self._needed = NeededObjects(self._log, stamp, folder, lost)
+        self._base = self._log.base_name(stamp), stamp.made_ms
+        return self._needed
+
+    def _reason_for_base(self, wishes: Sequence[archiver_pb2.BackupWish]) -> str:
+        assert self._needed is not None
+        if any(wish.base for wish in wishes):
+            return "it was asked for"
+        verified_ms, passed = last_verification(self._log.archive)
+        if not passed and verified_ms > max(self._base[1], self._answered_failure_ms):
+            return "a verification failed"
+        if any(self._files(*key) - useless for key, useless in self._lost.items()):
+            return "lost packs may be back"
+        if wishes and self._lost and self._upload.index > self._needed.stamp.log_index:
+            return "lost packs may no longer be needed"
+        return "it is due" if self._is_base_due() else ""
+
+    def _is_base_due(self) -> bool:
+        needed, config = self._needed, self._config
+        if needed is None or (entries := self._upload.index - needed.stamp.log_index) <= 0:
+            return False
+        is_cheap = needed.base_bytes <= max(_SMALL_BASE_BYTES, needed.log_bytes)
+        is_old = now_ms() - needed.stamp.made_ms >= config.base_interval_s * 1000
+        return is_old or (entries >= config.base_entries_min and is_cheap)
+
+    def _write_base(self, why: str) -> None:
+        group, started = self._log.group, time.monotonic()
+        verified_ms, _ = last_verification(self._log.archive)
+        with self._node.scratch(group) as folder:
+            state = folder / "state.sqlite3"
+            index = self._node.copy_state(group, state)
+            self._node.read_index(group)  # the core hears of an applied entry after the state
+            self._upload.archive_up_to(index)
+            written = write_base(self._log, state, self._upload.places, self._config.parts_max)
+        # A file may have come back during the base, so it is useless only at its second failure.
+        self._lost = {k: self._files(*k) if k in self._lost else set() for k in written.lost}
+        self._adopt(written.stamp).check(index, again=False)
+        self._answered_failure_ms = verified_ms  # the verifier's clock may be ahead
+        took_s = round(time.monotonic() - started, 3)
+        logger.info("base archived", extra=fields(group=group, index=index, why=why, took_s=took_s))
+
+    def _files(self, repository_id: str, digest: bytes) -> set[int]:
+        """When the files of a pack on this disk were written."""
+        paths = {path for place in self._upload.places(repository_id, digest) for path in place}
+        return {path.stat().st_mtime_ns for path in paths if path.exists()}

@@ -1,0 +1,167 @@
+"""Uploads one group's log: purge notes, segments and receipts. Must not know bases."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import logging
+import math
+import threading
+import time
+from collections.abc import Callable, Iterator
+
+from quorepo.cluster.backup.archive.archived_log import SEGMENT_ENTRIES_MAX, ArchivedLog, Stamp
+from quorepo.cluster.backup.archive.chain import Chain
+from quorepo.cluster.backup.archive.core_feed import now_ms
+from quorepo.cluster.backup.archive.faults import (
+    ArchiveDamaged,
+    ArchiveUnavailable,
+    ArchiveUnusable,
+)
+from quorepo.cluster.backup.archiver.archiver_node import OwnNode
+from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, purged_repositories
+from quorepo.storage.failpoints import failpoint
+from quorepo.storage.logs import fields
+
+logger = logging.getLogger(__name__)
+
+_BUSY_RECEIPT_S = 60.0
+_IDLE_RECEIPT_S = 3600.0
+
+
+class LogUpload:
+    """Any thread may call it; the calls take turns."""
+
+    def __init__(
+        self,
+        log: ArchivedLog,
+        node: OwnNode,
+        *,
+        on_progress: Callable[[], None],
+        on_gap: Callable[[], None],
+    ) -> None:
+        """`on_gap` is called before `index` passes entries that the archive will never have."""
+        self.log = log
+        self.places = functools.partial(node.places, log.group)
+        self.index = 0  # up to here the archive's log is known to be this cluster's
+        self._node, self._on_progress, self._on_gap = node, on_progress, on_gap
+        self._chain: Chain | None = None
+        self._lock = threading.RLock()
+        self._purged: set[str] = set()
+        self._round_at = self._receipt_at = -math.inf
+        self._receipt_index = 0
+
+    def step(self, applied_index: int, interval_s: float) -> None:
+        """Writes what is due, unless the last round began less than `interval_s` ago."""
+        now = time.monotonic()
+        if now - self._round_at < 0.9 * interval_s:  # a tick may come a little early
+            return
+        is_busy = applied_index > self.index
+        turned_quiet = not is_busy and self._receipt_index < self.index
+        pause_s = _BUSY_RECEIPT_S if is_busy else _IDLE_RECEIPT_S
+        if turned_quiet or now - self._receipt_at >= pause_s:
+            self.write_receipt()
+        elif is_busy:
+            self.archive_up_to(applied_index)
+        self._round_at = now
+
+    def write_receipt(self) -> None:
+        """Archives everything that was acknowledged before this call, and records that."""
+        archive, group = self.log.archive, self.log.group
+        with self._lock:
+            made_ms = now_ms()
+            self._node.read_index(group)
+            position = self._node.read(group, load_position)
+            self.archive_up_to(position.applied_index)
+            if self._purged:  # the store may have lost a note
+                self._purged = archive.purged()
+                self._note_purges()
+            failpoint("archive.receipt.before")
+            stamp = Stamp(position.applied_index, position.log_time_ms, made_ms)
+            archive.create(name := self.log.receipt_name(stamp))
+            if not archive.bucket.exists(name):
+                raise ArchiveUnavailable(f"the store acknowledged {name}, but does not have it")
+            self._receipt_at, self._receipt_index = time.monotonic(), stamp.log_index
+
+    def archive_up_to(self, index: int) -> None:
+        """`index` is applied. Raises ArchiveUnusable if the archive has another history."""
+        with self._lock, self._open_chain() as chain:
+            self._note_purges()
+            while chain.last_index < index:
+                self._append(chain, index)
+                self.index = chain.last_index
+                self._on_progress()
+
+    @contextlib.contextmanager
+    def _open_chain(self) -> Iterator[Chain]:
+        """Forgets the chain after any failure, because its end may not be compared yet."""
+        chain, self._chain = self._chain or self._find_end(), None
+        self.index = chain.last_index
+        yield chain
+        self._chain = chain
+
+    def _find_end(self) -> Chain:
+        chain = Chain(self.log, self.places)
+        base_index = max((stamp.log_index for stamp in self.log.bases()), default=0)
+        told = max((one.log_index for one in self.log.receipts(base_index)), default=base_index)
+        self._refuse_ahead(told)
+        try:
+            # A listing of all segments would delay every new leader.
+            chain.begin_after(max(0, told - SEGMENT_ENTRIES_MAX))
+            chain.find_end()
+            if not chain.last_segment:
+                chain.begin_after(0)
+                chain.find_end()
+        except ArchiveDamaged as fault:
+            logger.warning("the archive's last segment is damaged", extra=fields(error=str(fault)))
+            applied = self._refuse_ahead(max(self.log.segment_indexes(told), default=0))
+            self._on_gap()
+            chain.begin_after(applied)
+        self._compare_end(chain)
+        return chain
+
+    def _append(self, chain: Chain, index: int) -> None:
+        group, first = self.log.group, chain.last_index + 1
+        entries = None
+        # The entries before a later timeline belong to its parent.
+        if first > 1 or self.log.timeline == FIRST_TIMELINE:
+            entries = self._node.entries(group, first, min(index, first + SEGMENT_ENTRIES_MAX - 1))
+        if entries is None:
+            self._on_gap()
+            chain.skip_to(index)
+        else:
+            for digest in chain.append(entries):  # the next check of the archive asks for a base
+                logger.warning("no pack to archive", extra=fields(group=group, pack=digest.hex()))
+            last = entries[-1]
+            if (chain.last_index, chain.last_entry) == (last.index, (last.term, last.time_ms)):
+                return
+        self._compare_end(chain)
+
+    def _compare_end(self, chain: Chain) -> None:
+        """Disks that were all restored from copies repeat indexes and terms, but not times."""
+        index = chain.last_index
+        self._refuse_ahead(index)
+        own = self._node.entries(self.log.group, index, index) if chain.last_entry else None
+        if own and (own[0].term, own[0].time_ms) != chain.last_entry:
+            raise self._other_history(f"differs from the cluster's at entry {index}")
+
+    def _refuse_ahead(self, index: int) -> int:
+        applied = self._node.read_index(self.log.group)
+        if index > applied:
+            raise self._other_history(f"is ahead of the cluster's, at entry {index}")
+        return applied
+
+    def _other_history(self, how: str) -> ArchiveUnusable:
+        self.index = 0
+        return ArchiveUnusable(
+            f"the archive's log of group {self.log.group} {how}, as after a start from copies of "
+            "the disks",
+            next_step="restore the cluster from the archive, or set a new backup.url",
+        )
+
+    def _note_purges(self) -> None:
+        for repository_id in self._node.read(self.log.group, purged_repositories):
+            if repository_id not in self._purged:
+                self.log.archive.note_purge(repository_id)
+                self._purged.add(repository_id)

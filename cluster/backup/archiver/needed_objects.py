@@ -1,0 +1,127 @@
+"""Checks that the archive has what a restore of a group's newest moment needs: a base, the segments
+after it, and their packs. It reads segments, but only looks for packs; a verification reads those.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import random
+import time
+from collections.abc import Container
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
+from quorepo.cluster.backup.archive.blob_copies import PACKS, Blob, download
+from quorepo.cluster.backup.archive.catalog import Catalog
+from quorepo.cluster.backup.archive.chain import is_blob
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.vault import MARKS, side_by_side
+
+_SINGLE_LOOKS_MAX = 200  # for more names, listings are cheaper
+# The pause after a look at all objects grows with its price. Meanwhile a few objects stand for all.
+_PAUSE_PER_LISTED_S, _PAUSE_PER_LOOK_S = 0.01, 0.5
+_SAMPLE = 16
+
+
+class ObjectLost(ArchiveDamaged):
+    """The store no longer has an object that it had. Any earlier moment may need that object."""
+
+
+class PackPurged(ArchiveDamaged):
+    """A purge has deleted a pack that the newest base or its log names. No moment is lost."""
+
+
+class NeededObjects:
+    """The objects of one base and its log. Every method raises ArchiveDamaged for a lack."""
+
+    def __init__(
+        self, log: ArchivedLog, stamp: Stamp, scratch: Path, lost: Container[bytes]
+    ) -> None:
+        """`lost` has the digests of packs that the base could not upload."""
+        self._log, self.stamp = log, stamp
+        base = log.base(stamp)
+        self.base_bytes = base.state.size_bytes + base.catalog.size_bytes
+        self.log_bytes = 0  # of the segments and packs since
+        self.index, self.time_ms, self._next_segment = base.index, base.time_ms, base.segment
+        self._seen: set[str] = set()
+        self._unseen = {log.base_name(stamp)}
+        self._again_at = 0.0
+        marks = log.archive.marks()
+        for file in (base.state, base.catalog):
+            self._need(Blob.of_base(file), marks)
+        self._fetch(Blob.of_base(base.catalog), scratch / "needed.sqlite3", marks)
+        with contextlib.closing(Catalog(scratch / "needed.sqlite3")) as catalog:
+            for source in catalog:
+                if source.segment:
+                    part = dataclasses.replace(log, timeline=source.timeline)
+                    self._unseen.add(part.segment_name(source.segment))
+                elif source.pack.digest not in lost:
+                    self._need(Blob.of_pack(source.pack), marks)
+
+    def check(self, index: int, *, again: bool) -> None:
+        """Checks the log up to `index`, and some objects that earlier checks have seen.
+
+        It looks for all of those with `again`, or when the pause since the last such look is over.
+        """
+        is_full = again or time.monotonic() >= self._again_at
+        bucket, base = self._log.archive.bucket, self._log.base_name(self.stamp)
+        if not bucket.exists(base):
+            raise ObjectLost(f"{base} is missing")
+        if self.index < index:
+            self._follow(index)
+        count = len(self._seen) if is_full else min(_SAMPLE, len(self._seen))
+        unlisted, listed = self._unseen.union(random.sample(list(self._seen), count)), 0
+        if len(unlisted) > _SINGLE_LOOKS_MAX and is_full:
+            for folder in (PACKS, f"{self._log.folder}/segments"):
+                if any(name.startswith(folder) for name in unlisted):
+                    for one in bucket.listing(folder):
+                        unlisted.discard(one.name)
+                        listed += 1
+        purged = ""
+        for name, exists in zip(unlisted, side_by_side(bucket.exists, unlisted), strict=True):
+            if not exists:
+                if not self._is_purged(name):
+                    kind = ObjectLost if name in self._seen else ArchiveDamaged
+                    raise kind(f"{name} is missing")
+                purged = name
+        if purged:
+            raise PackPurged(f"{purged} was purged")
+        self._seen |= self._unseen
+        self._unseen = set()
+        if is_full:
+            pause_s = listed * _PAUSE_PER_LISTED_S + len(unlisted) * _PAUSE_PER_LOOK_S
+            self._again_at = time.monotonic() + pause_s
+
+    def _is_purged(self, name: str) -> bool:
+        first_copy = f"{name.partition('.')[0]}.0"
+        return self._log.archive.read(f"{MARKS}/{first_copy}") == b"purged"
+
+    def _follow(self, index: int) -> None:
+        log, marks = self._log, self._log.archive.marks()
+        with contextlib.closing(log.walk(self.index, self._next_segment)) as segments:
+            for segment in segments:
+                if isinstance(segment, Hole):
+                    raise ArchiveDamaged(segment.why)
+                self._unseen.add(log.segment_name(segment.first_index))
+                self.log_bytes += segment.ByteSize()
+                for blob in (Blob.of_pack(one.pack) for one in segment.packs if is_blob(one)):
+                    self._need(blob, marks)
+                    self.log_bytes += blob.size_bytes
+                self.index, self._next_segment = segment.last_index, segment.last_index + 1
+                self.time_ms = segment.entries[-1].time_ms
+                if self.index >= index:
+                    return
+        raise ArchiveDamaged(f"{log.folder} lacks the entries {self.index + 1} to {index}")
+
+    def _need(self, blob: Blob, marks: Container[str]) -> None:
+        self._unseen.update(blob.pieces(blob.current_copy(marks)))
+
+    def _fetch(self, blob: Blob, target: Path, marks: Container[str]) -> None:
+        archive, copy = self._log.archive, blob.current_copy(marks)
+        try:
+            download(archive, blob, [target])
+        except ArchiveDamaged:
+            if all(map(archive.bucket.exists, blob.pieces(copy))):
+                archive.mark(copy, "damaged")  # or an equal catalog would count on this copy
+            raise

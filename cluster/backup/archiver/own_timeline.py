@@ -1,0 +1,113 @@
+"""Decides which timeline of the archive this cluster may write, if any."""
+
+from __future__ import annotations
+
+import contextlib
+import sqlite3
+import threading
+from collections.abc import Sequence
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.core_feed import now_ms
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.timelines import claim, read_timeline, timeline_numbers
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
+from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, current_timeline
+from quorepo.internal.v1 import archive_pb2
+
+
+class OwnTimeline:
+    """All groups of a node share it."""
+
+    def __init__(
+        self, archive: Archive, node: OwnNode, cluster_id: str, groups: Sequence[int]
+    ) -> None:
+        self.archive, self.node = archive, node
+        self._cluster_id, self._groups = cluster_id, groups
+        self._owned: archive_pb2.Timeline | None = None
+        self._lock = threading.Lock()
+
+    def secure(self) -> archive_pb2.Timeline:
+        """Finds or creates the cluster's record. Raises ArchiveUnusable, and then wrote nothing."""
+        with self._lock:
+            wanted, former_id = (self._owned, "") if self._owned else self._of_state()
+            try:
+                found = read_timeline(self.archive, wanted.number)
+            except ArchiveDamaged as fault:
+                if not (self._owned or self._has_own_log(wanted.number)):
+                    raise _foreign(f"{fault}, and its log is not this cluster's") from fault
+                found, wanted.begun_ms = wanted, 0
+            if found is None:
+                self._check_claim(wanted, former_id)
+                claim(self.archive, wanted)
+                found = read_timeline(self.archive, wanted.number) or wanted  # a peer may be first
+            if found.cluster_id != self._cluster_id:
+                raise _foreign(f"timeline {found.number} belongs to cluster {found.cluster_id}")
+            if not self._owned:
+                self.archive.bucket.check_conditional_writes()
+            self._owned = found
+            return found
+
+    def _of_state(self) -> tuple[archive_pb2.Timeline, str]:
+        """The record that the states ask for, and the cluster that this cluster continues."""
+        for group in self._groups:  # after a recovery, the new timeline is at first only in the log
+            self.node.read_index(group)
+        rows = [self.node.read(group, _newest_row) for group in self._groups]
+        number, begun_ms, cause, former_id = rows[0]
+        if any(row[0] != number for row in rows):
+            raise CoreAway("the groups are not in one timeline yet")
+        record = archive_pb2.Timeline(
+            number=number,
+            cluster_id=self._cluster_id,
+            groups=self._groups,
+            begun_ms=begun_ms,
+            cause=cause,
+        )
+        return record, former_id if cause in ("recover", "promote") else ""
+
+    def _check_claim(self, wanted: archive_pb2.Timeline, former_id: str) -> None:
+        numbers = timeline_numbers(self.archive)
+        if not numbers:
+            return
+        newest = read_timeline(self.archive, numbers[-1])
+        if newest and newest.cluster_id == self._cluster_id:
+            return  # a peer has just claimed it
+        if newest and newest.cluster_id == former_id and newest.number < wanted.number:
+            wanted.parent = newest.number
+            return
+        if wanted.number in numbers and (self._owned or self._has_own_log(wanted.number)):
+            return  # the store lost the record
+        owner = f"cluster {newest.cluster_id}" if newest else "an unknown cluster"
+        raise _foreign(f"timeline {numbers[-1]} belongs to {owner}")
+
+    def _has_own_log(self, number: int) -> bool:
+        """Whether a group's last archived entry is in this node's journal too."""
+        for group in self._groups:
+            log = ArchivedLog(self.archive, number, group)
+            with contextlib.suppress(ArchiveDamaged):  # another group may prove it
+                segment = log.segment(max(log.segment_indexes(), default=1))
+                if not segment or not segment.entries:
+                    continue
+                last = log.entries(segment)[-1]
+                if last.index <= self.node.read_index(group):
+                    own = self.node.entries(group, last.index, last.index)
+                    if own and (own[0].term, own[0].time_ms) == (last.term, last.time_ms):
+                        return True
+        return False
+
+
+def _newest_row(state: sqlite3.Connection) -> tuple[int, int, str, str]:
+    number = current_timeline(state)
+    if number == FIRST_TIMELINE:
+        return number, now_ms(), "start", ""
+    query = "SELECT time_ms, cause, former_cluster_id FROM timelines WHERE number = ?"
+    time_ms, cause, former_id = state.execute(query, (number,)).fetchone()
+    return number, time_ms, cause, former_id
+
+
+def _foreign(why: str) -> ArchiveUnusable:
+    return ArchiveUnusable(
+        f"the archive is another cluster's: {why}",
+        next_step="give each cluster a backup.url of its own",
+    )

@@ -1,0 +1,177 @@
+"""Completes or undoes the operations that have steps in two groups, when the states of the groups
+end at different steps. rpc/edge/writes/reservations.py and rpc/edge/writes/unfinished.py define the
+steps.
+
+The storage group decides whether a repository exists. Afterwards every path names a living
+repository, and every living repository has a path.
+"""
+
+from __future__ import annotations
+
+import functools
+import itertools
+import json
+import re
+from collections.abc import Iterator
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.backup.restore.draft import Draft
+from quorepo.cluster.state.access_lookups import paths_of
+from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.lookups import applied_index_in
+from quorepo.cluster.state.machine_repositories import load
+from quorepo.internal.v1 import access_pb2, log_pb2
+
+_FOUND = "lost-and-found/"
+_IMPORTING = re.compile(r"\.importing/[0-9a-f-]{32,36}-[0-9a-f]{8}(-left)*")
+
+
+class Mended(NamedTuple):
+    """One operation that was completed or undone."""
+
+    path: str
+    repository_id: str
+    what: str
+
+
+class _Import(NamedTuple):
+    path: str
+    is_filled: bool
+
+
+def mend_cut_operations(draft: Draft, later: Connection | None = None) -> list[Mended]:
+    """`later` is a newer state of the directory, which may know the path of a new repository."""
+    return list(_Mender(draft, later).run())
+
+
+class _Mender:
+    def __init__(self, draft: Draft, later: Connection | None) -> None:
+        self._draft = draft
+        self._directory = draft.directory
+        self._later = later
+
+    def run(self) -> Iterator[Mended]:
+        yield from self._free_paths()
+        for group, state in self._draft.storage.items():
+            # Watchers would hold a rename back for entries that the new timeline lacks.
+            self._directory.execute(
+                "UPDATE path_changes SET after_index = ?1 WHERE after_index > ?1",
+                (applied_index_in(state),),
+            )
+            imports = _last_written_by_import(state)
+            query = "SELECT repository_id FROM repositories WHERE deleted_ms IS NULL"
+            for (key,) in state.execute(query).fetchall():
+                path = min(paths_of(self._directory, key), default="")
+                if mended := self._mend(group, key, path, imports.get(key)):
+                    yield mended
+            # A tombstone that the storage group has not reached would refuse every rename.
+            for key, tombstone in self._directory.execute("SELECT * FROM buried").fetchall():
+                if (repository := load(state, key)) and repository.counter < tombstone:
+                    self._directory.execute("DELETE FROM buried WHERE repository_id = ?", (key,))
+
+    def _free_paths(self) -> Iterator[Mended]:
+        query = "SELECT path, repository_id, group_id FROM paths"
+        for path, key, group in self._directory.execute(query).fetchall():
+            repository = load(self._draft.states[group], key)
+            if repository and repository.deleted_ms is None:
+                continue
+            if repository is None:  # or a repeat of the request would create it without a path
+                self._draft.apply(group, log_pb2.BuryRepository(repository_id=key))
+            self._draft.apply(DIRECTORY_GROUP, log_pb2.ReleasePath(path=path, repository_id=key))
+            yield Mended(path, key, "stays deleted" if repository else "creation undone")
+
+    def _mend(self, group: int, key: str, path: str, imported: _Import | None) -> Mended | None:
+        is_hidden = bool(_IMPORTING.fullmatch(path))
+        if (not imported.is_filled) if imported else is_hidden:
+            self._draft.apply(group, log_pb2.DeleteRepository(repository_id=key))
+            if path:
+                release = log_pb2.ReleasePath(path=path, repository_id=key)
+                self._draft.apply(DIRECTORY_GROUP, release)
+            return Mended(imported.path if imported else path, key, "import undone")
+        if imported and is_hidden:
+            return self._name(group, key, [imported.path], "import completed", path)
+        if path:
+            return None
+        former = [self._former_paths[key]] if key in self._former_paths else []
+        later = paths_of(self._later, key) if self._later else []
+        if self._is_undeleted_since(group, key):
+            return self._name(group, key, later + former, "undeletion completed")
+        if former:
+            self._directory.execute(
+                "INSERT OR IGNORE INTO grants SELECT * FROM ended_grants WHERE scope = ?", (key,)
+            )
+            return self._name(group, key, former, "deletion undone")
+        return self._name(group, key, [imported.path] if imported else later, "creation completed")
+
+    def _is_undeleted_since(self, group: int, key: str) -> bool:
+        query = "SELECT coalesce(max(tombstone), 0) FROM buried WHERE repository_id = ?"
+        (known,) = self._directory.execute(query, (key,)).fetchone()
+        found = self._draft.states[group].execute(
+            "SELECT 1 FROM transactions WHERE repository_id = ? AND counter > ? AND kind = ?",
+            (key, known + 1, "undelete"),
+        )
+        return bool(found.fetchall())
+
+    @functools.cached_property
+    def _former_paths(self) -> dict[str, str]:
+        """The last path of each repository, by the directory's history and its last answers."""
+        released = self._directory.execute(
+            "SELECT scope, detail FROM access_history WHERE action = 'release' ORDER BY log_index"
+        )
+        paths = {key: detail.removeprefix("from ") for key, detail in released}
+        for (kept,) in self._directory.execute("SELECT result FROM requests ORDER BY log_index"):
+            answer = log_pb2.Result.FromString(kept).path
+            paths[answer.repository_id] = answer.path
+        return paths
+
+    def _name(self, group: int, key: str, wanted: list[str], what: str, old: str = "") -> Mended:
+        spare = (f"{_FOUND}{key}{'-' * count}" for count in itertools.count())
+        path = next(filter(self._is_free, itertools.chain(wanted, spare)))
+        self._draft.apply(
+            DIRECTORY_GROUP,
+            self._rename(group, key, old, path)
+            if old
+            else log_pb2.ReservePath(path=path, repository_id=key, group=group),
+        )
+        if path in wanted:
+            return Mended(path, key, what)
+        # The grants above its real path may have hidden it from these subjects.
+        query = "SELECT subject FROM grants WHERE scope = ? OR scope = '/' AND role != 'admin'"
+        for (subject,) in self._directory.execute(query, (_FOUND,)).fetchall():
+            denial = access_pb2.SetGrant(subject=subject, scope=key, role="none")
+            self._draft.apply(DIRECTORY_GROUP, access_pb2.ChangeAccess(set_grant=denial))
+        why = f"{wanted[0]} is taken" if wanted else "its path is unknown"
+        return Mended(path, key, f"{what}, but {why}")
+
+    def _rename(self, group: int, key: str, old: str, new: str) -> log_pb2.RenamePath:
+        state = self._draft.states[group]
+        repository = load(state, key)
+        assert repository is not None
+        return log_pb2.RenamePath(
+            path=old,
+            new_path=new,
+            repository_id=key,
+            tombstone=repository.counter + 1,
+            after_index=applied_index_in(state),
+        )
+
+    def _is_free(self, path: str) -> bool:
+        taken = self._directory.execute("SELECT 1 FROM paths WHERE path = ?", (path,)).fetchall()
+        return not taken and not _IMPORTING.fullmatch(path)
+
+
+def _last_written_by_import(state: Connection) -> dict[str, _Import]:
+    """The repositories whose newest change of refs is a part of an import, by id."""
+    rows = state.execute(
+        "SELECT scope, result FROM requests AS r WHERE instr(result, ?) AND log_index ="
+        " (SELECT max(log_index) FROM transactions"
+        "  WHERE repository_id = r.scope AND kind IN ('create', 'update'))",
+        (b'"filled": ',),
+    )
+    imports = {}
+    for key, kept in rows:
+        answer = log_pb2.Result.FromString(kept).transaction.answer
+        if answer.startswith(b'{"path": ') and "filled" in (told := json.loads(answer)):
+            imports[key] = _Import(told["path"], told["filled"])
+    return imports

@@ -1,0 +1,95 @@
+"""Puts rebuilt states and their packs into a data directory, which may hold older states.
+
+The caller holds the directory's lock, has closed its states and its journal, and keeps a file
+that stops a node from starting until all groups are installed. Both steps can be repeated.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Container
+from pathlib import Path
+from sqlite3 import Connection
+from typing import Protocol
+
+from quorepo.cluster.backup.archive.derived_piece import link_derived
+from quorepo.cluster.backup.archive.unpacking import fetched_paths
+from quorepo.cluster.raft.entries import NO_OP, encode_entry
+from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.raft.votes import VoteFile
+from quorepo.cluster.state.generations import install
+from quorepo.cluster.state.machine import Position
+from quorepo.cluster.state.pack_table import live_packs
+from quorepo.storage.disk.layout import (
+    ROOTS_KIND,
+    GroupLayout,
+    ensure_repositories,
+    fsync_dir,
+    promote_packs,
+)
+from quorepo.storage.disk.links import share
+from quorepo.storage.disk.syncing import sync_file_system
+from quorepo.storage.failpoints import failpoint
+
+
+class Installable(Protocol):
+    """An open state in a scratch file, such as a `Rebuilt`."""
+
+    path: Path
+    state: Connection
+
+    @property
+    def position(self) -> Position: ...
+
+    def close(self) -> None: ...
+
+
+def install_packs(
+    data_dir: Path, rebuilt: Installable, fetched: Path, lost: Container[bytes] = ()
+) -> None:
+    """Links the state's packs into their repositories, durably, except the `lost` packs.
+
+    `fetched` is the folder of `fetch_packs`, on the same file system. It must not be the
+    quarantine, where a node trusts every file. It keeps its files, for a second run. A pack that is
+    not there must be somewhere in the group. Raises PackNowhere, CopyFailed.
+    """
+    layout = GroupLayout(data_dir, rebuilt.position.group)
+    layout.create()
+    places = list(live_packs(rebuilt.state))
+    if not places:
+        return
+    formats = {place.repository_id: place.object_format for place in places}
+    # This sync also makes the fetched files durable before they get their final names.
+    ensure_repositories(layout, formats, sync=lambda _paths: sync_file_system(layout.state_dir))
+    held, with_derived = [], {path.stem for path in fetched.glob(f"*.{ROOTS_KIND}")}
+    for place in (one for one in places if one.digest not in lost):
+        targets = layout.pack_paths(place.repository_id, place.digest)
+        for source, target in zip(fetched_paths(fetched, place.digest), targets, strict=True):
+            failpoint("restore.install.before_link")
+            try:
+                share(source, target, layout.copies)
+            except (FileNotFoundError, FileExistsError):
+                if not target.exists():
+                    held.append((place.repository_id, place.digest))
+        if place.digest.hex() in with_derived:
+            link_derived(fetched, targets[0], place.digest, layout.copies)
+    promote_packs(layout, held)
+    sync_file_system(layout.state_dir)
+
+
+def install_state(data_dir: Path, rebuilt: Installable) -> None:
+    """Closes `rebuilt`, moves its file into force, and begins the group's log anew behind it."""
+    position, layout = rebuilt.position, GroupLayout(data_dir, rebuilt.position.group)
+    rebuilt.close()
+    layout.create()
+    layout.state_dir.chmod(0o700)  # the directory's state holds secrets
+    (data_dir / "votes").mkdir(mode=0o700, exist_ok=True)
+    fsync_dir(data_dir)
+    votes = VoteFile(data_dir / "votes" / f"group-{layout.group}.vote")
+    if votes.term < position.applied_term:
+        votes.store(position.applied_term, None)
+    install(layout, layout.group, rebuilt.path)
+    failpoint("restore.install.before_journal")
+    with contextlib.closing(Journal.open(data_dir / "journal")) as journal:
+        first = encode_entry(NO_OP, position.log_time_ms, b"")
+        journal.restart_at(layout.group, position.applied_index, position.applied_term, first)

@@ -1,0 +1,91 @@
+"""The place of a restored cluster in the archive that its own backup.url names."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.store_url import StoreUrl
+from quorepo.cluster.backup.archive.timelines import (
+    groups_of,
+    owner_of,
+    timeline_name,
+    timeline_numbers,
+)
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.restore.restore_plan import CAUSE, Plan
+from quorepo.cluster.backup.site.succession import supersede
+from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.emptying import emptying
+from quorepo.storage.errors import Rejected
+
+
+class OwnArchive:
+    """Only `claim` writes, and never to the source unless `url` names it."""
+
+    def __init__(
+        self,
+        source: Archive,
+        url: str,
+        key_file: Path | None,
+        lease_s: float,
+        own_clusters: Collection[str],
+    ) -> None:
+        """`own_clusters` may have timelines at `url` already. Raises Rejected for any other."""
+        self._url, self._key_file, self._lease_s = url, key_file, lease_s
+        self.next_number = max(timeline_numbers(source), default=0) + 1
+        self.supersedes = ""  # the cluster that takes no writes after the claim
+        folder = StoreUrl.parse(url).folder if url else None
+        if not url or (folder and not folder.exists()):
+            return
+        own = Archive.open(url, key_file)
+        numbers = timeline_numbers(own)
+        self.next_number = max(self.next_number, max(numbers, default=0) + 1)
+        others = [n for n in numbers if owner_of(own, n) not in own_clusters]
+        last = max(others or numbers[:1], default=0)
+        owner = owner_of(own, last) or f"of timeline {last}"
+        if _traces(own) & _traces(source):
+            self.supersedes = owner
+        elif others:
+            raise Rejected(
+                f"backup.url ({own.bucket.url.location}) is not the archive to restore from, and "
+                f"belongs to cluster {owner}; nothing was changed",
+                next_step="set backup.url to an empty place, or to the archive of --from",
+            )
+
+    def claim(self, plan: Plan, number: int, cluster_id: str, say: Callable[[str], None]) -> None:
+        """Creates the timeline, and waits until the old cluster's leases have ended."""
+        if not self._url:
+            return
+        own = Archive.open(self._url, self._key_file, create=True)
+        record = archive_pb2.Timeline(
+            number=number,
+            cluster_id=cluster_id,
+            groups=sorted(plan.groups),
+            begun_ms=time.time_ns() // 1_000_000,
+            cause=CAUSE,
+            parent=plan.timeline,
+        )
+        supersede(own, record, say, self._lease_s if self.supersedes else 0.0)
+
+    def refuse_overtaken(self, number: int) -> None:
+        """Raises Rejected if a rival that started later has superseded the claimed timeline."""
+        own = Archive.open(self._url, self._key_file) if self._url else None
+        if own and own.bucket.exists(timeline_name(number + 1)):
+            rival = owner_of(own, number + 1) or ""
+            raise Rejected(
+                f"cluster {rival} has begun timeline {number + 1} meanwhile",
+                next_step=f"go on with that cluster: {emptying()}, and add the node there",
+            )
+
+
+def _traces(archive: Archive) -> set[object]:
+    """Contents that no other cluster's archive has. Many URLs can lead to one archive."""
+    traces: set[object] = set()
+    for number in timeline_numbers(archive):
+        traces.add(bytes(archive.bucket.get(timeline_name(number)) or b""))
+        for group in groups_of(archive, number):
+            traces.update(ArchivedLog(archive, number, group).bases())
+    return traces - {b""}

@@ -1,0 +1,160 @@
+"""The states that a whole restore would install, and the packs that they need. It only reads the
+archive, and writes only into a scratch folder."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import time
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.catalog import Source
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.replay import (
+    LATEST,
+    Moment,
+    Rebuilt,
+    rebuild,
+    refuse_too_old,
+    starts,
+    timeline_at,
+)
+from quorepo.cluster.backup.archive.timelines import groups_of, owner_of, timeline_numbers
+from quorepo.cluster.backup.archive.unpacking import plan_packs
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.restore.cut_operations import Mended, mend_cut_operations
+from quorepo.cluster.backup.restore.draft import Draft
+from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations
+from quorepo.cluster.state.access_lookups import paths_of
+from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.storage.errors import NotFound
+
+CAUSE = "restore"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Wanted:
+    """What to restore."""
+
+    archive: Archive
+    groups: tuple[int, ...]  # that a node needs; the archive may have more
+    narrowing: Narrowing
+    moment: Moment = LATEST
+    timeline: int | None = None  # None: the timeline that was in force at the moment
+
+
+class Plan:
+    """Use `planned`."""
+
+    def __init__(self, wanted: Wanted, number: int, folder: Path, stack: contextlib.ExitStack):
+        self._wanted, self._number, self._folder, self._stack = wanted, number, folder, stack
+        self.notes: list[str] = []
+        self.missing: list[str] = []  # why entries up to the moment are lacking
+        self.timeline = wanted.timeline or self._choose_timeline()
+        refuse_too_old(wanted.archive, self.timeline, wanted.moment)
+        # The directory comes last: in a growing archive it then knows every repository's path.
+        self.groups = {
+            log.group: self._rebuild(log, "moment", wanted.moment)
+            for log in reversed(self._logs(self.timeline))
+        }
+        self.missing += [one.missing for one in self.groups.values() if one.missing]
+        self.notes += [text for one in self.groups.values() for text in one.passed_over]
+        later = list(self._later_directories())
+        newest = later[-1] if later else self.groups[DIRECTORY_GROUP]
+        self.revocations_known_until_ms = newest.known_until_ms or newest.position.log_time_ms
+        states = {group: one.state for group, one in self.groups.items()}
+        self.draft = draft = Draft(states, CAUSE, time.time_ns() // 1_000_000)
+        draft.begin_timeline(number, CAUSE, owner_of(wanted.archive, self.timeline) or "")
+        self.voters = draft.forget_members()
+        self.purged = draft.purge(wanted.archive.purged())
+        self.mended: list[Mended] = mend_cut_operations(draft, later[0].state if later else None)
+        self.revoked = [
+            text for one in later for text in carry_revocations(draft, one.state, wanted.narrowing)
+        ]
+        self.sources: dict[int, list[Source]] = {
+            group: plan_packs(one) for group, one in self.groups.items()
+        }
+
+    @property
+    def known_until_ms(self) -> int | None:
+        """The archive cannot know what was pushed later. None: it goes past the moment.
+
+        The directory does not count: it holds no pushes, and its log may have been idle for long.
+        """
+        ends = (self.groups[group].known_until_ms for group in self.draft.storage)
+        return min((end for end in ends if end is not None), default=None)
+
+    def damaged(self, lost: Mapping[bytes, str]) -> dict[str, str]:
+        """The paths of the repositories that need a lost pack, each with a pack's fault."""
+        query = (
+            "SELECT repository_id, coalesce(deleted_path, repository_id) || ' (deleted)'"
+            " FROM packs JOIN repositories USING (repository_id) WHERE digest = ?"
+        )
+        return {
+            min(paths_of(self.draft.directory, key), default=deleted): fault
+            for state in self.draft.storage.values()
+            for digest, fault in lost.items()
+            for key, deleted in state.execute(query, (digest,))
+        }
+
+    def last_whole_ms(self, lost: Mapping[bytes, str]) -> int | None:
+        """The last moment before the missing entries and packs, if the archive reaches that far."""
+        ends = [one.known_until_ms or 0 for one in self.groups.values() if one.missing]
+        for state in self.draft.storage.values():
+            for table in ("packs", "removed_packs"):
+                rows = state.execute(
+                    f"SELECT digest, coalesce(time_ms, arrived_ms) FROM {table} AS p"  # noqa: S608
+                    " LEFT JOIN transactions AS t"
+                    " ON t.repository_id = p.repository_id AND counter = added_counter"
+                )
+                ends += [time_ms for digest, time_ms in rows if digest in lost]
+        last_ms = min(ends, default=0) - 1
+        reaches = (any(s.time_ms <= last_ms for s in starts(g.log)) for g in self.groups.values())
+        return last_ms if all(reaches) else None
+
+    def _logs(self, timeline: int) -> list[ArchivedLog]:
+        archive = self._wanted.archive
+        groups = {*self._wanted.groups, *groups_of(archive, timeline)}
+        return [ArchivedLog(archive, timeline, group) for group in sorted(groups)]
+
+    def _choose_timeline(self) -> int:
+        archive = self._wanted.archive
+        newest = timeline_at(archive, self._wanted.moment)
+        numbers = [n for n in timeline_numbers(archive) if n <= newest and n < self._number]
+        for number in reversed(numbers[1:]):
+            if all(map(starts, self._logs(number))):
+                return number
+            # Its cluster may never have started, or the archive may lack all that it wrote.
+            self.missing.append(
+                f"timeline {number} has no base; if its cluster took no writes, name an earlier "
+                "timeline with --timeline"
+            )
+        return min(numbers, default=newest)
+
+    def _later_directories(self) -> Iterator[Rebuilt]:
+        """The directory at the end of the restored timeline, and of each timeline since."""
+        archive = self._wanted.archive
+        first = self.timeline + (self._wanted.moment == LATEST)
+        for number in (n for n in timeline_numbers(archive) if first <= n < self._number):
+            try:
+                later = self._rebuild(ArchivedLog(archive, number, DIRECTORY_GROUP), "end", LATEST)
+            except (NotFound, ArchiveDamaged) as error:
+                self.notes.append(f"revocations may be missing: {error.message}")
+                continue
+            if later.missing:
+                self.notes.append(f"revocations may be missing: {later.missing}")
+            yield later
+
+    def _rebuild(self, log: ArchivedLog, name: str, moment: Moment) -> Rebuilt:
+        rebuilt = rebuild(log, self._folder / f"{name}-{log.timeline}", moment)
+        self._stack.callback(rebuilt.close)
+        return rebuilt
+
+
+@contextlib.contextmanager
+def planned(wanted: Wanted, number: int, folder: Path) -> Iterator[Plan]:
+    """The plan for the new timeline `number`. Raises NotFound and the archive's errors."""
+    with contextlib.ExitStack() as stack:
+        yield Plan(wanted, number, folder, stack)

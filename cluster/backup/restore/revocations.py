@@ -1,0 +1,222 @@
+"""Takes from a restored directory what was revoked after its moment. It never widens a right."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from sqlite3 import Connection
+from typing import Any, NamedTuple
+
+from google.protobuf.message import Message
+
+from quorepo.cluster.backup.restore.draft import Draft, wrap
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_schema import ID_BYTES
+from quorepo.cluster.state.commands import DIRECTORY_GROUP, ROLES
+from quorepo.cluster.state.machine import load_position
+from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, add_recovery_tables, group_cut
+from quorepo.internal.v1 import access_pb2
+
+_Changes = Iterator[tuple[str, Message | None]]  # for people, and for the state machine
+
+
+class Narrowing(NamedTuple):
+    """Functions (record then, record later) -> record to keep, for the records that only the edge
+    can read. An empty record stands for a removal."""
+
+    issuer: Callable[[bytes, bytes], bytes]
+    callback: Callable[[bytes, bytes], bytes]
+
+
+def carry_revocations(draft: Draft, later: Connection, narrowing: Narrowing) -> list[str]:
+    """`later` is a newer scratch state of the directory, of any timeline. Returns the changes."""
+    add_recovery_tables(later)
+    told = []
+    for text, body in _Comparison(draft.directory, later, narrowing).changes():
+        told.append(text)
+        if body is not None:
+            wrap(change := access_pb2.ChangeAccess(), body)
+            draft.apply(DIRECTORY_GROUP, change)
+    return told
+
+
+class _Comparison:
+    """The caller applies each change before it asks for the next."""
+
+    def __init__(self, own: Connection, later: Connection, narrowing: Narrowing) -> None:
+        self._own, self._later, self._narrowing = own, later, narrowing
+        ours, theirs = _timeline_ends(own), _timeline_ends(later)
+        del ours[max(ours)]  # the draft's own timeline
+        common = max(ours.keys() & theirs.keys())
+        self._descends = common == max(ours) and theirs[common] >= ours[common]
+        parting = (min(ours[common], theirs[common]),)
+        query = "SELECT EXISTS (SELECT 1 FROM access_history WHERE log_index < ?)"
+        (self._is_history_whole,) = later.execute(query, parting).fetchone()
+        self._is_cut = group_cut(later)[0] >= parting[0]
+        self._history = later.execute(
+            "SELECT action, subject, scope, detail, path FROM access_history WHERE log_index >= ?"
+            " ORDER BY log_index",
+            parting,
+        ).fetchall()
+        self._events = {row[:length] for row in self._history for length in (1, 2, 3, 4)}
+
+    def changes(self) -> _Changes:
+        if self._is_cut and not self._descends:
+            yield "check users and grants: another timeline cut its history of revocations", None
+        yield from self._users()
+        yield from self._grants()
+        yield from self._issuers()
+        yield from self._secrets()
+
+    def _happened(self, *event: str) -> bool:
+        """A timeline that branched off before the moment lacks rows that nobody removed. There a
+        difference counts only if the history names its cause."""
+        return self._descends or event in self._events
+
+    def _lacking(self, query: str) -> list[Any]:
+        return sorted(set(self._own.execute(query)) - set(self._later.execute(query)))
+
+    def _users(self) -> _Changes:
+        for user, _ in self._lacking("SELECT name, created_ms FROM users"):
+            if self._happened("user remove", user):
+                yield f"user {user} is removed", access_pb2.RemoveUser(user=user)
+        for (user,) in self._lacking("SELECT name FROM users WHERE NOT disabled"):
+            if self._happened("user disable", user):
+                yield f"user {user} is disabled", access_pb2.DisableUser(user=user, disabled=True)
+        query = "SELECT user, kind, digest, expires_ms FROM credentials"
+        for user, kind, digest, _ in self._lacking(query):
+            removal = access_pb2.RemoveCredential(user=user, kind=kind, id=digest[:ID_BYTES])
+            if self._happened(f"{kind} remove", user, "", removal.id.hex()):
+                yield f"{kind} {removal.id.hex()} of {user} is removed", removal
+        for user, group in self._lacking("SELECT user, group_name FROM group_members"):
+            if self._happened("group remove", user, "", group):
+                yield f"{user} has left {group}", access_pb2.SetGroupMember(group=group, user=user)
+
+    def _grants(self) -> _Changes:
+        """Gives each subject, in each scope, the lower of its two roles. A grant hides the grants
+        above it, so removing a grant can widen a right, and adding a grant can narrow it."""
+        own, later = _grants_in(self._own), self._later_grants()
+        for subject, then in own.items():
+            since, kept = later[subject], dict(then)
+            paths = {scope: self._path(scope) for scope in {*then, *since}}
+            for path, scope in sorted(
+                ((path, scope) for scope, path in paths.items() if path),
+                key=lambda place: (place[1] != "/", place),  # folders before their contents
+            ):
+                above = _folders_above(path)
+                scopes = [scope, *above]
+                role = min(_role(then, scopes), _role(since, scopes), key=ROLES.index)
+                if role == _role(kept, scopes):
+                    continue
+                kept[scope] = role
+                is_removal = scope not in since and role == _role(kept, above)
+                grant = access_pb2.SetGrant(subject=subject, scope=scope)
+                grant.role = "" if is_removal else role
+                yield f"{subject} has the role {role} on {path}", grant
+
+    def _later_grants(self) -> defaultdict[str, dict[str, str]]:
+        """As they would be if no repository had been deleted since."""
+        grants = _grants_in(self._own)
+        if self._descends:  # the tables also know what was cut from the history
+            grants = self._grants_by_tables(grants)
+        paths: dict[str, str] = {}  # by scope, as the history last named it
+        for action, subject, scope, role, path in self._history:
+            paths[scope] = path or paths.get(scope, "")
+            if action == "grant":
+                grants[subject][scope] = role
+            elif action == "revoke":
+                grants[subject].pop(scope, None)
+            elif action == "revoke below":
+                for each in self._revoked_below(subject, scope, grants[subject], paths):
+                    del grants[subject][each]
+        return grants
+
+    def _revoked_below(
+        self, subject: str, top: str, roles: Mapping[str, str], paths: Mapping[str, str]
+    ) -> list[str]:
+        """The history does not name these scopes. A grant that the later state has was spared."""
+        query = "SELECT scope FROM grants WHERE subject = ?1 UNION"
+        query += " SELECT scope FROM ended_grants WHERE subject = ?1"
+        spared = {scope for (scope,) in self._later.execute(query, (subject,))}
+        return [
+            scope
+            for scope, role in roles.items()
+            if role != "none"
+            and scope not in spared
+            and top in (scope, *_folders_above(paths.get(scope) or self._path(scope)))
+        ]
+
+    def _grants_by_tables(
+        self, own: Mapping[str, Mapping[str, str]]
+    ) -> defaultdict[str, dict[str, str]]:
+        grants, query = _grants_in(self._later), "SELECT * FROM ended_grants"
+        for subject, scope, role in set(self._later.execute(query)) - set(self._own.execute(query)):
+            grants[subject].setdefault(scope, role)
+        for subject, then in own.items():
+            for scope, role in then.items():
+                if self._is_history_whole and not scope.endswith("/"):
+                    grants[subject].setdefault(scope, role)
+        return grants
+
+    def _path(self, scope: str) -> str:
+        is_folder = scope.endswith("/")
+        return scope if is_folder else min(access_lookups.paths_of(self._own, scope), default="")
+
+    def _issuers(self) -> _Changes:
+        for name, then in self._lacking("SELECT name, record FROM issuers"):
+            later = b"".join(access_lookups.issuer(self._later, name))
+            kept = self._narrowing.issuer(then, later)
+            if kept != then and self._happened("issuer add" if later else "issuer remove", name):
+                change = access_pb2.SetIssuer(name=name, record=kept, replace=True)
+                yield f"issuer {name} is {'narrowed' if kept else 'removed'}", change
+        for issuer, sub, revoked_ms in self._later.execute("SELECT * FROM revocations").fetchall():
+            # A command would also revoke the tokens that were minted since.
+            if self._own.execute(
+                "INSERT INTO revocations VALUES (?, ?, ?) ON CONFLICT DO UPDATE"
+                " SET revoked_ms = excluded.revoked_ms WHERE excluded.revoked_ms > revoked_ms",
+                (issuer, sub, revoked_ms),
+            ).rowcount:
+                yield f"the tokens of {issuer} for {sub or 'all'} are revoked", None
+
+    def _secrets(self) -> _Changes:
+        if self._lacking("SELECT key FROM signing_key") and self._happened("signing key rotate"):
+            for key in access_lookups.signing_key(self._later):
+                yield "the signing key is replaced", access_pb2.SetSigningKey(key=key, replace=True)
+        query = "SELECT scope, record FROM policies WHERE kind = 'callback'"
+        later = dict(self._later.execute(query).fetchall())
+        for scope, then in self._lacking(query):
+            kept = self._narrowing.callback(then, later.get(scope, b""))
+            action = "callback set" if scope in later else "callback remove"
+            if kept != then and self._happened(action, "", scope):
+                # A command would refuse the callback of a deleted repository.
+                self._own.execute(
+                    "UPDATE policies SET record = ? WHERE kind = 'callback' AND scope = ?",
+                    (kept, scope),
+                )
+                where = self._path(scope) or scope
+                yield f"the callback on {where} has its later secret, or logs nobody in", None
+
+
+def _timeline_ends(state: Connection) -> dict[int, int]:
+    """For each timeline that led to the state, the index after its last entry."""
+    rows = state.execute("SELECT number, log_index FROM timelines ORDER BY number").fetchall()
+    numbers = [FIRST_TIMELINE, *(number for number, _ in rows)]
+    ends = [*(index for _, index in rows), load_position(state).applied_index + 1]
+    return dict(zip(numbers, ends, strict=True))
+
+
+def _grants_in(state: Connection) -> defaultdict[str, dict[str, str]]:
+    grants: defaultdict[str, dict[str, str]] = defaultdict(dict)
+    for subject, scope, role in state.execute("SELECT * FROM grants"):
+        grants[subject][scope] = role
+    return grants
+
+
+def _folders_above(path: str) -> list[str]:
+    """The narrowest first."""
+    folders = [path[: at + 1] for at, character in enumerate(path[:-1]) if character == "/"]
+    return [] if path == "/" else [*reversed(folders), "/"]
+
+
+def _role(grants: Mapping[str, str], scopes: list[str]) -> str:
+    return next((grants[scope] for scope in scopes if scope in grants), "none")

@@ -1,0 +1,184 @@
+"""The data directory that a whole restore fills.
+
+restoring       the attempt; written before the first pack, and no node starts while it exists
+restore.tmp/    scratch states and fetched packs
+restored        the same file after the last step
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+from quorepo.cluster.members.formation import voter
+from quorepo.cluster.members.identity import RESTORED, RESTORING, NodeIdentity
+from quorepo.cluster.raft.durable import DirectoryLock
+from quorepo.cluster.raft.entries import is_command, payload_of
+from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.state.access_schema import has_access_tables
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import fsync_dir, write_durably
+from quorepo.storage.emptying import EXPORT_THEN_EMPTY, emptying
+from quorepo.storage.errors import Rejected, Unavailable
+from quorepo.storage.failpoints import failpoint
+
+_WAIT_S = 0.5
+_OLD_FOLDERS = ("groups", "journal", "votes")
+_OLD_FILES = (
+    "node.json",
+    "boots.json",
+    "known-disks.json",
+    "wrong-disk",
+    "recovering",
+    "directory-seen",
+    "majority-seen",
+)
+_DATA_KINDS = ("reserve_path", "create_repository", "transaction")
+
+
+@dataclasses.dataclass(slots=True)
+class Attempt:
+    """The choices of a first run, which a second run with the same arguments keeps."""
+
+    asked: str
+    at_ms: int
+    number: int  # of the new timeline
+    clusters: list[str]  # the ids that this directory has had; the new cluster's id is the last
+    report: dict[str, Any] | None = None  # set once everything is installed
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TargetDisk:
+    """`marker` is the file beside the certificates that names the cluster, if there is such."""
+
+    data_dir: Path
+    node: str
+    peer_address: str
+    marker: Path | None = None
+
+    @property
+    def scratch(self) -> Path:
+        return self.data_dir / "restore.tmp"
+
+    @contextlib.contextmanager
+    def locked(self, *, create: bool) -> Iterator[None]:
+        """Raises Rejected if a node or another restore runs here."""
+        with contextlib.ExitStack() as stack:
+            if create:
+                self.data_dir.mkdir(mode=0o700, parents=True, exist_ok=True)
+            try:
+                if create or (self.data_dir / "lock").exists():
+                    stack.callback(DirectoryLock(self.data_dir / "lock", _WAIT_S).release)
+            except Unavailable as error:
+                raise Rejected(
+                    f"a node or another restore runs on {self.data_dir}; nothing was changed",
+                    next_step=f"to restore everything: stop all nodes; here, {EXPORT_THEN_EMPTY}; "
+                    "run this again. To restore into the running cluster: add --repository PATH "
+                    "or --below PATH",
+                ) from error
+            yield
+
+    def attempt(self, asked: str) -> Attempt | None:
+        """An unfinished attempt, or a finished attempt at `asked` whose node never started."""
+        if unfinished := self._read(RESTORING):
+            return unfinished
+        is_unused = self.cluster_id() and not (self.data_dir / "boots.json").exists()
+        finished = self._read(RESTORED) if is_unused else None
+        return finished if finished and finished.asked == asked else None
+
+    def _read(self, name: str) -> Attempt | None:
+        try:
+            return Attempt(**json.loads((self.data_dir / name).read_bytes()))
+        except FileNotFoundError:
+            return None
+        except (ValueError, TypeError) as error:
+            raise Rejected(
+                f"{self.data_dir / name} is damaged ({error}); nothing was changed",
+                next_step=f"{emptying(is_damaged=True)}, and run this again",
+            ) from error
+
+    def save(self, attempt: Attempt) -> None:
+        write_durably(self.data_dir / RESTORING, json.dumps(dataclasses.asdict(attempt)).encode())
+
+    def cluster_id(self) -> str:
+        """Empty if the directory belongs to no cluster."""
+        if not (self.data_dir / "node.json").exists():
+            return ""
+        return NodeIdentity.open(self.data_dir, self.node, start=False).cluster_id
+
+    def refuse_data(self, groups: tuple[int, ...], *, may_write: bool) -> None:
+        """Raises Rejected if the directory knows of any repository or user."""
+        if (
+            any(self.data_dir.glob("groups/*/*/*.git"))
+            or any(map(_state_has_data, self.data_dir.glob("groups/*/state.*.sqlite3")))
+            or (may_write and self._journal_has_data(groups))  # opening a journal writes
+        ):
+            raise Rejected(
+                f"{self.data_dir} holds repositories or users; nothing was changed",
+                next_step=f"choose another node.data_dir, or {emptying()}; run this again",
+            )
+
+    def _journal_has_data(self, groups: tuple[int, ...]) -> bool:
+        if not (self.data_dir / "journal").exists():
+            return False
+        with contextlib.closing(Journal.open(self.data_dir / "journal")) as journal:
+            commands = (
+                log_pb2.Command.FromString(payload_of(data))
+                for group in groups
+                for index in range(
+                    max(1, journal.first_index(group)), journal.last_index(group) + 1
+                )
+                for data, _, _ in journal.read(group, index, index + 1, 1)
+                if is_command(data)
+            )
+            return any(
+                one.WhichOneof("kind") in _DATA_KINDS or one.change_access.HasField("add_user")
+                for one in commands
+            )
+
+    def found(self, cluster_id: str) -> log_pb2.Configuration:
+        """Makes the directory a new replica without a state, the only voter of the cluster."""
+        for name in _OLD_FOLDERS:
+            if (self.data_dir / name).exists():
+                shutil.rmtree(self.data_dir / name)
+        for name in _OLD_FILES:
+            (self.data_dir / name).unlink(missing_ok=True)
+        identity = NodeIdentity.new(self.node)
+        me = voter(self.node, identity.replica_id, self.peer_address)
+        founding = log_pb2.Configuration(replicas=[me])
+        identity.joined(cluster_id, founding).save(self.data_dir)
+        if self.marker is not None:
+            self.marker.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            write_durably(self.marker, f"{cluster_id}\n".encode())
+        return founding
+
+    def drop_unused_scratch(self) -> None:
+        """Keeps the fetched packs of an unfinished attempt."""
+        if self.scratch.exists() and not (self.data_dir / RESTORING).exists():
+            shutil.rmtree(self.scratch)
+
+    def finish(self, attempt: Attempt) -> None:
+        """Lets the node start."""
+        self.save(attempt)
+        if self.scratch.exists():
+            shutil.rmtree(self.scratch)
+        failpoint("restore.before_end")
+        (self.data_dir / RESTORING).replace(self.data_dir / RESTORED)
+        fsync_dir(self.data_dir)
+
+
+def _state_has_data(path: Path) -> bool:
+    # Immutable, so that SQLite creates no side files; with a write-ahead log they exist already.
+    mode = "mode=ro" if path.with_name(f"{path.name}-wal").exists() else "immutable=1"
+    try:
+        with contextlib.closing(sqlite3.connect(f"{path.as_uri()}?{mode}", uri=True)) as state:
+            tables = ["repositories", "paths", *(["users"] if has_access_tables(state) else [])]
+            return any(state.execute(f"SELECT 1 FROM {one}").fetchone() for one in tables)  # noqa: S608
+    except sqlite3.DatabaseError:
+        return True  # a damaged state may hold anything

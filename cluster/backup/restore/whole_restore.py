@@ -1,0 +1,244 @@
+"""The order of a whole restore: plan, ask, fetch, claim the timeline, install.
+
+A claim that supersedes the old cluster comes only after every pack is on this disk. The plan is
+then made again, because the old cluster may have archived more until it was fenced.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import os
+import shutil
+import sqlite3
+import time
+import uuid
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from quorepo.cluster.backup.archive.replay import LATEST, Moment, time_text
+from quorepo.cluster.backup.archive.unpacking import fetch_packs
+from quorepo.cluster.backup.restore.crowded import merge_crowded
+from quorepo.cluster.backup.restore.forecast import absent_packs, fetch_seconds
+from quorepo.cluster.backup.restore.installing import install_packs, install_state
+from quorepo.cluster.backup.restore.own_archive import OwnArchive
+from quorepo.cluster.backup.restore.restore_plan import Plan, Wanted, planned
+from quorepo.cluster.backup.restore.target_disk import Attempt, TargetDisk
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import FatalError, OutcomeUnknown, QuorepoError, Rejected
+from quorepo.storage.failpoints import failpoint
+from quorepo.storage.limits import StorageLimits
+
+Report = dict[str, Any]  # as `-o json` prints it
+Advance = Callable[[str, int, int], None]  # phase, done, total
+
+_NO_MOMENT = "quorepo backup list shows other values for --at and --timeline"
+_BLOCK_BYTES = 4096
+_BLOCKS_PER_REPOSITORY = 9
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class Order:
+    """All arguments of a whole restore."""
+
+    wanted: Wanted
+    asked: str  # source, moment and timeline as typed: `10m ago` keeps its first meaning
+    disk: TargetDisk
+    backup_url: str
+    backup_key_file: Path | None
+    lease_s: float
+    limits: StorageLimits
+    reserve_bytes: int
+    allow_partial: bool
+    say: Callable[[str], None]
+
+
+def dry_run(order: Order, folder: Path) -> Report:
+    """The report, with all refs. Writes only into the scratch `folder`."""
+    with order.disk.locked(create=False):
+        started, run = time.monotonic(), _Run(order, may_write=False)
+        with planned(run.wanted, run.attempt.number, folder) as plan:
+            planning_s = (time.monotonic() - started) * (2 if run.own_archive.supersedes else 1)
+            run.lost = absent_packs(plan, folder)
+            report = run.report(plan) | {"dry_run": True, "cluster_id": None, "refs": _refs(plan)}
+            report["needed_bytes"] += sum(one.stat().st_size for one in folder.glob("*/*"))
+            return report | {"estimated_s": math.ceil(planning_s + fetch_seconds(plan))}
+
+
+def restore(order: Order, consent: Callable[[Report], None], advance: Advance) -> Report:
+    """Fills the data directory. `consent` gets the plan's report, and raises to refuse it."""
+    disk = order.disk
+    with disk.locked(create=True), contextlib.ExitStack() as stack:
+        run = _Run(order, may_write=True)
+        stack.callback(disk.drop_unused_scratch)
+        if run.attempt.report is None:
+            run.attempt.report = run.fill(consent, advance)
+        if run.own_archive.supersedes:
+            stack.enter_context(_after_superseding())
+        disk.finish(run.attempt)
+        return run.attempt.report
+
+
+def refuse_hopeless(order: Order, report: Report) -> None:
+    """Raises Rejected if the archive lacks something, or the disk lacks room."""
+    if not report["whole"] and not order.allow_partial:
+        lines = [*report["missing"], *(f"{p}: {why}" for p, why in report["damaged"].items())]
+        last = report["last_whole_moment"]
+        other = f"--at {last} is the last moment before this damage" if last else _NO_MOMENT
+        raise Rejected(
+            "\n  ".join(["the archive cannot give a whole restore:", *lines]),
+            next_step=f"{other}; --allow-partial takes what there is",
+        )
+    if report["needed_bytes"] + order.reserve_bytes > report["free_bytes"]:
+        raise Rejected(
+            f"the restore needs {report['needed_bytes']:,} bytes beside storage.reserve_bytes "
+            f"({order.reserve_bytes:,}), and {order.disk.data_dir} has {report['free_bytes']:,}",
+            next_step="make room, and run this again",
+        )
+
+
+@contextlib.contextmanager
+def _after_superseding() -> Iterator[None]:
+    """From here on, a failure must not say that nothing was changed."""
+    try:
+        yield
+    except (QuorepoError, FatalError, OSError, sqlite3.Error) as error:
+        step = error.next_step if isinstance(error, QuorepoError) else ""
+        raise OutcomeUnknown(
+            "the old cluster is superseded, but the restore is not complete: "
+            + str(error).removesuffix(f"; {step}"),
+            next_step=step or "remove the cause and run this again",
+        ) from error
+
+
+class _Run:
+    def __init__(self, order: Order, *, may_write: bool) -> None:
+        self._order, wanted, disk = order, order.wanted, order.disk
+        attempt = disk.attempt(order.asked)
+        if attempt is None:
+            disk.refuse_data(wanted.groups, may_write=may_write)
+        clusters = attempt.clusters if attempt else list(filter(None, [disk.cluster_id()]))
+        self.own_archive = OwnArchive(
+            wanted.archive, order.backup_url, order.backup_key_file, order.lease_s, clusters
+        )
+        if attempt is None or attempt.asked != order.asked:
+            number, cluster_id = self.own_archive.next_number, str(uuid.uuid4())
+            attempt = Attempt(order.asked, wanted.moment.time_ms, number, [*clusters, cluster_id])
+        if not order.backup_url:  # nothing is claimed, and the source may have a new timeline
+            attempt.number = self.own_archive.next_number
+        self.attempt = attempt
+        self.wanted = dataclasses.replace(wanted, moment=Moment(attempt.at_ms))
+        self.lost: dict[bytes, str] = {}
+        self._fetched: set[tuple[int, bytes]] = set()
+
+    def fill(self, consent: Callable[[Report], None], advance: Advance) -> Report:
+        disk, number, cluster_id = self._order.disk, self.attempt.number, self.attempt.clusters[-1]
+        with contextlib.ExitStack() as stack:
+            plan = stack.enter_context(planned(self.wanted, number, disk.scratch))
+            refuse_hopeless(self._order, report := self.report(plan))
+            consent(report)
+            disk.save(self.attempt)
+            self._fetch(plan, advance)
+            failpoint("restore.before_claim")
+            self.own_archive.claim(plan, number, cluster_id, self._order.say)
+            if self.own_archive.supersedes:
+                stack.close()
+                stack.enter_context(_after_superseding())
+                plan = stack.enter_context(planned(self.wanted, number, disk.scratch))
+                self._fetch(plan, advance)
+            room = {key: report[key] for key in ("needed_bytes", "free_bytes")}
+            report = self.report(plan) | room
+            self._install(plan, cluster_id)
+            self.own_archive.refuse_overtaken(number)
+            return report
+
+    def _scratch(self, group: int) -> GroupLayout:
+        return GroupLayout(self._order.disk.scratch, group)
+
+    def _fetch(self, plan: Plan, advance: Advance) -> None:
+        self.lost = {}
+        for group, all_sources in plan.sources.items():
+            sources = [one for one in all_sources if (group, one.pack.digest) not in self._fetched]
+            folder = self._scratch(group).quarantine
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+            done, total = 0, sum(one.pack.pack_bytes for one in sources)
+            for source, fault in fetch_packs(plan.groups[group].log, sources, folder):
+                if fault:
+                    self.lost[source.pack.digest] = fault
+                else:
+                    self._fetched.add((group, source.pack.digest))
+                done += source.pack.pack_bytes
+                advance("fetching packs", done, total)
+                failpoint("restore.after_pack")
+        refuse_hopeless(self._order, self.report(plan))
+
+    def _install(self, plan: Plan, cluster_id: str) -> None:
+        disk = self._order.disk
+        founding = disk.found(cluster_id)
+        for group, rebuilt in plan.groups.items():
+            plan.draft.configure(group, founding)
+            merge_crowded(rebuilt.state, self._scratch(group), self._order.limits, self.lost)
+            install_packs(disk.data_dir, rebuilt, self._scratch(group).quarantine, self.lost)
+            install_state(disk.data_dir, rebuilt)
+
+    def report(self, plan: Plan) -> Report:
+        data_dir, directory = self._order.disk.data_dir, plan.draft.directory
+        is_whole = not plan.missing and not self.lost
+        (repositories,) = directory.execute("SELECT count(*) FROM paths").fetchone()
+        existing = next(path for path in (data_dir, *data_dir.parents) if path.exists())
+        return {
+            "dry_run": False,
+            "cluster_id": self.attempt.clusters[-1],
+            "at": None if self.wanted.moment == LATEST else time_text(self.attempt.at_ms),
+            "timeline": plan.timeline,
+            "new_timeline": self.attempt.number,
+            "supersedes": self.own_archive.supersedes or None,
+            "repositories": repositories,
+            "users": directory.execute("SELECT count(*) FROM users").fetchone()[0],
+            "voters": plan.voters,
+            "whole": is_whole,
+            "missing": plan.missing,
+            "damaged": plan.damaged(self.lost),
+            "last_whole_moment": None if is_whole else _time(plan.last_whole_ms(self.lost)),
+            "known_until": _time(plan.known_until_ms),
+            "revocations_known_until": _time(plan.revocations_known_until_ms),
+            "revoked": plan.revoked,
+            "purged": plan.purged,
+            "mended": [one._asdict() for one in plan.mended],
+            "notes": plan.notes,
+            "needed_bytes": self._unfetched_bytes(plan)
+            + repositories * _BLOCKS_PER_REPOSITORY * _BLOCK_BYTES,
+            "free_bytes": shutil.disk_usage(existing).free,
+        }
+
+    def _unfetched_bytes(self, plan: Plan) -> int:
+        total = 0
+        for group, sources in plan.sources.items():
+            folder = self._scratch(group).quarantine
+            present = set(os.listdir(folder)) if folder.exists() else ()
+            total += sum(
+                pack.pack_bytes + pack.index_bytes + 2 * _BLOCK_BYTES
+                for pack, _, _ in sources
+                if f"{pack.digest.hex()}.pack" not in present
+            )
+        return total
+
+
+def _time(time_ms: int | None) -> str | None:
+    return None if time_ms is None else time_text(time_ms)
+
+
+def _refs(plan: Plan) -> dict[str, dict[str, str]]:
+    paths = plan.draft.directory.execute(
+        "SELECT path, repository_id, group_id FROM paths ORDER BY 1"
+    )
+    query = "SELECT name, oid FROM refs WHERE repository_id = ? ORDER BY name"
+    return {
+        path: {
+            name.decode(errors="backslashreplace"): oid.hex()
+            for name, oid in plan.draft.states[group].execute(query, (key,))
+        }
+        for path, key, group in paths
+    }

@@ -1,0 +1,165 @@
+"""Keeps a node from acknowledging writes once another cluster has taken its archive over.
+
+A daemon thread asks the archive, so a store that hangs delays neither the event loop nor a stop.
+cluster/backup/site/succession.py is the other side of the lease. Must not import the store's
+library.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import math
+import threading
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from pathlib import Path
+
+from quorepo.cluster.backup.site.standing import SUPERSEDED_STEP, Standing, superseded_text
+from quorepo.internal.v1 import core_pb2
+from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_INTERVAL_S = 2.0
+_FIRST_ANSWER_S = 3.0
+_FIRST_LEASE_S = 10.0  # in a new cluster, the archiver must first claim the timeline
+_FIRST_INTERVAL_S = 0.2
+_POLL_S = 0.02
+
+
+def _boot_time_s() -> float:
+    """On Linux, the monotonic clock stands still while the machine is suspended."""
+    return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class FenceSettings:
+    """`ask` is an `Inquiry`, or None without an archive."""
+
+    ask: Callable[[Standing], Standing] | None = None
+    lease_s: float = 0.0
+
+
+class Fence:
+    """One node's right to write."""
+
+    def __init__(
+        self,
+        data_dir: Path,
+        standing: Standing,
+        settings: FenceSettings,
+        clock: Callable[[], float] = _boot_time_s,
+    ) -> None:
+        self._data_dir, self._ask, self._clock = data_dir, settings.ask, clock
+        self._lease_s = settings.lease_s if settings.ask else 0.0
+        self._standing = self._saved = standing
+        self._learning = threading.Lock()
+        self._started = clock()
+        self._confirmed = -math.inf  # when the last answered question began
+        self._failure = ""
+        self._has_asked_peers = False
+
+    @property
+    def superseded_by(self) -> int:
+        """The later timeline; 0 if none is known."""
+        return self._standing.superseded_by
+
+    def lease_problem(self) -> str:
+        """Why the node lacks the lease that it needs; empty if it does not."""
+        if not self._lease_s or self._clock() < self._confirmed + self._lease_s:
+            return ""
+        return self._failure or "the archive does not answer in time"
+
+    def describe(self, condition: core_pb2.CoreCondition) -> None:
+        condition.superseded_by = self.superseded_by
+        if not self.superseded_by and not self._is_starting():
+            condition.lease_problem = self.lease_problem()
+
+    def obstacle(self) -> Unavailable | None:
+        """Why no write may begin or be acknowledged now."""
+        if self.superseded_by:
+            return Unavailable(superseded_text(self.superseded_by), next_step=SUPERSEDED_STEP)
+        if self.lease_problem():  # it names the store, which is not for every client to see
+            return Unavailable(
+                "this node has no lease from the archive (backup.lease_s) and takes no writes",
+                next_step="use another node, and tell the operator: quorepo cluster health",
+            )
+        return None
+
+    async def admit(self, timeout_s: float) -> Unavailable | None:
+        """`obstacle`, but right after a start it waits for the first answer."""
+        deadline = self._clock() + timeout_s
+        while self._is_starting():
+            if self._clock() >= deadline:
+                return Unavailable("this node is still asking the archive", next_step="try again")
+            await asyncio.sleep(_POLL_S)
+        return self.obstacle()
+
+    def _is_starting(self) -> bool:
+        if self._ask is None or self.superseded_by or self._confirmed >= self._started:
+            return False
+        if self._lease_s:
+            return self._clock() < self._started + _FIRST_LEASE_S
+        has_tried_all = self._failure and self._has_asked_peers
+        return not has_tried_all and self._clock() < self._started + _FIRST_ANSWER_S
+
+    async def run(self, ask_peers: Callable[[], Awaitable[Sequence[core_pb2.CoreStatus]]]) -> None:
+        """Asks the archive, and the peers while the archive is silent."""
+        if self._ask is None:
+            return
+        stop = threading.Event()
+        thread = threading.Thread(target=self._keep_asking, args=(stop,), name="fence", daemon=True)
+        thread.start()
+        try:
+            while not self._saved.superseded_by:
+                if not thread.is_alive() and not self.superseded_by:
+                    raise RuntimeError("the thread that asks the archive has ended")
+                if self.superseded_by or self._clock() > self._confirmed + 2 * _INTERVAL_S:
+                    await asyncio.to_thread(self.hear, await ask_peers())
+                await asyncio.sleep(_INTERVAL_S)
+        finally:
+            stop.set()
+
+    def _keep_asking(self, stop: threading.Event) -> None:
+        interval_s = min(_INTERVAL_S, self._lease_s / 4 or _INTERVAL_S)
+        while not stop.is_set() and not self.superseded_by:
+            self.ask()
+            stop.wait(_FIRST_INTERVAL_S if self._is_starting() else interval_s)
+
+    def ask(self) -> None:
+        """Asks the archive once. Blocks."""
+        assert self._ask is not None
+        asked = self._clock()
+        try:
+            found = self._ask(self._standing)
+        except QuorepoError as error:
+            if not self._failure and self._standing.timeline:
+                log.warning("the fence cannot ask the archive", extra=fields(error=str(error)))
+            self._failure = error.message
+            return
+        self._learn(found)
+        self._confirmed, self._failure = asked, ""
+
+    def hear(self, peers: Sequence[core_pb2.CoreStatus]) -> None:
+        """Takes a peer's word that the cluster was superseded. Blocks."""
+        own = self._standing
+        told = (one.condition.superseded_by for one in peers if one.cluster_id == own.cluster_id)
+        if later := max([own.superseded_by, *told]):
+            self._learn(dataclasses.replace(own, superseded_by=later))
+        self._has_asked_peers = True
+
+    def _learn(self, found: Standing) -> None:
+        with self._learning:
+            if not self.superseded_by:
+                self._standing = found
+                if found.superseded_by:
+                    log.critical("superseded", extra=fields(timeline=found.superseded_by))
+            if self._standing != self._saved:
+                try:
+                    self._standing.save(self._data_dir)
+                    self._saved = self._standing
+                except OSError as error:  # it holds in memory, and the next round saves it
+                    log.error("cannot record the archive's answer", extra=fields(error=str(error)))

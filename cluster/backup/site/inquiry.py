@@ -1,0 +1,81 @@
+"""Asks the archive whether a cluster was superseded.
+
+The cluster id finds the timeline, because the state of a node that catches up may still be in an
+earlier timeline.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import math
+import time
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.bucket import Bucket
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
+from quorepo.cluster.backup.archive.timelines import (
+    owner_of,
+    timeline_name,
+    timeline_numbers,
+)
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.site.standing import Standing
+from quorepo.cluster.backup.site.succession import lease_name
+
+_TIMEOUT_S = 3.0
+_LISTING_INTERVAL_S = 60.0
+
+
+def ask_standing(archive: Archive, known: Standing) -> Standing:
+    """Raises ArchiveUnavailable also for an empty folder and for another cluster's archive."""
+    location, numbers = archive.bucket.url.location, timeline_numbers(archive)
+    for number in reversed(numbers):
+        owner = owner_of(archive, number)
+        was_seen = (known.location, known.timeline) == (location, number)
+        if owner == known.cluster_id or (owner is None and was_seen):
+            later = numbers[-1] if numbers[-1] > number else 0
+            return Standing(known.cluster_id, location, number, later or known.superseded_by)
+    if known.location == location and numbers and 0 < known.timeline < numbers[0]:
+        # The archive was emptied, and a successor has filled it again.
+        return dataclasses.replace(known, superseded_by=numbers[-1])
+    raise ArchiveUnavailable(f"{location} holds no timeline of this cluster")
+
+
+@dataclasses.dataclass(slots=True)
+class Inquiry:
+    """A node's repeated question, with short timeouts. It blocks."""
+
+    url: str
+    key_file: Path | None
+    lease_s: float
+    _archive: Archive | None = None
+    _listed_at: float = -math.inf
+
+    def __call__(self, known: Standing) -> Standing:
+        if self._archive is None:
+            keys = read_keys(self.key_file) if self.key_file else ()
+            self._archive = Archive(Bucket(self.url, timeout_s=_TIMEOUT_S), Sealer(keys))
+        archive, lease_ms = self._archive, math.ceil(self.lease_s * 1000)
+        if not lease_ms:
+            return self._ask_cheaply(archive, known)
+        # The answer counts for a lease only if the announcement existed before the question.
+        if archive.bucket.exists(lease_name(known.timeline, lease_ms)):
+            return ask_standing(archive, known)
+        found = ask_standing(archive, known)
+        if found.superseded_by:
+            return found
+        archive.create(lease_name(found.timeline, lease_ms))
+        return ask_standing(archive, found)
+
+    def _ask_cheaply(self, archive: Archive, known: Standing) -> Standing:
+        """Stores charge ten times more for a listing, which only a skipped number needs."""
+        if (
+            time.monotonic() < self._listed_at + _LISTING_INTERVAL_S
+            and owner_of(archive, known.timeline) == known.cluster_id
+            and not archive.bucket.exists_by_now(timeline_name(known.timeline + 1))
+        ):
+            return known
+        found = ask_standing(archive, known)
+        self._listed_at = time.monotonic()
+        return found

@@ -1,0 +1,178 @@
+"""Joins a survivor's state, the archive's log and the survivor's tail into one scratch state.
+
+The archive holds only committed entries, so it wins. The tail stays where it continues the archive,
+because it may have been acknowledged. A tail that contradicts a committed entry never was.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import functools
+from collections.abc import Sequence
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole
+from quorepo.cluster.backup.archive.catalog import Catalog, Source
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, time_text
+from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
+from quorepo.cluster.packs.gate import packs_inside
+from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state.commands import decode_command
+from quorepo.cluster.state.database import connect_writer
+from quorepo.cluster.state.machine import Position, apply_entries, load_position
+from quorepo.cluster.state.machine_packs import pack_problem
+from quorepo.cluster.state.pack_table import live_additions
+from quorepo.storage.errors import NotFound
+
+
+@dataclasses.dataclass(slots=True)
+class Gain:
+    """What the archive adds to one group."""
+
+    group: int
+    entries_added: int = 0
+    entries_replaced: int = 0  # of the tail, by what was committed in their place
+    log_ends_at: int = 0
+    not_known_after_ms: int = 0
+    missing: str = ""  # committed entries that neither the disk nor the archive can give
+
+
+class ScratchState:
+    """A state file that no node uses."""
+
+    def __init__(self, path: Path) -> None:
+        self.path, self.state = path, connect_writer(path)
+
+    @property
+    def position(self) -> Position:
+        return load_position(self.state)
+
+    def close(self) -> None:
+        self.state.close()
+
+
+class LongestLog(ScratchState):
+    """Call `join`, and `gather_packs` once the state is final."""
+
+    def __init__(self, path: Path, tail: Sequence[Entry], log: ArchivedLog | None) -> None:
+        """`path` is a copy of the survivor's state, in a folder of its own. `tail` follows it."""
+        super().__init__(path)
+        self._tail, self._log = tail, log
+        self._terms = {one.index: one.term for one in tail}
+        self._terms[self.position.applied_index] = self.position.applied_term
+        self._agreed = self.position.applied_index  # the survivor's log is right up to here
+        self._stack = contextlib.ExitStack()
+        self._catalog = Catalog(path.with_name("catalog.sqlite3"))
+        self._stack.callback(self._catalog.close)
+        # A pack that was merged since comes back as these packs and the later pushes.
+        for _, pack in live_additions(self.state):
+            self._catalog.add(Source(pack))
+
+    def close(self) -> None:
+        self._stack.close()
+        super().close()
+
+    def join(self) -> Gain:
+        gain, log, start = Gain(self.position.group), self._log, self._agreed
+        # Listed first: a receipt that the old site writes during the walk would look like a loss.
+        receipts, bases = (log.receipts(start), log.bases()) if log else ([], [])
+        hole, is_stranded = self._follow(log) if log else (None, False)
+        if log and bases and self._jump(bases[-1].log_index):
+            hole, is_stranded = self._follow(log)
+        reached = self.position
+        if self._terms.get(reached.applied_index) == reached.applied_term:
+            self._apply(self._tail)
+            self._agreed = max(self._terms)
+        end = gain.log_ends_at = self.position.applied_index
+        gain.entries_added = end - self._agreed
+        gain.entries_replaced = max(self._terms) - self._agreed
+        confirmed = (one.made_ms for one in receipts if one.log_index <= end)
+        gain.not_known_after_ms = max([self.position.log_time_ms, *confirmed])
+        last = max([*receipts, *bases], default=None)
+        if last and last.log_index > end:
+            gain.missing = f"entries {end + 1} to {last.log_index}, until {time_text(last.time_ms)}"
+        elif hole and (is_stranded or hole.first_index > end):
+            gain.missing = f"entries from {hole.first_index} on"
+        if gain.missing and hole:
+            gain.missing += f" ({hole.why})"
+        return gain
+
+    def _follow(self, log: ArchivedLog) -> tuple[Hole | None, bool]:
+        """Returns the hole at which the log ended, and whether segments lie behind it."""
+        hole, start = None, self.position.applied_index
+        with contextlib.closing(log.walk(start)) as segments:
+            for segment in segments:
+                if isinstance(segment, Hole):
+                    hole = hole or segment
+                    continue
+                entries = log.entries(segment)
+                if hole and segment.first_index > start + 1 and not self._bridge(entries[0]):
+                    return hole, True
+                hole = None
+                self._apply(entries)
+                self._catalog.add_segment(log.timeline, segment)
+        return hole, False
+
+    def _bridge(self, after: Entry) -> bool:
+        """Fills a hole from the tail, if the leader that wrote `after` had the same entries."""
+        if after.index == self.position.applied_index + 1:
+            return False  # no entry is lacking, so the segment belongs to another log
+        if after.term not in (self._terms.get(after.index), self._terms.get(after.index - 1)):
+            return False
+        self._apply([one for one in self._tail if one.index < after.index])
+        for _, pack in live_additions(self.state):
+            if not self._catalog.sources(pack.digest):
+                self._catalog.add(Source(pack))
+        return True
+
+    def _jump(self, base_index: int) -> bool:
+        """Takes the state of a later base, where the log does not lead there."""
+        index = self.position.applied_index
+        rebuilt = self._rebuilt if base_index > index else None
+        if rebuilt is None or rebuilt.position.applied_index <= index:
+            return False
+        rebuilt.state.backup(self.state)
+        self._catalog = rebuilt.catalog
+        return True
+
+    @functools.cached_property
+    def _rebuilt(self) -> Rebuilt | None:
+        assert self._log is not None
+        try:
+            rebuilt = rebuild(self._log, self.path.with_name("base"))
+        except (ArchiveDamaged, NotFound):
+            return None  # the callers report the entries or packs that stay missing
+        self._stack.callback(rebuilt.close)
+        return rebuilt
+
+    def _apply(self, entries: Sequence[Entry]) -> None:
+        with self.state:
+            self.state.execute("BEGIN")
+            apply_entries(self.state, entries)
+        same = (one.index for one in entries if self._terms.get(one.index) == one.term)
+        self._agreed = max([self._agreed, *same])
+
+    def gather_packs(self, held: set[bytes], folder: Path) -> set[bytes]:
+        """Writes the packs that are not `held` into `folder`. Returns those that are nowhere."""
+        have = set(held)
+        commands = (decode_command(one.data) for one in self._tail if one.kind == "command")
+        for pack in (pack for command in commands for pack in packs_inside(command)):
+            if pack.digest not in have and not pack_problem([pack], inline=True):
+                pack_path, index_path = fetched_paths(folder, pack.digest)
+                pack_path.write_bytes(pack.pack)
+                index_path.write_bytes(pack.index)
+                have.add(pack.digest)
+        # Only a base's catalog knows where the archive has an old pack that this disk lost.
+        if self._log and not self._fetch(self._catalog, have, folder) and self._rebuilt:
+            self._fetch(self._rebuilt.catalog, have, folder)
+        return {pack.digest for _, pack in live_additions(self.state)} - have
+
+    def _fetch(self, catalog: Catalog, have: set[bytes], folder: Path) -> bool:
+        """Adds to `have`. Returns whether every pack came."""
+        assert self._log is not None
+        view = Rebuilt(self._log, self.path, self.state, catalog)
+        fetched = list(fetch_packs(self._log, plan_packs(view, is_held=have.__contains__), folder))
+        have.update(one.source.pack.digest for one in fetched if not one.fault)
+        return not any(one.fault for one in fetched)

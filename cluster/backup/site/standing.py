@@ -1,0 +1,46 @@
+"""`standing.json`: what a node has learned about its cluster's place in the archive."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+from pathlib import Path
+
+from quorepo.storage.disk.layout import write_durably
+from quorepo.storage.errors import FatalError
+
+SUPERSEDED_STEP = "use the new cluster, and tell the operator: quorepo cluster health"
+_FILE = "standing.json"
+
+
+def superseded_text(timeline: int) -> str:
+    return f"this cluster was superseded by timeline {timeline} of its archive and takes no writes"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Standing:
+    """It holds for one cluster id, so a recovered node starts without its old standing."""
+
+    cluster_id: str
+    location: str = ""  # of the archive in which the node saw the record of `timeline`
+    timeline: int = 0
+    superseded_by: int = 0  # a later timeline; final
+
+    @classmethod
+    def read(cls, data_dir: Path, cluster_id: str) -> Standing:
+        """Raises FatalError (EXIT_CONFIG)."""
+        try:
+            stored = json.loads((data_dir / _FILE).read_bytes())
+            found = cls(*(stored[field.name] for field in dataclasses.fields(cls)))
+        except FileNotFoundError:
+            return cls(cluster_id)
+        except (ValueError, KeyError, TypeError) as error:
+            raise FatalError(
+                f"{data_dir / _FILE} is damaged ({error}); remove it, and the node asks the "
+                "archive again whether its cluster was superseded",
+                exit_code=FatalError.EXIT_CONFIG,
+            ) from error
+        return found if found.cluster_id == cluster_id else cls(cluster_id)
+
+    def save(self, data_dir: Path) -> None:
+        write_durably(data_dir / _FILE, json.dumps(dataclasses.asdict(self)).encode() + b"\n")

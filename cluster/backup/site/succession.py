@@ -1,0 +1,90 @@
+"""Takes an archive over from the cluster that wrote it: claims a timeline, and waits out leases.
+
+A node announces the length of its lease, and then asks whether a later timeline exists
+(cluster/backup/site/fence.py). A successor creates its timeline, and then reads the announcements.
+So the node sees the successor, or the successor sees the lease. Only the rates of the clocks must
+agree.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+
+from quorepo.cluster.backup.archive.faults import (
+    ArchiveDamaged,
+    ArchiveUnavailable,
+    ArchiveUnusable,
+)
+from quorepo.cluster.backup.archive.timelines import claim, read_timeline
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.emptying import emptying
+from quorepo.storage.errors import OutcomeUnknown
+from quorepo.storage.failpoints import failpoint
+
+_LEASES = "leases"
+_CLOCK_RATE_MAX = 1.05  # of this machine's clock against the clock of a lease's holder
+
+
+def lease_name(timeline: int, lease_ms: int) -> str:
+    return f"{_LEASES}/{timeline}/{lease_ms}"
+
+
+def longest_lease_s(archive: Archive, before: int) -> float:
+    """The longest lease that may still run when timeline `before` is claimed; 0 if none."""
+    longest_ms = 0
+    for number in range(before - 1, 0, -1):
+        listed = archive.bucket.listing(f"{_LEASES}/{number}")
+        names = [one.name.rpartition("/")[2] for one in listed]
+        longest_ms = max([longest_ms, *(int(name) for name in names if name.isdecimal())])
+        if archive.bucket.folders(f"log/{number}"):
+            break  # its cluster ran, so it had waited for the earlier leases
+    return longest_ms / 1000
+
+
+def supersede(
+    archive: Archive,
+    timeline: archive_pb2.Timeline,
+    say: Callable[[str], None] = lambda text: None,
+    lease_s: float = 0.0,
+) -> float:
+    """Claims `timeline`, and returns when no lease of an earlier timeline runs any more.
+
+    A caller that repeats this must give the same number and cluster id. `lease_s` is a lease that
+    the caller knows of, in case the listing is out of date.
+
+    Returns the length of the lease; with 0, the old cluster may write for a moment longer. Raises
+    ArchiveUnusable if a rival has the timeline, ArchiveUnavailable if nothing was claimed, and
+    OutcomeUnknown if the store fails later.
+    """
+    archive.bucket.check_conditional_writes()  # a store that refuses all writes leaves no doubt
+    try:
+        _claim(archive, timeline)
+        failpoint("site.after_claim")
+        claimed = time.monotonic()
+        lease_s = max(lease_s, longest_lease_s(archive, timeline.number))
+    except (ArchiveUnavailable, ArchiveDamaged) as error:
+        raise OutcomeUnknown(
+            f"timeline {timeline.number} may have begun, and then no earlier cluster of this "
+            f"archive takes writes: {error.message}",
+            next_step="remove the cause and run this again",
+        ) from error
+    if lease_s:
+        say(f"waiting {lease_s:g} s until the lease of the old cluster has ended")
+    while (left_s := claimed + lease_s * _CLOCK_RATE_MAX - time.monotonic()) > 0:
+        time.sleep(left_s)
+    return lease_s
+
+
+def _claim(archive: Archive, timeline: archive_pb2.Timeline) -> None:
+    try:
+        claim(archive, timeline)
+    except ArchiveUnusable as error:
+        rival = read_timeline(archive, timeline.number)
+        if rival is None or rival.cluster_id == timeline.cluster_id:
+            raise
+        raise ArchiveUnusable(
+            f"cluster {rival.cluster_id} has begun timeline {rival.number} first ({rival.cause})",
+            next_step=f"go on with that cluster: {emptying()}, and add the node there",
+        ) from error

@@ -1,0 +1,265 @@
+"""Makes a stopped survivor the only voter of a new cluster, in a new timeline.
+
+The order: record the attempt, claim the timeline, wait out the leases, prepare all groups' states
+and packs, record that, install the states. Until the second record, the old states and logs are
+untouched. After it, a repeat needs neither them nor the archive.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import shutil
+import time
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
+from quorepo.cluster.backup.archive.timelines import owner_of
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.restore.crowded import merge_crowded
+from quorepo.cluster.backup.restore.cut_operations import mend_cut_operations
+from quorepo.cluster.backup.restore.draft import Draft
+from quorepo.cluster.backup.restore.installing import install_packs, install_state
+from quorepo.cluster.backup.site.inquiry import ask_standing
+from quorepo.cluster.backup.site.longest_log import Gain, LongestLog, ScratchState
+from quorepo.cluster.backup.site.standing import Standing
+from quorepo.cluster.backup.site.succession import longest_lease_s, supersede
+from quorepo.cluster.members.formation import voter
+from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_states
+from quorepo.cluster.raft.votes import VoteFile
+from quorepo.cluster.state.access_lookups import paths_of
+from quorepo.cluster.state.machine_membership import CANCELLED, CANCELLING, RUNNING
+from quorepo.cluster.state.pack_table import live_packs
+from quorepo.internal.v1 import archive_pb2, log_pb2
+from quorepo.storage.disk.inventory import packs_anywhere
+from quorepo.storage.disk.layout import GroupLayout, write_durably
+from quorepo.storage.disk.syncing import sync_file_system
+from quorepo.storage.emptying import emptying
+from quorepo.storage.errors import Rejected
+from quorepo.storage.failpoints import failpoint
+from quorepo.storage.limits import StorageLimits
+
+Report = dict[str, Any]  # as `-o json` prints it
+Committed = Mapping[int, int]  # by group: an index that the old members know to be committed
+
+
+@dataclasses.dataclass(frozen=True, slots=True, kw_only=True)
+class TakeoverSettings:
+    """Plain values of the command and of the node's configuration."""
+
+    cause: str  # recover, promote
+    peer_address: str
+    marker: Path | None = None  # the file beside the certificates that names the cluster
+    limits: StorageLimits = dataclasses.field(default_factory=StorageLimits)
+    url: str = ""
+    key_file: Path | None = None
+    lease_s: float = 0.0
+    without_archive: bool = False
+    fresh_ms: int = 0  # the survivor has every write that was acknowledged before
+
+
+class Takeover:
+    """The caller holds the data directory's lock. Call `claim`, then `complete`."""
+
+    def __init__(self, survivor: Survivor, settings: TakeoverSettings) -> None:
+        """Changes nothing. Raises Rejected for a superseded survivor, and ArchiveUnavailable."""
+        self._survivor, self._settings, self._data_dir = survivor, settings, survivor.data_dir
+        self._groups = [one.group for one in survivor.groups]
+        self._scratch = self._data_dir / "recovery"
+        self._me = voter(survivor.node, survivor.replica_id, settings.peer_address)
+        begun = Recovering.read(self._data_dir)
+        self._is_repeat = begun is not None
+        self._record = begun or Recovering(str(uuid.uuid4()), survivor.cluster_id)
+        self._record.survivor = survivor
+        self._archive: Archive | None = None
+        self.logs: dict[int, ArchivedLog] = {}  # of the old timeline, if they are to be read
+        if not self.is_prepared:
+            self._find_timeline()
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether an earlier run has left only the installation to do."""
+        return self._record.report is not None
+
+    def _find_timeline(self) -> None:
+        settings, record = self._settings, self._record
+        standing = Standing.read(self._data_dir, record.former)
+        if settings.url and not settings.without_archive:
+            archive = self._archive = Archive.open(settings.url, settings.key_file)
+            standing = ask_standing(archive, standing)
+            self.logs = {g: ArchivedLog(archive, standing.timeline, g) for g in self._groups}
+        if settings.url and (later := standing.superseded_by):
+            owner = owner_of(self._archive, later) if self._archive else None
+            if owner != record.cluster_id:
+                raise Rejected(
+                    f"this node's cluster was superseded by timeline {later} of the archive "
+                    f"(cluster {owner or 'unknown'}); nothing was changed",
+                    next_step=f"{emptying()}, and add the node to that cluster; if that "
+                    "cluster is lost too: quorepo restore --from URL; to make this disk a separate "
+                    "cluster, run this without backup.url",
+                )
+        following = max(standing.timeline, self._survivor.timeline) + 1
+        record.timeline = max(record.timeline, following)
+
+    def preview(self, committed: Committed) -> Report:
+        """What `complete` would find now. It fetches no pack, and claims nothing."""
+        if self._record.report is not None:
+            return self._record.report | {"new_cluster_id": None}
+        folder = self._data_dir / "recovery-preview"
+        try:
+            with self._copies(folder) as logs:
+                return self._draft(logs, committed)[1]
+        finally:
+            _remove(folder)
+
+    def claim(self, say: Callable[[str], None]) -> None:
+        """Supersedes the old cluster. Raises the errors of `supersede`."""
+        self._record.save(self._data_dir)
+        failpoint("recover.after_begin")
+        if self._archive is None:
+            return
+        timeline = archive_pb2.Timeline(
+            number=self._record.timeline,
+            cluster_id=self._record.cluster_id,
+            groups=self._groups,
+            begun_ms=time.time_ns() // 1_000_000,
+            cause=self._settings.cause,
+            parent=self._record.timeline - 1,
+        )
+        try:
+            supersede(self._archive, timeline, say, self._settings.lease_s)
+        except (ArchiveUnavailable, ArchiveUnusable):
+            if not self._is_repeat:
+                Recovering.remove(self._data_dir)  # nothing is claimed, so the node may start
+            raise
+
+    def complete(self, committed: Committed, *, must_be_whole: bool = False) -> Report:
+        """With `must_be_whole`, raises Rejected rather than lose an entry or a pack."""
+        if self._record.report is None:
+            report = self._prepare(committed)
+            if must_be_whole and (lacking := [*report["missing"], *report["damaged"]]):
+                raise Rejected(
+                    f"the archive lacks data of the old site: {'; '.join(lacking)}",
+                    next_step="run quorepo backup now there and repeat this; or accept the loss "
+                    "with --force in place of --planned",
+                )
+            sync_file_system(self._scratch)
+            failpoint("recover.before_prepared")
+            self._record.report = report | {"new_cluster_id": self._record.cluster_id}
+            self._record.save(self._data_dir)
+        self._install()
+        return self._record.report
+
+    @contextlib.contextmanager
+    def _copies(self, folder: Path) -> Iterator[dict[int, LongestLog]]:
+        _remove(folder)
+        folder.mkdir(mode=0o700)
+        paths = {group: _state_in(folder, group) for group in self._groups}
+        tails = asyncio.run(copy_states(self._data_dir, paths))
+        with contextlib.ExitStack() as stack:
+            logs = {}
+            for group, path in paths.items():
+                logs[group] = LongestLog(path, tails[group], self.logs.get(group))
+                stack.callback(logs[group].close)
+            yield logs
+
+    def _draft(self, logs: Mapping[int, LongestLog], committed: Committed) -> tuple[Draft, Report]:
+        record, archive, cause = self._record, self._archive, self._settings.cause
+        gains = [log.join() for log in logs.values()]
+        for gain in gains:
+            gain.not_known_after_ms = max(gain.not_known_after_ms, self._settings.fresh_ms)
+        votes = (VoteFile(self._data_dir / "votes" / f"group-{group}.vote") for group in logs)
+        actor, now_ms = f"{cause}:{record.cluster_id}", time.time_ns() // 1_000_000
+        states = {group: log.state for group, log in logs.items()}
+        draft = Draft(states, actor, now_ms, max(vote.term for vote in votes))
+        draft.begin_timeline(record.timeline, cause, record.former)
+        purged = draft.purge(archive.purged()) if archive else []
+        mended = mend_cut_operations(draft)
+        # These would keep the only voter drained or a learner, and hold up the next `node add`.
+        draft.directory.execute("DELETE FROM node_marks")
+        draft.directory.execute(
+            "UPDATE membership_changes SET state = ?, ended_ms = ? WHERE state IN (?, ?)",
+            (CANCELLED, now_ms, RUNNING, CANCELLING),
+        )
+        for group, log in logs.items():
+            draft.configure(group, self._alone(log, actor))
+        return draft, {
+            "new_cluster_id": None,
+            "timeline": record.timeline - 1,
+            "new_timeline": record.timeline,
+            "archive": archive.bucket.url.location if archive else None,
+            "lease_s": longest_lease_s(archive, record.timeline) if archive else 0,
+            "result": [dataclasses.asdict(gain) for gain in gains],
+            "missing": list(filter(None, (_missing(gain, committed) for gain in gains))),
+            "damaged": [],
+            "purged": purged,
+            "mended": [one._asdict() for one in mended],
+        }
+
+    def _alone(self, log: LongestLog, actor: str) -> log_pb2.Configuration:
+        """Every other replica is on record as removed, so that it is refused if it returns."""
+        before = log_pb2.Configuration.FromString(log.position.configuration or b"")
+        gone = {one.replica_id for one in before.replicas}.union(before.removed_replica_ids)
+        gone.update(replica_id for replica_id, _ in self._survivor.others)
+        removed = sorted(gone - {self._me.replica_id})
+        return log_pb2.Configuration(replicas=[self._me], removed_replica_ids=removed, actor=actor)
+
+    def _prepare(self, committed: Committed) -> Report:
+        self._scratch.mkdir(mode=0o700, exist_ok=True)
+        with self._copies(self._scratch / "states") as logs:
+            draft, report = self._draft(logs, committed)
+            damaged: set[str] = set()
+            for group, log in logs.items():
+                scratch = GroupLayout(self._scratch, group)
+                scratch.quarantine.mkdir(mode=0o700, parents=True, exist_ok=True)
+                held = packs_anywhere(GroupLayout(self._data_dir, group))
+                lost = log.gather_packs(held, scratch.quarantine)
+                merge_crowded(log.state, scratch, self._settings.limits, lost | held)
+                install_packs(self._data_dir, log, scratch.quarantine, lost)
+                damaged.update(p.repository_id for p in live_packs(log.state) if p.digest in lost)
+            paths = (min(paths_of(draft.directory, key), default=key) for key in damaged)
+            return report | {"damaged": sorted(paths)}
+
+    def _install(self) -> None:
+        data_dir, cluster_id = self._data_dir, self._record.cluster_id
+        identity = NodeIdentity.open(data_dir, self._survivor.node, start=False)
+        for group in self._groups:
+            prepared = _state_in(self._scratch / "states", group)
+            if prepared.exists():  # else an earlier run has installed it
+                moving = self._scratch / "moving"  # a copy, because installing takes the file away
+                _remove(moving)
+                moving.mkdir()
+                install_state(data_dir, ScratchState(Path(shutil.copy(prepared, moving))))
+                prepared.unlink()
+            failpoint("recover.after_group")
+        failpoint("recover.before_identity")
+        identity.joined(cluster_id, log_pb2.Configuration(replicas=[self._me])).save(data_dir)
+        failpoint("recover.after_identity")
+        if self._settings.marker is not None:
+            write_durably(self._settings.marker, f"{cluster_id}\n".encode())
+        (data_dir / "known-disks.json").unlink(missing_ok=True)
+        _remove(self._scratch)
+        failpoint("recover.before_end")
+        Recovering.remove(data_dir)
+
+
+def _missing(gain: Gain, committed: Committed) -> str:
+    known, missing = committed.get(gain.group, 0), gain.missing
+    if not missing and known > gain.log_ends_at:
+        missing = f"entries {gain.log_ends_at + 1} to {known}, which another old member knows of"
+    return missing and f"group {gain.group}: {missing}"
+
+
+def _state_in(folder: Path, group: int) -> Path:
+    return folder / str(group) / "state.sqlite3"
+
+
+def _remove(folder: Path) -> None:
+    if folder.exists():
+        shutil.rmtree(folder)

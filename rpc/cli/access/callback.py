@@ -1,0 +1,126 @@
+"""`quorepo access callback`: servers that decide on pushes, and on their own users."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Any
+
+import click
+
+from quorepo.rpc.cli.access.shared import emit_change, emit_rows, request_id_option
+from quorepo.rpc.cli.common.api import api_client
+from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.shared_options import Settings, common_options
+
+_FILE_CHARACTERS_MAX = 4096  # more than a node takes
+_COLUMNS = ("path", "url", "timeout_s", "fail_open", "authenticates", "remember_s", "renames")
+
+
+@click.group("callback", cls=CommandGroup)
+def callback() -> None:
+    """Let your own server decide on pushes and users.
+
+    \b
+    Example:
+      quorepo access callback set team/ https://forge.example/hook --secret-file hook.secret
+    """
+
+
+@callback.command("set")
+@click.argument("path")
+@click.argument("url")
+@click.option(
+    "--secret-file",
+    metavar="FILE",
+    type=click.Path(allow_dash=True),
+    required=True,
+    help="Holds the text that signs the requests; - for standard input.",
+)
+@click.option(
+    "--answer-within",
+    "within_s",
+    type=Duration(),
+    help="How long a node waits for the answer, at most 60s.  [default: 5s]",
+)
+@click.option("--fail-open", is_flag=True, help="Let refs change when the callback fails.")
+@click.option(
+    "--authenticate",
+    "authenticates",
+    is_flag=True,
+    help="Also ask it about unknown tokens and SSH keys. Needs an admin of /.",
+)
+@click.option(
+    "--remember",
+    "remember_s",
+    type=Duration(),
+    help="How long its answer about a token or key counts, at most 60s.  [default: 5s]",
+)
+@click.option(
+    "--renames", is_flag=True, help="Also ask it about every rename from, to or within PATH."
+)
+@request_id_option
+@common_options
+def set_(
+    path: str, url: str, secret_file: str, within_s: float | None, settings: Settings, **rest: Any
+) -> None:
+    """Asks URL before a ref of PATH changes.
+
+    PATH is one repository (team/app), all below a path (team/), or all (/). This replaces the
+    former callback of PATH with all its settings.
+
+    \b
+    Example:
+      openssl rand -hex 32 > hook.secret
+      quorepo access callback set team/ https://forge.example/hook --secret-file hook.secret
+    """
+    secret = _read_secret(secret_file)
+    with api_client(settings) as client:
+        change = client.callbacks.set(path, url, secret=secret, timeout_s=within_s, **rest)
+    emit_change(change, {"path": path, "url": url}, settings.output, f"set the callback of {path}")
+
+
+@callback.command("remove")
+@click.argument("path")
+@request_id_option
+@common_options
+def remove(path: str, request_id: str | None, settings: Settings) -> None:
+    """Removes the callback of exactly this path.
+
+    \b
+    Example:
+      quorepo access callback remove team/
+    """
+    with api_client(settings) as client:
+        change = client.callbacks.remove(path, request_id=request_id)
+    emit_change(change, {"path": path}, settings.output, f"removed the callback of {path}")
+
+
+@callback.command("list")
+@click.argument("path", default="/")
+@common_options
+def list_(path: str, settings: Settings) -> None:
+    """Lists the callbacks on a path and below it, without secrets.
+
+    \b
+    Example:
+      quorepo access callback list team/
+    """
+    with api_client(settings) as client:
+        documents = [dataclasses.asdict(found) for found in client.callbacks.list(path)]
+    emit_rows(documents, settings.output, _COLUMNS)
+
+
+def _read_secret(name: str) -> str:
+    """The error does not quote the name, which may be the secret itself by mistake."""
+    try:
+        with click.open_file(name, encoding="utf-8") as file:
+            return str(file.read(_FILE_CHARACTERS_MAX)).strip()
+    except (OSError, UnicodeDecodeError) as error:
+        why = error.strerror if isinstance(error, OSError) else "it is no text"
+        raise Failure(
+            f"cannot read --secret-file: {why}; nothing was tried",
+            next_step="make one: openssl rand -hex 32 > FILE",
+            exit_code=EXIT_USAGE,
+        ) from None

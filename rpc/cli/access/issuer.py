@@ -1,0 +1,155 @@
+"""`quorepo access issuer`: platforms that sign tokens themselves."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Any, get_args
+
+import click
+
+from quorepo.rpc.cli.access.shared import emit_change, emit_rows, read_key, request_id_option
+from quorepo.rpc.cli.common.api import api_client
+from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.client.literals import TokenOperation
+
+if TYPE_CHECKING:
+    from quorepo.types import Issuer
+
+
+@click.group("issuer", cls=CommandGroup)
+def issuer() -> None:
+    """Manage platforms that sign tokens (JWT) themselves.
+
+    \b
+    Example:
+      quorepo access issuer add forge --key forge.pub.pem --below customers/
+    """
+
+
+@issuer.command("add")
+@click.argument("name")
+@click.option(
+    "--key",
+    "keys",
+    metavar="FILE",
+    type=click.Path(allow_dash=True),
+    multiple=True,
+    required=True,
+    help="A public key in PEM format: Ed25519, P-256 or RSA. May be repeated.",
+)
+@click.option(
+    "--below",
+    metavar="PATH",
+    multiple=True,
+    required=True,
+    help="Its tokens open only repositories below this path. May be repeated.",
+)
+@click.option(
+    "--operation",
+    "operations",
+    type=click.Choice(get_args(TokenOperation), case_sensitive=False),
+    multiple=True,
+    help="What its tokens may do at most. May be repeated.  [default: all]",
+)
+@click.option("--audience", default="", help="The claim aud.  [default: quorepo:CLUSTER_ID]")
+@click.option(
+    "--max-ttl", "life_max_s", type=Duration(), help="The longest life of a token.  [default: 1d]"
+)
+@click.option("--replace", is_flag=True, help="Replace all keys and settings of this issuer.")
+@request_id_option
+@common_options
+def add(
+    name: str,
+    keys: tuple[str, ...],
+    below: tuple[str, ...],
+    operations: tuple[TokenOperation, ...],
+    audience: str,
+    life_max_s: float | None,
+    replace: bool,
+    request_id: str | None,
+    settings: Settings,
+) -> None:
+    """Registers an issuer's public keys. NAME is the claim iss of its tokens.
+
+    \b
+    Example:
+      openssl genpkey -algorithm ed25519 -out forge.pem
+      openssl pkey -in forge.pem -pubout -out forge.pub.pem
+      quorepo access issuer add forge --key forge.pub.pem --below customers/
+    """
+    with api_client(settings) as client:
+        added = client.access.add_issuer(
+            name,
+            [read_key(key) for key in keys],
+            below=below,
+            operations=operations or None,
+            audience=audience,
+            life_max_s=life_max_s,
+            replace=replace,
+            request_id=request_id,
+        )
+    sentence = f"registered issuer {name}; its tokens need the claim aud {added.issuer.audience}"
+    emit_change(added.change, _document(added.issuer), settings.output, sentence)
+
+
+@issuer.command("list")
+@common_options
+def list_(settings: Settings) -> None:
+    """Lists the issuers. JSON and YAML include their keys.
+
+    \b
+    Example:
+      quorepo access issuer list
+    """
+    with api_client(settings) as client:
+        documents = [_document(found) for found in client.access.issuers()]
+    emit_rows(documents, settings.output, ("name", "below", "operations", "audience", "life_max_s"))
+
+
+@issuer.command("revoke")
+@click.argument("name")
+@click.option("--sub", metavar="SUB", help="Only the tokens with this claim sub.")
+@request_id_option
+@common_options
+def revoke(name: str, sub: str | None, request_id: str | None, settings: Settings) -> None:
+    """Ends the tokens that an issuer has signed until now.
+
+    New tokens need a later claim iat. If the issuer's private key was stolen, replace the key or
+    remove the issuer instead.
+
+    \b
+    Example:
+      quorepo access issuer revoke forge --sub alice
+    """
+    with api_client(settings) as client:
+        change = client.access.revoke_issued(name, sub=sub, request_id=request_id)
+    sentence = f"revoked the tokens that {name} has signed" + (f" for {sub}" if sub else "")
+    emit_change(change, {"name": name, "sub": sub}, settings.output, sentence)
+
+
+@issuer.command("remove")
+@click.argument("name")
+@request_id_option
+@common_options
+def remove(name: str, request_id: str | None, settings: Settings) -> None:
+    """Removes an issuer, which ends all of its tokens.
+
+    \b
+    Example:
+      quorepo access issuer remove forge
+    """
+    with api_client(settings) as client:
+        change = client.access.remove_issuer(name, request_id=request_id)
+    emit_change(change, {"name": name}, settings.output, f"removed issuer {name}")
+
+
+def _document(found: Issuer) -> dict[str, Any]:
+    return {
+        "name": found.name,
+        "below": list(found.below),
+        "operations": list(found.operations),
+        "audience": found.audience,
+        "life_max_s": found.life_max_s,
+        "public_keys": list(found.public_keys),
+    }

@@ -1,0 +1,158 @@
+"""`quorepo access rule`: rules for refs."""
+
+from __future__ import annotations
+
+import dataclasses
+import shlex
+from collections.abc import Callable, Mapping
+from typing import Any
+
+import click
+
+from quorepo.rpc.cli.access.shared import emit_change, request_id_option
+from quorepo.rpc.cli.common.api import api_client
+from quorepo.rpc.cli.common.completers import complete_repository
+from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.output import emit, note, print_table
+from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.sizes import Size
+from quorepo.rpc.edge.access.ref_patterns import meant_by
+
+_FLAGS = {
+    "no_force": "Allow only fast-forwards: no deletion, and no moving of a tag.",
+    "no_delete": "Allow no deletion.",
+}
+_SIZES = {
+    "max_file_bytes": "The largest file that may be added, such as 10MB or 1GiB.",
+    "max_push_bytes": "The largest pack that one push may bring.",
+    "max_repository_bytes": "The most bytes of its own that each repository may have.",
+}
+_PUSHER = (
+    "Only this user, @group, ISSUER:SUB or callback's user PATH/:NAME may change the refs. "
+    "May be repeated."
+)
+
+_Function = Callable[..., Any]
+
+
+def _option(key: str) -> str:
+    return "--" + key.replace("_", "-")
+
+
+def _restrictions(*, hidden: bool) -> Callable[[_Function], _Function]:
+    """The function gets the keyword arguments of `client.rules.set`."""
+    options = [
+        *(click.option(_option(k), is_flag=True, help=h, hidden=hidden) for k, h in _FLAGS.items()),
+        click.option(
+            "--pusher", "pushers", multiple=True, metavar="NAME", help=_PUSHER, hidden=hidden
+        ),
+        *(click.option(_option(k), type=Size(), help=h, hidden=hidden) for k, h in _SIZES.items()),
+    ]
+
+    def decorate(function: _Function) -> _Function:
+        for option in reversed(options):
+            function = option(function)
+        return function
+
+    return decorate
+
+
+@click.group("rule", cls=CommandGroup)
+def rule() -> None:
+    """Protect refs and limit sizes.
+
+    All rules that match a ref hold, for admins too. See docs/rules.md.
+
+    \b
+    Example:
+      quorepo access rule set team/ main --no-force
+    """
+
+
+@rule.command("set")
+@click.argument("path", shell_complete=complete_repository)
+@click.argument("ref_pattern")
+@_restrictions(hidden=False)
+@request_id_option
+@common_options
+def set_(
+    path: str, ref_pattern: str, request_id: str | None, settings: Settings, **given: Any
+) -> None:
+    """Sets a rule for the refs that match a pattern.
+
+    It replaces the rule with the same path and pattern. A short pattern matches branches and tags.
+    Standard error tells how many refs the pattern matches now.
+
+    \b
+    Examples:
+      quorepo access rule set team/app main --no-force --pusher @maintainers
+      quorepo access rule set team/ 'refs/tags/*' --no-force
+      quorepo access rule set / '*' --max-file-bytes 10000000
+    """
+    given |= {key: given[key] or 0 for key in _SIZES}
+    with api_client(settings) as client:
+        change = client.rules.set(path, ref_pattern, request_id=request_id, **given)
+    document = {"path": path, "ref_pattern": ref_pattern, **given}
+    document["pushers"] = list(given["pushers"])
+    sentence = f"set the rule {ref_pattern} on {path}: {_as_options(given)}"
+    emit_change(change, document, settings.output, sentence)
+    if change.matched_refs is None:
+        note("warning: this node is too old to tell whether the rule matches any ref")
+    elif count := change.matched_refs:
+        about = "at least " if change.may_match_more else ""
+        note(f"the rule matches {about}{count} {'ref' if count == 1 else 'refs'}")
+    if change.warnings or not change.matched_refs:
+        options = shlex.join(_options(given))
+        for meant in meant_by(ref_pattern):
+            note(f"next: quorepo access rule set {shlex.join((path, meant))} {options}")
+
+
+@rule.command("remove")
+@click.argument("path", shell_complete=complete_repository)
+@click.argument("ref_pattern")
+@_restrictions(hidden=True)
+@request_id_option
+@common_options
+def remove(
+    path: str, ref_pattern: str, request_id: str | None, settings: Settings, **given: Any
+) -> None:
+    """Removes the rule with exactly this path and pattern.
+
+    It accepts the options of `set`, and removes the whole rule whatever they say.
+
+    \b
+    Example:
+      quorepo access rule remove team/app main
+    """
+    with api_client(settings) as client:
+        change = client.rules.remove(path, ref_pattern, request_id=request_id)
+    document = {"path": path, "ref_pattern": ref_pattern}
+    emit_change(change, document, settings.output, f"removed the rule {ref_pattern} on {path}")
+    if any(given.values()):
+        note("the whole rule is removed; to keep a part of it: quorepo access rule set")
+
+
+@rule.command("list")
+@click.argument("path", default="/", shell_complete=complete_repository)
+@common_options
+def list_(path: str, settings: Settings) -> None:
+    """Lists the rules on a path, above it and below it; by default all rules.
+
+    \b
+    Example:
+      quorepo access rule list team/app
+    """
+    with api_client(settings) as client:
+        rules = [dataclasses.asdict(r) | {"pushers": [*r.pushers]} for r in client.rules.list(path)]
+    rows = [(each["path"], each["ref_pattern"], _as_options(each)) for each in rules]
+    emit(rules, settings.output, lambda: print_table("", ("path", "refs", "rule"), rows))
+
+
+def _as_options(given: Mapping[str, Any]) -> str:
+    return " ".join(_options(given))
+
+
+def _options(given: Mapping[str, Any]) -> list[str]:
+    pairs = [("--pusher", name) for name in given["pushers"]]
+    pairs += [(_option(key), str(given[key])) for key in _SIZES if given[key]]
+    return [*(_option(key) for key in _FLAGS if given[key]), *(w for pair in pairs for w in pair)]

@@ -1,0 +1,160 @@
+"""What the commands share that read an archive themselves: options, scratch folder and errors."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import fcntl
+import functools
+import os
+import shutil
+import tempfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorepo.cluster.backup.archive.faults import ArchiveRefused
+from quorepo.rpc.cli.common.failures import (
+    EXIT_FAILED,
+    EXIT_UNAVAILABLE,
+    EXIT_UNKNOWN,
+    EXIT_USAGE,
+    CallFailure,
+    Failure,
+)
+from quorepo.storage.errors import ConfigError, InvalidArgument, QuorepoError, Unavailable
+
+if TYPE_CHECKING:
+    from quorepo.cluster.backup.archive.vault import Archive
+
+
+_SCRATCH_PREFIX = "quorepo-scratch-"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class ArchiveOptions:
+    """The values of `--from`, `--key-file` and `--scratch`."""
+
+    url: str  # empty: not given
+    key_file: Path | None = None
+    scratch_parent: Path | None = None
+
+    @contextlib.contextmanager
+    def opened(self) -> Iterator[Archive]:
+        """The archive. Errors within the block become a Failure."""
+        from quorepo.cluster.backup.archive.vault import Archive
+
+        with archive_failures():
+            try:
+                archive = Archive.open(self.url, self.key_file)
+            except (ConfigError, InvalidArgument) as error:
+                raise _failure(error, EXIT_USAGE) from error
+            yield archive
+
+    @contextlib.contextmanager
+    def scratch(self) -> Iterator[Path]:
+        """A private folder until the block ends. It also removes those of killed commands."""
+        parent = self.scratch_parent or Path(tempfile.gettempdir())
+        for left in parent.glob(f"{_SCRATCH_PREFIX}????????.tmp"):
+            # An error means that the folder is in use or belongs to another user. An empty folder
+            # may be so new that its command has not locked it yet.
+            with contextlib.suppress(OSError), _locked(left, fcntl.LOCK_NB):
+                if left.lstat().st_uid == os.getuid() and any(left.iterdir()):
+                    shutil.rmtree(left)
+        with (
+            tempfile.TemporaryDirectory(".tmp", _SCRATCH_PREFIX, parent) as name,
+            _locked(Path(name)),
+        ):
+            yield Path(name).absolute()
+
+
+@contextlib.contextmanager
+def _locked(folder: Path, flags: int = 0) -> Iterator[None]:
+    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
+    try:
+        fcntl.flock(descriptor, fcntl.LOCK_EX | flags)
+        yield
+    finally:
+        os.close(descriptor)
+
+
+def may_pass(error: Exception) -> bool:
+    """Whether "try again later" is good advice."""
+    return isinstance(error, Unavailable) and not isinstance(error, ArchiveRefused)
+
+
+@contextlib.contextmanager
+def archive_failures() -> Iterator[None]:
+    """Turns the errors of an archive and of the local disk into a Failure."""
+    import sqlite3
+
+    try:
+        yield
+    except QuorepoError as error:
+        raise _failure(error, EXIT_UNAVAILABLE if may_pass(error) else EXIT_FAILED) from error
+    except BrokenPipeError:
+        raise
+    except (OSError, sqlite3.OperationalError) as error:
+        raise Failure(
+            f"cannot use the local disk: {error}",
+            next_step="make room, or name another folder with --scratch",
+        ) from error
+
+
+@contextlib.contextmanager
+def under_way(work: str, again: str = "repeat the command") -> Iterator[None]:
+    """A failure in here must not claim that nothing was changed."""
+    try:
+        with archive_failures():
+            yield
+    except Failure as failure:
+        cause = failure.cause if isinstance(failure, CallFailure) else failure.message
+        refusal = failure.__cause__
+        remedy = refusal.next_step if isinstance(refusal, ArchiveRefused) else "remove the cause"
+        raise Failure(
+            f"{work} is not complete: {cause}",
+            next_step=f"{remedy}, and {again} (harmless)",
+            exit_code=EXIT_UNKNOWN,
+        ) from failure
+
+
+def _failure(error: QuorepoError, exit_code: int) -> Failure:
+    step = error.next_step or ""
+    return Failure(str(error).removesuffix(f"; {step}"), next_step=step, exit_code=exit_code)
+
+
+def as_url(text: str) -> str:
+    """A URL stays as it is; a folder becomes a URL."""
+    return Path(text).expanduser().resolve().as_uri() if text and ":/" not in text else text
+
+
+def archive_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    """`--from`, `--key-file` and `--scratch`; the function gets `source`, an ArchiveOptions."""
+
+    @click.option(
+        "--from",
+        "url",
+        metavar="URL",
+        default="",
+        help="The archive: the cluster's backup.url, or a folder. The store's credentials come "
+        "from the environment.",
+    )
+    @click.option(
+        "--key-file",
+        type=click.Path(dir_okay=False, path_type=Path),
+        help="The key of an encrypted archive: a copy of backup.key_file.",
+    )
+    @click.option(
+        "--scratch",
+        type=click.Path(exists=True, file_okay=False, writable=True, path_type=Path),
+        help="Folder for temporary files.  [default: TMPDIR]",
+    )
+    @functools.wraps(function)
+    def wrapper(
+        *args: Any, url: str, key_file: Path | None, scratch: Path | None, **kwargs: Any
+    ) -> Any:
+        return function(*args, source=ArchiveOptions(as_url(url), key_file, scratch), **kwargs)
+
+    return wrapper

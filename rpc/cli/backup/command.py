@@ -1,0 +1,27 @@
+"""`quorepo backup`: the continuous backup and its archive."""
+
+from __future__ import annotations
+
+import click
+
+from quorepo.rpc.cli.common.groups import LazyGroup
+
+_COMMANDS: dict[str, tuple[str, str]] = {
+    "status": ("quorepo.rpc.cli.backup.status", "Show how far the archive is behind."),
+    "now": ("quorepo.rpc.cli.backup.now", "Wait until the archive has everything."),
+    "list": ("quorepo.rpc.cli.backup.list", "Show what can be restored."),
+    "verify": ("quorepo.rpc.cli.backup.verify", "Try a restore into a scratch folder."),
+    "expire": ("quorepo.rpc.cli.backup.expire", "Free what only old moments need."),
+    "purge": ("quorepo.rpc.cli.backup.purge", "Remove a deleted repository for good."),
+}
+
+
+@click.group("backup", cls=LazyGroup, lazy=_COMMANDS)
+def command() -> None:
+    """Watch, verify and expire the continuous backup. It runs once backup.url is set.
+
+    \b
+    Examples:
+      quorepo backup status
+      quorepo backup now
+    """

@@ -1,0 +1,101 @@
+"""`quorepo backup expire`: frees what only old moments need."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, under_way
+from quorepo.rpc.cli.backup.source import backup_options
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.durations import Duration, Retention, duration_text
+from quorepo.rpc.cli.common.output import emit_done, note
+from quorepo.rpc.cli.common.shared_options import Settings
+
+
+@click.command("expire")
+@click.option(
+    "--keep",
+    "keep_s",
+    type=Retention(needs_unit=True),
+    required=True,
+    help="How far back a restore must reach, such as 30d or 6mo.",
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=Duration(min_s=0),
+    default="1d",
+    show_default=True,
+    help="Delete only what was marked this long ago. Less can harm a running upload or restore.",
+)
+@click.option("--dry-run", is_flag=True, help="Only say what would happen.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@backup_options
+def command(
+    source: ArchiveOptions,
+    settings: Settings,
+    keep_s: float,
+    wait_s: float,
+    dry_run: bool,
+    yes: bool,
+) -> None:
+    """Removes what no moment within --keep needs. Run it daily, from one machine.
+
+    A run marks such objects. A run at least a day later looks again, and deletes those that are
+    still not needed. The newest sound base always stays. Nothing expires while the kept log or
+    bases are damaged. The store's credentials must allow deleting. Without --from and --config the
+    command asks the cluster where the archive is.
+
+    \b
+    Examples:
+      quorepo backup expire --keep 30d --dry-run
+      quorepo backup expire --keep 30d --from file:///mnt/backup --yes
+    """
+    from quorepo.cluster.backup.archive.replay import time_text
+    from quorepo.cluster.backup.archive.upkeep.archive_expiry import WAIT_MS, expire, plan_expiry
+
+    wait = duration_text(wait_s)
+    now_ms, wait_ms = time.time_ns() // 1_000_000, int(wait_s * 1000)
+    keep_ms = min(int(keep_s * 1000), now_ms)
+    if wait_ms < WAIT_MS:
+        note(
+            f"warning: --wait is {wait}; below a day, a running upload or restore can lose objects"
+        )
+    with source.opened() as archive, source.scratch() as scratch:
+        if not dry_run:
+            archive.bucket.check_writer()
+        plan = plan_expiry(archive, scratch, now_ms=now_ms, keep_ms=keep_ms, wait_ms=wait_ms)
+        document = {
+            "dry_run": dry_run,
+            "keep_from": time_text(plan.horizon_ms),
+            "deleted": len(plan.ended) + len(plan.to_delete),
+            "deleted_bytes": plan.size_bytes(plan.to_delete),
+            "deleted_records": len(plan.records),
+            "marked": len(plan.to_mark),
+            "marked_bytes": plan.size_bytes(plan.to_mark),
+            "waiting": len(plan.waiting),
+            "waiting_bytes": plan.size_bytes(plan.waiting),
+        }
+        if not dry_run and (document["deleted"] or plan.to_mark or plan.records):
+            if not yes:
+                note(_lines(document, wait, is_done=False))
+            question = f"Give up the moments before {document['keep_from']} in {source.url}?"
+            confirm(question, yes=yes, again="repeat the command with --yes")
+            with under_way("the expiry"):
+                expire(archive, plan)
+    emit_done(document, settings.output, _lines(document, wait, is_done=not dry_run))
+
+
+def _lines(document: dict[str, Any], wait: str, *, is_done: bool) -> str:
+    verbs = ("deleted", "marked") if is_done else ("would delete", "would mark")
+    labels = zip(("deleted", "marked", "waiting"), (*verbs, "marked before"), strict=True)
+    lines = [f"the moments from {document['keep_from']} on are kept"]
+    for key, label in labels:
+        lines.append(f"{label}: {document[key]:,} objects, {document[f'{key}_bytes']:,} bytes")
+    lines[1] += f", and {document['deleted_records']:,} small records"
+    if document["marked"] or document["waiting"]:
+        lines.append(f"a later run deletes the marked objects, after --wait {wait}")
+    return "\n".join(lines)

@@ -1,0 +1,101 @@
+"""`quorepo backup list`: the moments and the repositories that an archive has."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
+from quorepo.rpc.cli.backup.source import backup_options
+from quorepo.rpc.cli.common.moments import PointInTime, moment_line
+from quorepo.rpc.cli.common.output import emit, note, print_table, say
+from quorepo.rpc.cli.common.shared_options import Settings
+
+if TYPE_CHECKING:
+    from quorepo.cluster.backup.archive.upkeep.overview import TimelineView
+
+
+@click.command("list")
+@click.option("--repositories", is_flag=True, help="List the repositories' paths instead.")
+@click.option(
+    "--at", type=PointInTime(), help="With --repositories: at this time, such as '2h ago'."
+)
+@backup_options
+def command(
+    source: ArchiveOptions, settings: Settings, repositories: bool, at: datetime | None
+) -> None:
+    """Shows the archive's timelines, the moments that can be restored, gaps, bases and bytes.
+
+    It judges by the archived log; only quorepo backup verify reads packs. Without --from and
+    --config it asks the cluster where the archive is.
+
+    \b
+    Examples:
+      quorepo backup list
+      quorepo backup list --from file:///mnt/backup --repositories --at yesterday
+    """
+    from quorepo.cluster.backup.archive.upkeep.overview import overview
+
+    if repositories:
+        _list_repositories(source, at, settings.output)
+        return
+    if at is not None:
+        raise click.UsageError("--at needs --repositories.")
+    with source.opened() as archive:
+        found = overview(archive)
+    document = {
+        "url": source.url,
+        "size_bytes": found.size_bytes,
+        "objects": found.objects,
+        "marked": found.marked,
+        "timelines": list(map(_timeline, found.timelines)),
+    }
+    emit(document, settings.output, lambda: _print(document))
+
+
+def _list_repositories(source: ArchiveOptions, at: datetime | None, output: str) -> None:
+    from quorepo.cluster.backup.archive.replay import LATEST, Moment
+    from quorepo.cluster.backup.archive.upkeep.overview import paths_at
+
+    moment = LATEST if at is None else Moment.at(at)
+    with source.opened() as archive, source.scratch() as scratch:
+        paths, missing = paths_at(archive, moment, scratch)
+    if missing:
+        note(f"warning: the list is of an earlier moment, because {missing}")
+    document = [{"path": path, "repository_id": found} for path, found in paths.items()]
+    title = moment_line(at) if at else ""
+    emit(document, output, lambda: print_table(title, ("path", "id"), list(paths.items())))
+
+
+def _timeline(view: TimelineView) -> dict[str, Any]:
+    from quorepo.cluster.backup.archive.replay import time_text
+
+    return {
+        "number": view.record.number,
+        "cluster_id": view.record.cluster_id,
+        "cause": view.record.cause,
+        "restorable": [{"from": time_text(a), "until": time_text(b)} for a, b in view.spans],
+        "gaps": view.gaps,
+        "bases": [
+            {"group": group, "index": stamp.log_index, "time": time_text(stamp.made_ms)}
+            for group, stamp in view.bases
+        ],
+    }
+
+
+def _print(document: dict[str, Any]) -> None:
+    say("{url}: {size_bytes:,} bytes in {objects:,} objects, {marked:,} marked".format(**document))
+    for timeline in document["timelines"]:
+        origin = " ({cause}, cluster {cluster_id})" if timeline["cause"] else ""
+        say(("timeline {number}" + origin).format(**timeline))
+        for span in timeline["restorable"]:
+            say(f"  can be restored from {span['from']} until {span['until']}")
+        if not timeline["restorable"]:
+            say("  no moment can be restored")
+        for gap in timeline["gaps"]:
+            say(f"  gap: {gap}")
+        for group in sorted({base["group"] for base in timeline["bases"]}):
+            times = [base["time"] for base in timeline["bases"] if base["group"] == group]
+            say(f"  bases of group {group}: {len(times)}, the newest made at {times[-1]}")

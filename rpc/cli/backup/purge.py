@@ -1,0 +1,146 @@
+"""`quorepo backup purge`: removes one deleted repository from the cluster and the archive."""
+
+from __future__ import annotations
+
+import contextlib
+from typing import Any
+
+import click
+
+from quorepo.cluster.backup.archive.store_url import StoreUrl
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, under_way
+from quorepo.rpc.cli.backup.source import backup_options
+from quorepo.rpc.cli.common.api import api_client
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
+from quorepo.rpc.cli.common.output import emit_done, note
+from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.storage.names import normalize_path
+
+_WAIT_S = 3600.0
+_REMAINS = (
+    "its ref names, object ids and description stay in old bases and segments until these expire; "
+    "its id and path stay for ever; a bucket with versioning keeps old versions of the objects"
+)
+
+
+@click.command("purge")
+@click.argument("name", metavar="PATH|ID")
+@click.option("--dry-run", is_flag=True, help="Only say what would happen.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@backup_options
+def command(
+    source: ArchiveOptions, settings: Settings, name: str, dry_run: bool, yes: bool
+) -> None:
+    """Removes a deleted repository for good, from every moment of the archive.
+
+    No restore brings it back. Packs that forks or other repositories share stay, and the command
+    names those repositories. If the archive's cluster answers, the repository is purged there too;
+    with --from or --config the command also works without a cluster. The store's credentials must
+    allow deleting and overwriting. After a break, repeat the command.
+
+    \b
+    Examples:
+      quorepo backup purge team/leaked --dry-run
+      quorepo backup purge team/leaked --from file:///mnt/backup --yes
+    """
+    from quorepo.cluster.backup.archive.upkeep.archive_purge import (
+        Purge,
+        known_repositories,
+        plan_purge,
+        purge,
+    )
+    from quorepo.cluster.backup.archive.upkeep.read_once import read_once
+
+    with (
+        source.opened() as whole,
+        source.scratch() as scratch,
+        read_once(whole, scratch) as archive,
+    ):
+        name = normalize_path(name)
+        if not dry_run:
+            archive.bucket.check_writer()
+        has_cluster = _catch_up(settings, archive.bucket.url)
+        known = known_repositories(archive, scratch)
+        repository_id = known.deleted(name)
+
+        def described(plan: Purge, *, is_plan: bool) -> dict[str, Any]:
+            return {
+                "dry_run": is_plan,
+                "repository_id": repository_id,
+                "path": known.paths.get(repository_id, name),
+                "in_cluster": has_cluster,
+                "deleted_packs": len(plan.copies),
+                "rewritten_segments": len(plan.segments),
+                "shared_with": [
+                    {"repository_id": one, "path": known.paths.get(one, "")}
+                    for one in sorted(plan.sharing)
+                ],
+                "unreadable": plan.unreadable,
+                "remains": _REMAINS,
+            }
+
+        if dry_run or not yes:
+            document = described(plan_purge(archive, repository_id, scratch), is_plan=True)
+            if dry_run:
+                emit_done(document, settings.output, _lines(document))
+                return
+            note(_lines(document))
+            confirm("Purge it for good?", yes=False, again="repeat the command with --yes")
+        if has_cluster:
+            _purge_in_cluster(settings, repository_id)
+        with _under_way(repository_id):
+            document = described(purge(archive, repository_id, scratch), is_plan=False)
+    emit_done(document, settings.output, _lines(document))
+    if document["unreadable"]:
+        raise Failure(
+            "the repository is purged, but damaged objects may still hold or name its packs",
+            next_step="quorepo backup expire removes them with their moments",
+            exit_code=EXIT_FOUND,
+        )
+
+
+def _catch_up(settings: Settings, url: StoreUrl) -> bool:
+    """Whether the archive's cluster answers. If so, the archive has its deletions and forks."""
+    try:
+        with api_client(settings) as client:
+            theirs = client.backup.status().url
+    except Failure as failure:
+        why = failure.message.partition("; nothing was")[0]
+    else:
+        if theirs and StoreUrl.parse(theirs).location == url.location:
+            with api_client(settings) as client:
+                client.backup.now(timeout_s=_WAIT_S)
+            return True
+        why = "it has another backup.url, or the token is not an admin's"
+    note(f"warning: the cluster is left out ({why}); if it runs, use quorepo repo purge there")
+    return False
+
+
+def _purge_in_cluster(settings: Settings, repository_id: str) -> None:
+    from quorepo import errors
+
+    # Only an earlier timeline may have had the repository.
+    with api_client(settings) as client, contextlib.suppress(errors.NotFound):
+        client.repositories.purge(repository_id)
+    with _under_way(repository_id), api_client(settings) as client:
+        client.backup.now(base=True, timeout_s=_WAIT_S)
+
+
+def _under_way(repository_id: str) -> contextlib.AbstractContextManager[None]:
+    return under_way("the purge", f"repeat the command for {repository_id}")
+
+
+def _lines(document: dict[str, Any]) -> str:
+    verb = "would purge" if document["dry_run"] else "purged"
+    where = "the cluster and the archive" if document["in_cluster"] else "the archive"
+    lines = [
+        f"{verb} {document['path']} ({document['repository_id']}) from {where}",
+        "large packs: {deleted_packs}, segments with small packs: {rewritten_segments}".format(
+            **document
+        ),
+    ]
+    for one in document["shared_with"]:
+        lines.append(f"packs stay for {one['path']} ({one['repository_id']}), until it is purged")
+    lines += [f"cannot be read: {fault}" for fault in document["unreadable"]]
+    return "\n".join([*lines, _REMAINS])

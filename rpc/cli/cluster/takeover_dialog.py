@@ -1,0 +1,188 @@
+"""What `quorepo cluster recover` and `quorepo cluster take-over` share."""
+
+from __future__ import annotations
+
+import contextlib
+import datetime
+import shlex
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
+
+if TYPE_CHECKING:
+    from quorepo.cluster.backup.site.takeover import Report, TakeoverSettings
+    from quorepo.rpc.config.node_config import NodeConfig
+
+
+_LOCK_WAIT_S = 0.5
+
+without_archive_option = click.option(
+    "--without-archive",
+    is_flag=True,
+    help="Do not use backup.url now: writes that only the archive has are lost, and the old "
+    "cluster is fenced only when this node reaches the archive.",
+)
+
+
+@contextlib.contextmanager
+def stopped_node(config: str, others: Sequence[Path] = ()) -> Iterator[NodeConfig]:
+    """Locks the node's data directory and `others`, and turns errors into Failure."""
+    from quorepo.cluster.backup.archive.faults import ArchiveRefused, ArchiveUnavailable
+    from quorepo.rpc.config.node_config import load_config
+    from quorepo.storage.errors import ConfigError, FatalError, OutcomeUnknown, QuorepoError
+
+    try:
+        node = load_config(Path(config))
+    except ConfigError as error:
+        raise Failure(error.message, next_step=error.next_step) from error
+    with contextlib.ExitStack() as stack:
+        for data_dir in (node.node.data_dir, *others):
+            _lock(data_dir, stack)
+        try:
+            yield node
+        except FatalError as error:
+            raise Failure(str(error), exit_code=EXIT_REFUSED) from error
+        except ArchiveRefused as error:
+            step = f"{error.next_step}; if the archive is lost, add --without-archive"
+            raise Failure(error.message, next_step=step, exit_code=EXIT_REFUSED) from error
+        except ArchiveUnavailable as error:
+            step = "make backup.url reachable and run this again, or add --without-archive"
+            raise Failure(error.message, next_step=step, exit_code=EXIT_UNAVAILABLE) from error
+        except QuorepoError as error:
+            code = EXIT_UNKNOWN if isinstance(error, OutcomeUnknown) else EXIT_REFUSED
+            raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
+
+
+@contextlib.contextmanager
+def after_claim() -> Iterator[None]:
+    """The old cluster may be superseded, so a failure must not say that nothing was changed."""
+    import sqlite3
+
+    from quorepo.storage.errors import FatalError, QuorepoError
+
+    try:
+        yield
+    except (QuorepoError, FatalError, OSError, sqlite3.OperationalError) as error:
+        why, step = str(error), "remove the cause and run this again"
+        if isinstance(error, QuorepoError):
+            why, step = error.message, error.next_step or step
+        raise Failure(
+            f"the takeover is not complete: {why}", next_step=step, exit_code=EXIT_UNKNOWN
+        ) from error
+
+
+def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) -> TakeoverSettings:
+    from quorepo.cluster.backup.site.takeover import TakeoverSettings
+    from quorepo.rpc.edge.reads.noted_time import MAJORITY_SEEN, NotedTime
+
+    cluster = node.cluster
+    return TakeoverSettings(
+        cause=cause,
+        peer_address=node.advertise.peer_address,
+        marker=None if cluster.peers else cluster.tls.certificate_file.with_suffix(".cluster"),
+        limits=node.limits,
+        url=node.backup.url,
+        key_file=node.backup.key_file,
+        lease_s=node.backup.lease_s,
+        without_archive=without_archive,
+        fresh_ms=NotedTime(node.node.data_dir / MAJORITY_SEEN).read(),
+    )
+
+
+def report_lines(report: Report, node: NodeConfig, *, is_planned: bool = False) -> list[str]:
+    """What the archive adds, and what is lost all the same."""
+    lines = [f"timeline {report['new_timeline']} follows timeline {report['timeline']}"]
+    for one in report["result"]:
+        line = f"group {one['group']} goes on after entry {one['log_ends_at']}"
+        if report["archive"]:
+            line += f"; the archive adds {one['entries_added']} entries"
+        if one["entries_replaced"]:
+            line += f", in place of {one['entries_replaced']} that were not certain"
+        lines.append(line)
+    lines += [f"LOST, though committed: {text}" for text in report["missing"]]
+    lines += [f"DAMAGED: {path} lacks a pack" for path in report["damaged"]]
+    lines += [f"purged: repository {key}" for key in report["purged"]]
+    lines += [f"{one['path']}: {one['what']}" for one in report["mended"]]
+    lines.append(takeover_loss(report, is_planned=is_planned))
+    return lines if is_planned else lines + _fence_lines(report, node)
+
+
+def takeover_loss(report: Report, *, is_planned: bool = False) -> str:
+    """The directory holds no pushes, and its log may have been idle for long; see `access_line`."""
+    if is_planned:
+        return "lost: nothing; the move waits for every write that the old site acknowledged"
+    after_ms = min(one["not_known_after_ms"] for one in report["result"][1:])
+    return lost_line(iso_time(after_ms), is_whole=not (report["missing"] or report["damaged"]))
+
+
+def lost_line(after: str, *, is_whole: bool) -> str:
+    named = "only" if is_whole else "the entries and packs that are named above, and"
+    return f"lost: {named} what was pushed after {after}, if anything was"
+
+
+def next_steps(node: NodeConfig, config: str) -> list[str]:
+    """For the only member of a new cluster."""
+    return [
+        f"start {node.node.name}: systemctl start quorepo, or quorepo serve --config "
+        f"{shlex.quote(config)}",
+        f"send clients to {node.advertise.http_url}",
+        f"quorepo --endpoint {node.advertise.grpc_address} cluster health names the commands that "
+        "add the other nodes; keep their disks as they are until then",
+    ]
+
+
+def _fence_lines(report: Report, node: NodeConfig) -> list[str]:
+    if not report["archive"]:
+        lines = ["without the archive, nothing stops the old members from writing: keep them off"]
+        if node.backup.url and node.backup.lease_s:
+            lines.append("set backup.lease_s = 0, or this node takes no writes without the archive")
+        return lines
+    return [
+        f"the old members stop writing before this ends: their lease is {report['lease_s']:g} s"
+        if report["lease_s"]
+        else "the old members have no lease: if they run, they take writes for a few more seconds, "
+        "or for as long as they cannot reach the archive",
+        "to get back what they archive later: quorepo restore --from URL --timeline "
+        f"{report['timeline']} --repository PATH --as NEWPATH"
+        + (" --key-file FILE" if node.backup.key_file else ""),
+    ]
+
+
+def access_line(as_of_ms: int) -> str:
+    return (
+        f"users, grants and revocations are as of {iso_time(as_of_ms)}: tokens, keys and "
+        "grants that were revoked later work again, so revoke them again"
+    )
+
+
+def _lock(data_dir: Path, stack: contextlib.ExitStack) -> None:
+    from quorepo.cluster.raft.durable import DirectoryLock
+    from quorepo.storage.errors import Unavailable
+
+    if not data_dir.is_dir():
+        raise Failure(
+            f"{data_dir} is not there; nothing was changed",
+            next_step="run this on a survivor's machine, with its configuration",
+            exit_code=EXIT_REFUSED,
+        )
+    try:
+        lock = DirectoryLock(data_dir / "lock", _LOCK_WAIT_S)
+    except Unavailable as error:
+        raise Failure(
+            f"a node runs on {data_dir}; nothing was changed",
+            next_step="stop it first (systemctl stop quorepo); if it still finds a majority, "
+            "nothing needs recovering",
+            exit_code=EXIT_REFUSED,
+        ) from error
+    stack.callback(lock.release)
+
+
+def iso_time(time_ms: int) -> str:
+    if not time_ms:
+        return "its beginning"
+    moment = datetime.datetime.fromtimestamp(time_ms / 1000, datetime.UTC)
+    return moment.isoformat(timespec="milliseconds")

@@ -1,0 +1,75 @@
+"""Asking before something is done.
+
+There are two kinds of questions. --yes answers a safe question, where nothing is lost beyond what
+the user named. A dangerous question, where quorum or data may be lost, needs the cluster's name:
+typed, or given by --force with --cluster-name NAME. --yes never answers it. Without a terminal, no
+answer is assumed.
+"""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+from quorepo.rpc.cli.common.failures import EXIT_REFUSED, Failure
+
+
+def confirm(question: str, *, yes: bool, again: str) -> None:
+    """Asks a safe question on standard error.
+
+    Args:
+        question: what is going to happen, as a question.
+        yes: --yes was given.
+        again: the command that does it without asking, for callers without a terminal.
+
+    Raises:
+        Failure: the answer is no, or there is no terminal; nothing was changed.
+    """
+    if yes:
+        return
+    if not sys.stdin.isatty():
+        raise Failure(
+            f"this needs a yes, and nobody can be asked ({question}); nothing was changed",
+            next_step=again,
+            exit_code=EXIT_REFUSED,
+        )
+    if not click.confirm(question, err=True):
+        raise Failure("not confirmed; nothing was changed", exit_code=EXIT_REFUSED)
+
+
+def confirm_by_name(
+    danger: str, cluster_name: str, *, force: bool, typed: str | None, again: str
+) -> None:
+    """Asks for the name of the cluster before something that may lose data or the quorum.
+
+    Args:
+        danger: what may be lost, as a sentence.
+        cluster_name: what has to be typed.
+        force: --force was given; without it nothing is even asked.
+        typed: the value of --cluster-name, None when it is to be asked for.
+        again: the command that does it in spite of the danger.
+
+    Raises:
+        Failure: refused; nothing was changed.
+    """
+    if not force:
+        raise Failure(
+            f"refused: {danger}; nothing was changed", next_step=again, exit_code=EXIT_REFUSED
+        )
+    if typed is None:
+        if not sys.stdin.isatty():
+            raise Failure(
+                f"{danger}; that needs the cluster's name, and nobody can be asked; "
+                "nothing was changed",
+                next_step=f"{again} --cluster-name {cluster_name}",
+                exit_code=EXIT_REFUSED,
+            )
+        click.echo(f"DANGER: {danger}.", err=True)
+        typed = click.prompt("Type the name of the cluster to go on", err=True, default="")
+    if typed.strip() != cluster_name:
+        raise Failure(
+            f"{typed.strip()!r} is not the name of this cluster; nothing was changed",
+            next_step="quorepo status shows the name",
+            exit_code=EXIT_REFUSED,
+        )

@@ -1,0 +1,83 @@
+"""The type of every option that takes a length of time."""
+
+from __future__ import annotations
+
+import math
+
+import click
+
+from quorepo.rpc.common.units import DAY_S, parse_seconds, refuse_unclear_minutes
+
+
+class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
+    """An option whose value is a number of seconds."""
+
+    name = "time"
+
+    def __init__(
+        self,
+        *,
+        min_s: float = 0.001,
+        max_s: float = math.inf,
+        bare_s: float = 1,
+        or_never: bool = False,
+    ) -> None:
+        """`bare_s` is the unit of a bare number. With `or_never`, "never" gives `math.inf`."""
+        self._min_s, self._max_s, self._bare_s, self._or_never = min_s, max_s, bare_s, or_never
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> float:
+        text = str(value).strip()
+        if self._or_never and text.lower() in ("never", "inf", "infinity"):
+            return math.inf
+        try:
+            length_s = self._seconds(text)
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+        if length_s < self._min_s:
+            raise click.BadParameter(f"{text!r} is less than {duration_text(self._min_s)}")
+        if length_s > self._max_s:
+            raise click.BadParameter(f"{text!r} is more than {duration_text(self._max_s)}")
+        return length_s
+
+    def _seconds(self, text: str) -> float:
+        return parse_seconds(text) * (self._bare_s if is_bare_number(text) else 1)
+
+
+class Retention(Duration):
+    """A length of time after which something is deleted, so that its unit must be clear."""
+
+    def __init__(self, *, needs_unit: bool, min_s: float = 0.001) -> None:
+        """With `needs_unit` a bare number below a day is refused, otherwise it gets a warning."""
+        super().__init__(min_s=min_s)
+        self._needs_unit = needs_unit
+
+    def _seconds(self, text: str) -> float:
+        refuse_unclear_minutes(text)
+        length_s = parse_seconds(text)
+        if is_bare_number(text) and 0 < length_s < DAY_S:
+            if self._needs_unit:
+                raise ValueError(
+                    f"{text!r} has no unit, and a wrong guess deletes data; write it as in "
+                    "30d (days), 6mo (months), 6min (minutes) or 30s (seconds)"
+                )
+            click.echo(f"warning: {text} means {text} seconds; days are written {text}d", err=True)
+        return length_s
+
+
+# gRPC takes a deadline after the year 2262 for one that has passed.
+TIMEOUT = Duration(min_s=0.1, max_s=100 * 365 * DAY_S)
+
+
+def is_bare_number(length: str) -> bool:
+    """Whether a valid length of time has no unit."""
+    return not length.rstrip(" ,.")[-1:].isalpha()
+
+
+def duration_text(length_s: float) -> str:
+    """A length of time in the largest unit that divides it."""
+    for unit, unit_s in (("d", DAY_S), ("h", 3600), ("min", 60)):
+        if length_s and not length_s % unit_s:
+            return f"{length_s / unit_s:.0f}{unit}"
+    return f"{length_s:.15g}s"

@@ -1,0 +1,72 @@
+"""Groups of commands: they know the verbs of other tools, suggest the nearest name for an unknown
+command, and import lazily.
+
+Must not know any command.
+"""
+
+from __future__ import annotations
+
+import difflib
+import importlib
+
+import click
+
+# Verbs that mean the same; of each row a group has one, and takes the others for it.
+_SYNONYMS = (
+    ("list", "ls"),
+    ("delete", "remove", "rm"),
+    ("info", "show", "get"),
+)
+
+
+class CommandGroup(click.Group):
+    """A group of commands; give it as `cls` to every `click.group`."""
+
+    def _own_name(self, ctx: click.Context, name: str) -> str:
+        """This group's own name for the command that the user typed as `name`."""
+        known = self.list_commands(ctx)
+        if name in known:
+            return name
+        row = next((row for row in _SYNONYMS if name in row), ())
+        return next((verb for verb in row if verb in known), name)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        name = self._own_name(ctx, args[0])
+        args = [name, *args[1:]]
+        if (
+            self.get_command(ctx, name) is None
+            and not name.startswith("-")
+            and not ctx.resilient_parsing
+        ):
+            known = self.list_commands(ctx)
+            nearest = difflib.get_close_matches(name, known, n=1, cutoff=0.5)
+            hint = f"did you mean {ctx.command_path} {nearest[0]}?" if nearest else ""
+            hint = hint or f"known are {', '.join(known)}"
+            raise click.UsageError(f"no command {name!r}, nothing was tried; {hint}", ctx)
+        return super().resolve_command(ctx, args)
+
+
+class LazyGroup(CommandGroup):
+    """A group whose commands are imported when used; their one-line help stands here."""
+
+    def __init__(self, *args: object, lazy: dict[str, tuple[str, str]], **kwargs: object) -> None:
+        """`lazy` maps a command's name to (module, one line of help); the function is `command`."""
+        super().__init__(*args, **kwargs)  # type: ignore[arg-type]
+        self._lazy = lazy
+
+    def list_commands(self, ctx: click.Context) -> list[str]:
+        return list(self._lazy)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        if cmd_name not in self._lazy:
+            return None
+        module = importlib.import_module(self._lazy[cmd_name][0])
+        command: click.Command = module.command
+        return command
+
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        rows = [(name, text) for name, (_module, text) in self._lazy.items()]
+        with formatter.section("Commands"):
+            formatter.write_dl(rows)

@@ -1,0 +1,136 @@
+"""`quorepo demo`: a cluster on localhost to try things with."""
+
+from __future__ import annotations
+
+import functools
+import tempfile
+from datetime import datetime
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import click
+
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, as_url
+from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, Failure
+from quorepo.rpc.cli.common.moments import PointInTime
+
+if TYPE_CHECKING:
+    from quorepo.types import Revision
+
+
+_DEFAULT_DATA_DIR = "demo-data"
+
+
+@click.command("demo")
+@click.option(
+    "--nodes",
+    type=click.IntRange(1, 9),
+    help="How many nodes; never changes for a data directory.  [default: 3]",
+)
+@click.option(
+    "--data-dir",
+    type=click.Path(file_okay=False, path_type=Path),
+    help=f"Where everything is kept.  [default: ./{_DEFAULT_DATA_DIR}]",
+)
+@click.option(
+    "--base-port",
+    type=click.IntRange(1024, 65532),
+    help="Node i listens on P+10*(i-1) (http), +1 (grpc), +2 (metrics), +3 (peers); never changes "
+    "for a data directory.  [default: 7420]",
+)
+@click.option("--ephemeral", is_flag=True, help="Remove the data at the end.")
+@click.option(
+    "--create-on-push/--no-create-on-push",
+    default=True,
+    show_default=True,
+    help="Whether a push to an unknown path creates the repository.",
+)
+@click.option(
+    "--ssh-key",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="Also serve git over SSH, on port P+5, and accept this public key "
+    "(~/.ssh/id_ed25519.pub).",
+)
+@click.option(
+    "--set",
+    "overrides",
+    multiple=True,
+    metavar="SECTION.KEY=VALUE",
+    help="A value for every node's configuration file, until the next start; may be repeated.",
+)
+@click.option(
+    "--restore-from",
+    metavar="URL",
+    help="Begin with everything that this archive holds. The demo only reads the archive.",
+)
+@click.option(
+    "--at",
+    type=PointInTime(or_revision=True),
+    help="The moment to restore: ISO 8601, or '10m ago'.",
+)
+@click.option(
+    "--key-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    help="The key of that archive, if it is encrypted.",
+)
+def command(
+    nodes: int | None,
+    data_dir: Path | None,
+    base_port: int | None,
+    ephemeral: bool,
+    create_on_push: bool,
+    ssh_key: Path | None,
+    overrides: tuple[str, ...],
+    restore_from: str | None,
+    at: datetime | Revision | None,
+    key_file: Path | None,
+) -> None:
+    """Runs a cluster on localhost, each node with real processes and a directory of its own.
+
+    Prints the clone URLs and things to try once every node is ready, and writes demo.json. Ctrl-C
+    stops every node. The data stays (unless --ephemeral), and the next start finds the same
+    repositories. The demo does not restart a node that was killed.
+
+    \b
+    Examples:
+      quorepo demo
+      quorepo demo --nodes 5 --data-dir /tmp/five --base-port 9000 --ephemeral
+      quorepo demo --restore-from file:///mnt/backup --at '10m ago' --ephemeral
+    """
+    from quorepo.rpc.cli.demo.demo_folder import prepare
+    from quorepo.rpc.cli.demo.run_demo import run_demo
+    from quorepo.rpc.node.fitness import refuse_unfit
+    from quorepo.storage.errors import ConfigError, Unavailable
+
+    if restore_from is None and (at or key_file):
+        raise click.UsageError("--at and --key-file need --restore-from")
+    if data_dir is None and ephemeral:
+        # A demo of its own place: --ephemeral must never remove what an earlier demo kept.
+        # The folder holds keys, so it also goes when the start is refused.
+        folder = tempfile.TemporaryDirectory(prefix="quorepo-demo-", ignore_cleanup_errors=True)
+        data_dir = Path(click.get_current_context().with_resource(folder))
+    data_dir = data_dir or Path(_DEFAULT_DATA_DIR)
+    try:
+        refuse_unfit(data_dir / "n1")  # a trial may be in memory; what prevents a node is told once
+        layout = prepare(
+            data_dir,
+            nodes,
+            base_port,
+            ephemeral=ephemeral,
+            create_on_push=create_on_push,
+            overrides=overrides,
+            ssh_key=ssh_key.read_bytes() if ssh_key else None,
+        )
+        restore = None
+        if restore_from is not None:
+            from quorepo.rpc.cli.restore.cluster import Choice, restore_demo
+
+            source = ArchiveOptions(as_url(restore_from), key_file)
+            restore = functools.partial(restore_demo, Choice(source, at))
+        run_demo(layout, click.echo, restore)
+    except ConfigError as error:
+        raise Failure(error.message, next_step=error.next_step, exit_code=EXIT_FAILED) from error
+    except Unavailable as error:
+        raise Failure(
+            error.message, next_step=error.next_step, exit_code=EXIT_UNAVAILABLE
+        ) from error

@@ -1,0 +1,58 @@
+"""The doctor's check of the backup's archive. It only reads."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.store_url import StoreUrl
+from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.rpc.cli.doctor.findings import Finding, Machine
+from quorepo.storage.errors import ConfigError, Rejected
+
+_NUMBER = 16
+
+
+def check_archive(machine: Machine) -> Iterator[Finding]:
+    """Only a bad key is an error, because a node serves without its archive."""
+    backup = machine.config.backup
+    if not backup.url:
+        yield Finding(_NUMBER, "info", "there is no backup", "set backup.url on every node")
+        return
+    folder = StoreUrl.parse(backup.url).folder
+    if folder and folder.exists() and not os.access(folder, os.W_OK):
+        yield Finding(_NUMBER, "warning", f"{folder} is not writable", "give it to the node's user")
+    try:
+        yield _of_owner(machine)
+    except ConfigError as error:
+        yield Finding(_NUMBER, "error", error.message, error.next_step or "correct backup.key_file")
+    except ArchiveUnavailable as error:
+        step = "check backup.url and the store; run doctor with the node's credentials"
+        yield Finding(_NUMBER, "warning", error.message, error.next_step or step)
+    except Rejected as error:
+        yield Finding(_NUMBER, "warning", str(error), error.next_step or "quorepo backup verify")
+
+
+def _of_owner(machine: Machine) -> Finding:
+    from quorepo.cluster.backup.archive.bucket import Bucket
+    from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
+    from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
+    from quorepo.cluster.backup.archive.vault import Archive
+
+    backup, node = machine.config.backup, machine.config.node
+    sealer = Sealer(read_keys(backup.key_file) if backup.key_file else ())
+    archive = Archive(Bucket(backup.url, timeout_s=machine.timeout_s), sealer)
+    where = archive.bucket.url.location
+    newest = read_timeline(archive, max(timeline_numbers(archive), default=1))
+    if newest is None:
+        return Finding(_NUMBER, "info", f"{where} has no timeline yet", "quorepo backup now")
+    what = f"timeline {newest.number} of {where} belongs to cluster {newest.cluster_id}"
+    has_started = (node.data_dir / "node.json").exists()
+    own_id = (
+        NodeIdentity.open(node.data_dir, node.name, start=False).cluster_id if has_started else ""
+    )
+    if own_id and own_id != newest.cluster_id:
+        step = "give each cluster a backup.url of its own; stop a cluster that was superseded"
+        return Finding(_NUMBER, "warning", f"{what}, and this node to {own_id}", step)
+    return Finding(_NUMBER, "ok", what)

@@ -1,0 +1,252 @@
+"""What the commands that change the members share: the plan first, a question, then the wait.
+
+Owns how a plan and a change look. Must not know which command it is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import time
+import uuid
+from typing import Any
+
+import click
+
+from quorepo.rpc.cli.common.confirm import confirm, confirm_by_name
+from quorepo.rpc.cli.common.failures import (
+    EXIT_REFUSED,
+    EXIT_UNAVAILABLE,
+    EXIT_UNKNOWN,
+    CallFailure,
+    Failure,
+)
+from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.rpc.request_ids import new_request_uuid
+
+_POLL_INTERVAL_S = 0.3
+_CHANGES_ASKED = 100  # among which a repeated request looks for what it began
+_CONFIGURATIONS_ASKED = 1000  # all that are remembered: the newest of each group is among them
+
+
+def plan_document(plan: Any) -> dict[str, Any]:
+    """A MembershipPlan as `-o json` prints it."""
+    return {
+        "action": plan.action,
+        "node": plan.node,
+        "groups": [
+            {"group": group.group, "arithmetic": group.arithmetic, "lost_packs": group.lost_packs}
+            for group in plan.groups
+        ],
+        "steps": list(plan.steps),
+        "refusals": list(plan.refusals),
+        "impossible": list(plan.impossible),
+        "warnings": list(plan.warnings),
+    }
+
+
+def change_document(change: Any) -> dict[str, Any]:
+    """A MembershipChange as `-o json` prints it."""
+    from quorepo.v1 import cluster_pb2
+
+    state = cluster_pb2.MembershipChangeState.Name(change.state)
+    return {
+        "change_id": change.change_id,
+        "kind": change.kind,
+        "node": change.node,
+        "replica_id": change.replica_id,
+        "actor": change.actor,
+        "state": state.removeprefix("MEMBERSHIP_CHANGE_STATE_").lower(),
+        "started_ms": change.started_ms,
+        "ended_ms": change.ended_ms or None,
+    }
+
+
+def show_plan(plan: Any) -> None:
+    """The arithmetic and the steps, on standard error; of a plan that can be carried out."""
+    for group in plan.groups:
+        click.echo(f"group {group.group}: {group.arithmetic}", err=True)
+    for number, text in enumerate(plan.steps, start=1):
+        click.echo(f"  {number}. {text}", err=True)
+    for text in plan.warnings:
+        click.echo(f"warning: {text}", err=True)
+
+
+def refuse_impossible(plan: Any) -> None:
+    """Raises Failure for what can't be done, not even with --force. Comes before the plan is shown:
+    there is none for a name that is wrong."""
+    if plan.impossible:
+        no_majority = any(group.before.tolerates < 0 for group in plan.groups)
+        raise Failure(
+            f"{'; '.join(plan.impossible)}; nothing was changed",
+            next_step="quorepo cluster health" if no_majority else "",
+            exit_code=EXIT_REFUSED,
+        )
+
+
+def carry_out(
+    settings: Settings,
+    method: str,
+    request: Any,
+    *,
+    yes: bool,
+    force: bool,
+    cluster_name: str | None,
+    dry_run: bool,
+    request_id: uuid.UUID | None,
+    wait_s: float = 0,
+) -> dict[str, Any]:
+    """Plans, asks, begins, waits for the end. Returns what to print.
+
+    Args:
+        wait_s: for a newcomer that does not answer yet.
+        request_id: the id of an earlier attempt with an unknown outcome; this waits for the change
+            that it began.
+
+    Raises:
+        Failure
+    """
+    from quorepo.rpc.cli.common.node_connection import connected
+    from quorepo.v1 import cluster_pb2
+
+    again = shlex.join(["quorepo", "node", request_words(method), request.node])
+    if address := getattr(request, "peer_address", ""):
+        again += f" --peer-address {shlex.quote(address)}"
+    if getattr(request, "keep_learner", False):
+        again += " --learner"
+    with connected(settings) as client:
+        begun = _begun_before(client, request_id)
+        if begun is not None:
+            done = _wait(settings, client, begun)
+            return {"plan": None, "change": change_document(done)}
+        request.dry_run = True
+        plan = client.call(getattr(client.cluster, method), request).plan
+        deadline = time.monotonic() + wait_s
+        while plan.newcomer_silent and time.monotonic() < deadline:
+            time.sleep(_POLL_INTERVAL_S)
+            plan = client.call(getattr(client.cluster, method), request).plan
+        refuse_impossible(plan)
+        show_plan(plan)
+        document = {"plan": plan_document(plan), "change": None}
+        if dry_run:
+            for text in plan.refusals:
+                click.echo(f"would be refused: {text}", err=True)
+            return document
+        if plan.refusals:
+            status = client.call(client.cluster.GetStatus, cluster_pb2.GetStatusRequest())
+            confirm_by_name(
+                "; ".join(plan.refusals), status.cluster_id, force=force, typed=cluster_name,
+                again=f"{again} --force",
+            )  # fmt: skip
+            request.force, request.confirm_cluster = True, status.cluster_id
+        else:
+            confirm(f"{plan.action} {request.node}?", yes=yes, again=f"{again} --yes")
+        request.dry_run = False
+        request_id = request_id or new_request_uuid()
+        request.request_id = request_id.bytes
+        change = client.call(
+            getattr(client.cluster, method), request, request_id=str(request_id)
+        ).change
+        document["change"] = change_document(_wait(settings, client, change))
+    return document
+
+
+def is_learner(client: Any, node: str) -> bool | None:
+    """Whether a node has no vote in some group, as a majority knows it; None: no node answers."""
+    from quorepo.v1 import cluster_pb2
+
+    request = cluster_pb2.ListMembershipChangesRequest(limit=_CONFIGURATIONS_ASKED)
+    newest: dict[int, Any] = {}
+    with contextlib.suppress(Failure):
+        for found in client.call(client.cluster.ListMembershipChanges, request).configurations:
+            newest.setdefault(found.group, found)
+        return any(node in found.learners for found in newest.values())
+    return None
+
+
+def request_words(method: str) -> str:
+    """AddNode: add."""
+    return method.removesuffix("Node").lower()
+
+
+def _begun_before(client: Any, request_id: uuid.UUID | None) -> Any:
+    """The change that a request began, if it did: a change is called by its request's id."""
+    from quorepo.v1 import cluster_pb2
+
+    if request_id is None:
+        return None
+    request = cluster_pb2.ListMembershipChangesRequest(limit=_CHANGES_ASKED)
+    answer = client.call(client.cluster.ListMembershipChanges, request)
+    return next((c for c in answer.changes if c.change_id == request_id.hex), None)
+
+
+def _wait(settings: Settings, client: Any, change: Any) -> Any:
+    """Waits until the change ends. An interrupt leaves it running, and says so. If the node dies
+    meanwhile, this keeps asking it and the other endpoints. Also raises Failure if the change was
+    cancelled."""
+    from quorepo.rpc.cli.common.progress import progress
+    from quorepo.v1 import cluster_pb2
+
+    heard_at = time.monotonic()
+    try:
+        with progress(f"{change.kind} {change.node}") as advance:
+            while not change.ended_ms:
+                waits = [group.waits_for for group in change.groups if group.waits_for]
+                lag = change.catch_up
+                advance(waits[0] if waits else lag.doing or "under way", lag.percent, 100)
+                time.sleep(_POLL_INTERVAL_S)
+                asked = _ask(settings, client, change)
+                if asked is not None:
+                    change, heard_at = asked, time.monotonic()
+                elif time.monotonic() > heard_at + settings.timeout_s:
+                    raise _goes_on(change, f"no node answers at {settings.endpoint} any more")
+                if change.kind == "remove" and _left(client, change.node):
+                    break
+    except KeyboardInterrupt:
+        raise _goes_on(change, "interrupted") from None
+    taken_back = change.state == cluster_pb2.MEMBERSHIP_CHANGE_STATE_CANCELLED
+    # A promotion or demotion that was cancelled has ended like any other: the node's role tells.
+    was_learner = {"promote": True, "demote": False}.get(change.kind)
+    if taken_back or (was_learner is not None and is_learner(client, change.node) is was_learner):
+        raise Failure(
+            f"{change.kind} {change.node} was cancelled meanwhile", next_step="quorepo node list"
+        )
+    return change
+
+
+def _goes_on(change: Any, why: str) -> Failure:
+    cancel = "" if change.kind == "remove" else "; to take it back: quorepo node cancel"
+    return Failure(
+        f"{why}; the change of {change.node} was recorded and goes on without this command",
+        next_step="quorepo node list; to wait for it: the same command with --request-id "
+        f"{uuid.UUID(hex=change.change_id)}{cancel}",
+        exit_code=EXIT_UNKNOWN,
+    )
+
+
+def _ask(settings: Settings, client: Any, change: Any) -> Any:
+    """The change as it is now; None: no node answers."""
+    from quorepo.rpc.cli.common.node_connection import connected
+    from quorepo.v1 import cluster_pb2
+
+    request = cluster_pb2.GetMembershipChangeRequest(change_id=change.change_id)
+    try:
+        return client.call(client.cluster.GetMembershipChange, request)
+    except CallFailure as failure:
+        if failure.exit_code != EXIT_UNAVAILABLE:  # the caller's token has ended, for example
+            raise _goes_on(change, failure.cause) from failure
+    # Another endpoint perhaps, or the same once it is back; it may not have heard of the change.
+    with contextlib.suppress(Failure), connected(settings) as other:
+        return other.call(other.cluster.GetMembershipChange, request)
+    return None
+
+
+def _left(client: Any, node: str) -> bool:
+    """The node that was asked may be the one that left: it does not hear of the end."""
+    from quorepo.v1 import cluster_pb2
+
+    request = cluster_pb2.GetStatusRequest(this_node_only=True)
+    with contextlib.suppress(Failure):  # it does not answer at all; see _ask
+        status = client.call(client.cluster.GetStatus, request)
+        return any(n.name == node and n.phase == "removed" for n in status.nodes)
+    return False

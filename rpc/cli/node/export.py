@@ -1,0 +1,77 @@
+"""`quorepo node export`: plain bare repositories from a stopped node's disk. Offline."""
+
+from __future__ import annotations
+
+import dataclasses
+import resource
+from pathlib import Path
+
+import click
+
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, Failure
+from quorepo.rpc.cli.common.output import emit, say
+from quorepo.rpc.cli.common.progress import progress
+from quorepo.rpc.cli.common.shared_options import config_option, output_option
+
+_KEEP = "keep the data directory, or a copy of it"
+
+
+@click.command("export")
+@click.argument("target", metavar="DIR", type=click.Path(file_okay=False, path_type=Path))
+@config_option()
+@click.option("--below", metavar="PATH", default="", help="Only this repository or folder.")
+@output_option
+def export(target: Path, config: str, below: str, output: str) -> None:
+    """Writes the repositories of a stopped node into DIR, as plain bare repositories.
+
+    It needs no cluster and no majority, and changes nothing in the data directory. It includes
+    hidden refs, deleted repositories, and pushes that stand only in the journal. DIR must be new or
+    empty. Every object that a ref reaches is read again; the exit code is 6 if a repository is not
+    whole.
+
+    \b
+    Examples:
+      quorepo node export /mnt/spare/export
+      quorepo node export --config n2.toml --below team/ /mnt/spare/team
+    """
+    import sqlite3
+
+    from quorepo.cluster.core import GROUPS
+    from quorepo.cluster.disk.exporting import export_node
+    from quorepo.rpc.config.node_config import load_config
+    from quorepo.storage.errors import ConfigError, FatalError, InvalidArgument, Rejected
+    from quorepo.storage.names import normalize_path
+
+    files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))  # dulwich opens every pack
+    try:
+        data_dir = load_config(Path(config)).node.data_dir
+        below = below.strip("/") and normalize_path(below)
+        with progress("export") as advance:
+            done = export_node(
+                data_dir, GROUPS, target, below, lambda *counts: advance("repositories", *counts)
+            )
+    except (ConfigError, InvalidArgument) as error:
+        raise Failure(error.message, next_step=error.next_step) from error
+    except Rejected as error:
+        raise Failure(error.message, next_step=error.next_step, exit_code=EXIT_REFUSED) from error
+    except (FatalError, sqlite3.Error, OSError) as error:
+        cause = str(error).partition(";")[0]
+        raise Failure(
+            f"the export in {target} is not complete: {cause}", next_step=_KEEP
+        ) from error
+    if below and not done.repositories and not done.faults:
+        raise Failure(f"this disk has no repository at or below {below!r}")
+    broken = [one for one in done.repositories if one.fault]
+
+    def lines() -> None:
+        count, deleted = len(done.repositories), sum(one.deleted for one in done.repositories)
+        say(f"exported to {target}: {count} repositories, {deleted} of them deleted")
+        for one in broken:
+            say(f"not whole: {one.path or one.repository_id} ({one.folder}): {one.fault}")
+        for fault in done.faults:
+            say(f"not whole: {fault}")
+
+    emit(dataclasses.asdict(done), output, lines)
+    if broken or done.faults:
+        raise Failure("the export is not whole", next_step=_KEEP, exit_code=EXIT_FOUND)

@@ -1,0 +1,194 @@
+"""`quorepo node token`: creates, lists and revokes join tokens."""
+
+from __future__ import annotations
+
+import math
+import os
+import uuid
+from pathlib import Path
+from typing import Any
+
+import click
+
+from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.common.units import DAY_S
+
+
+@click.group("token", cls=CommandGroup, invoke_without_command=True)
+@click.option(
+    "--node",
+    default="",
+    metavar="NAME",
+    help="Admit only a node of this name. A member's name lets that node return on a new disk.",
+)
+@click.option(
+    "--ttl",
+    "ttl_s",
+    type=Duration(max_s=7 * DAY_S),
+    default="1h",
+    show_default=True,
+    help="Lifetime, such as 30m or 4h; at most 7d.",
+)
+@click.option(
+    "--file",
+    "path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write the token to this new file, mode 0600, instead of printing it.",
+)
+@click.option(
+    "--learner", is_flag=True, help="Keep the node a learner until `quorepo node promote`."
+)
+@common_options
+@click.pass_context
+def token(
+    context: click.Context,
+    /,
+    node: str,
+    ttl_s: float,
+    path: Path | None,
+    learner: bool,
+    settings: Settings,
+) -> None:
+    """Creates a token that lets one node join once. Subcommands list and revoke tokens.
+
+    Save it as cluster.join_token_file (mode 0600) on the new machine; any machine with the token
+    can become a member of the cluster. Needs a node that has the CA's key
+    (cluster.tls.ca_key_file).
+
+    \b
+    Examples:
+      quorepo node token --file join-token
+      quorepo node token --node n4 --ttl 15m | ssh n4 'umask 077; cat > …/secrets/join-token'
+      quorepo node token --node far1 --learner
+      quorepo node token list
+    """
+    if context.invoked_subcommand is None:
+        _make(node, ttl_s, path, settings, learner=learner)
+
+
+def _make(node: str, ttl_s: float, path: Path | None, settings: Settings, *, learner: bool) -> None:
+    from quorepo.rpc.cli.common.node_connection import connected
+    from quorepo.rpc.cli.common.output import emit, note
+    from quorepo.v1 import cluster_pb2
+
+    request = cluster_pb2.CreateJoinTokenRequest(
+        node=node, lifetime_s=math.ceil(ttl_s), keep_learner=learner
+    )
+    if path is not None and path.exists():
+        raise Failure(
+            f"{str(path)!r} exists; nothing was tried",
+            next_step="name another file",
+            exit_code=EXIT_USAGE,
+        )
+    with connected(settings) as client:
+        made = client.call(client.cluster.CreateJoinToken, request)
+    if learner and not made.keep_learner:
+        raise Failure(
+            "the node that answered runs an older quorepo, and its token would add a voter; the "
+            "token was discarded",
+            next_step="upgrade every node first",
+            exit_code=EXIT_REFUSED,
+        )
+    if path is not None:
+        _write_private(path, made.token)
+    document = {
+        "token": None if path is not None else made.token,
+        "file": None if path is None else str(path),
+        "node": node or None,
+        "learner": learner,
+        "expires": made.expire_time.ToJsonString(),
+        "ca_fingerprint": made.ca_fingerprint,
+        "join": list(made.peer_addresses),
+    }
+
+    def text() -> None:
+        if path is None:
+            click.echo(made.token)
+        else:
+            click.echo(f"wrote {path}")
+        role = "learner" if learner else "voter"
+        note(f"for {node or 'any free name'} as a {role}, once, until {document['expires']}")
+        joins = " ".join(f"--join {address}" for address in made.peer_addresses)
+        note(f"next: on the new machine, quorepo init /var/lib/quorepo {joins}")
+        note("      save the token as /var/lib/quorepo/secrets/join-token, mode 0600")
+
+    emit(document, settings.output, text)
+
+
+def _document(token: Any) -> dict[str, Any]:
+    return {
+        "id": token.id,
+        "state": token.state,
+        "node": token.node or None,
+        "learner": token.keep_learner,
+        "actor": token.actor,
+        "created": token.create_time.ToJsonString(),
+        "expires": token.expire_time.ToJsonString(),
+        "used_by": token.used_by or None,
+        "used": token.use_time.ToJsonString() if token.HasField("use_time") else None,
+    }
+
+
+@token.command("list")
+@common_options
+def list_tokens(settings: Settings) -> None:
+    """Lists the join tokens and the nodes that used them. It never shows the secrets.
+
+    \b
+    Example:
+      quorepo node token list
+    """
+    from quorepo.rpc.cli.common.node_connection import connected
+    from quorepo.rpc.cli.common.output import emit, print_table
+    from quorepo.v1 import cluster_pb2
+
+    with connected(settings) as client:
+        answer = client.call(client.cluster.ListJoinTokens, cluster_pb2.ListJoinTokensRequest())
+    rows = [_document(token) for token in answer.tokens]
+    columns = ("id", "state", "node", "expires", "used_by", "actor", "learner")
+    emit(
+        rows,
+        settings.output,
+        lambda: print_table(
+            "", columns, [[row[column] or "any" for column in columns[:3]]
+                          + [row[column] or "–" for column in columns[3:]] for row in rows]
+        ),
+    )  # fmt: skip
+
+
+@token.command("revoke")
+@click.argument("token_id", metavar="ID")
+@click.option(
+    "--request-id",
+    type=click.UUID,
+    help="Repeat an earlier request whose outcome is not known (a UUID).",
+)
+@common_options
+def revoke(settings: Settings, token_id: str, request_id: uuid.UUID | None) -> None:
+    """Revokes an unused token, by the id that `quorepo node token list` shows.
+
+    \b
+    Example:
+      quorepo node token revoke 3f0c9a1be2d47788
+    """
+    from quorepo.rpc.cli.common.node_connection import connected
+    from quorepo.rpc.cli.common.output import emit_done
+    from quorepo.rpc.request_ids import new_request_uuid
+    from quorepo.v1 import cluster_pb2
+
+    request_id = request_id or new_request_uuid()
+    request = cluster_pb2.RevokeJoinTokenRequest(id=token_id, request_id=request_id.bytes)
+    with connected(settings) as client:
+        answer = client.call(client.cluster.RevokeJoinToken, request, request_id=str(request_id))
+    emit_done(
+        _document(answer.token), settings.output, f"revoked {answer.token.id}: it lets nobody in"
+    )
+
+
+def _write_private(path: Path, token: str) -> None:
+    descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+    with open(descriptor, "w", encoding="utf-8") as file:
+        file.write(f"{token}\n")

@@ -1,0 +1,88 @@
+"""`quorepo node wait`: for scripts that start a node and go on once it serves."""
+
+from __future__ import annotations
+
+import time
+from typing import Any
+
+import click
+
+from quorepo.rpc.cli.common.completers import complete_node
+from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, CallFailure, Failure
+from quorepo.rpc.cli.common.shared_options import Settings, common_options
+
+_POLL_INTERVAL_S = 0.3
+_KNOWN_AFTER_S = 15.0  # the cluster has heard of a joining node by then
+
+
+@click.command("wait")
+@click.argument("node", shell_complete=complete_node)
+@click.option(
+    "--for",
+    "limit_s",
+    type=Duration(min_s=0, or_never=True),
+    default="5min",
+    show_default=True,
+    help="Longest time to wait.",
+)
+@common_options
+def wait(settings: Settings, node: str, limit_s: float) -> None:
+    """Waits until the node serves: it belongs to the cluster, has a leader and has caught up.
+
+    Nodes that are still starting are asked again. Exit code 3: the node does not serve in time; 1:
+    no node has this name, 15 seconds after the first answer.
+
+    \b
+    Example:
+      systemctl restart quorepo && quorepo node wait n2
+    """
+    from quorepo.rpc.cli.common.output import emit_done, note
+
+    started = time.monotonic()
+    first_answer: float | None = None
+    told = ""
+    while True:
+        found, state, answered = _look(settings, node)
+        now = time.monotonic()
+        if found is not None and found.reachable and found.ready:
+            break
+        if answered and first_answer is None:
+            first_answer = now
+        if found is None and first_answer is not None and now > first_answer + _KNOWN_AFTER_S:
+            raise Failure(
+                f"there is no node {node!r}; nothing was changed",
+                next_step="quorepo node list",
+                exit_code=EXIT_FAILED,
+            )
+        if now >= started + limit_s:
+            raise Failure(
+                f"{node} does not serve after {limit_s:g} s: {state}; nothing was changed",
+                next_step="quorepo cluster health",
+                exit_code=EXIT_UNAVAILABLE,
+            )
+        if state != told:
+            note(f"{node}: {state}")
+            told = state
+        time.sleep(_POLL_INTERVAL_S)
+    waited_s = round(time.monotonic() - started, 1)
+    emit_done({"node": node, "waited_s": waited_s}, settings.output, f"{node} serves")
+
+
+def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:
+    """The node as the cluster sees it now, what it does instead of serving, and whether any node
+    answered. Raises Failure when waiting cannot help."""
+    from quorepo.rpc.cli.status import ask_status, node_state, status_document
+
+    try:
+        status = ask_status(settings)
+    except CallFailure as failure:
+        if failure.exit_code == EXIT_FAILED:  # a wrong token, for example
+            raise
+        return None, failure.cause, False
+    found = next((one for one in status.nodes if one.name == node), None)
+    if found is None:
+        return None, "the cluster does not know it yet", True
+    document = status_document(status)
+    (state,) = [node_state(one, document) for one in document["nodes"] if one["name"] == node]
+    return found, state, True

@@ -1,0 +1,208 @@
+"""`quorepo ref log|restore`: what happened to refs, and the way back."""
+
+from __future__ import annotations
+
+import functools
+import shlex
+import uuid
+from collections.abc import Sequence
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorepo.rpc.cli.common.api import api_client, moment, text
+from quorepo.rpc.cli.common.completers import complete_repository
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.failures import EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.common.moments import PointInTime, moment_line
+from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table
+from quorepo.rpc.cli.common.shared_options import Settings, common_options
+
+if TYPE_CHECKING:
+    from quorepo.types import RefChange, RefLogEntry, RefRestore, Revision
+
+
+_PAGE_SIZE = 1000
+
+
+@click.command("log")
+@click.argument("repository", shell_complete=complete_repository)
+@click.argument("name", default="")
+@click.option(
+    "-n",
+    "--limit",
+    type=click.IntRange(0, 10**9),
+    default=100,
+    show_default=True,
+    help="At most this many changes; 0: all.",
+)
+@common_options
+def log(repository: str, name: str, limit: int, settings: Settings) -> None:
+    """Lists the changes of all refs or of one ref, the newest first.
+
+    NAME is a branch or a full name. "forced" marks a change that was no fast-forward, and a tag
+    that moved. Needs the right to write.
+
+    \b
+    Examples:
+      quorepo ref log team/app
+      quorepo ref log team/app main -o json
+    """
+    entries: list[RefLogEntry] = []
+    size = min(limit + 1, _PAGE_SIZE) if limit else _PAGE_SIZE
+    with api_client(settings) as client:
+        for page in client.refs.log(repository, name, page_size=size, mark_forced=True).pages():
+            entries += page.items
+            if has_more := 0 < limit < len(entries):
+                break
+    found: list[dict[str, Any]] = [
+        {
+            "revision": str(e.revision),
+            "time": moment(e.time),
+            "actor": e.actor,
+            **change_document(e),
+            "forced": e.forced,
+        }
+        for e in entries[: limit or None]
+    ]
+    rows = [
+        [
+            e["revision"],
+            e["time"],
+            e["actor"],
+            e["name"],
+            _short(e["old_oid"]),
+            _short(e["new_oid"]),
+            _kind(e),
+        ]
+        for e in found
+    ]
+    columns = ("revision", "time", "actor", "ref", "from", "to", "kind")
+    emit(found, settings.output, lambda: print_table("", columns, rows))
+    if has_more:
+        note("there are older changes; --limit 0 lists all")
+    elif page.cut_time:
+        note(f"the history was cut up to {moment(page.cut_time)}")
+
+
+def _kind(entry: dict[str, Any]) -> str:
+    if entry["old_oid"] and entry["new_oid"]:
+        return {True: "forced", False: "fast-forward", None: "not known"}[entry["forced"]]
+    return "created" if entry["new_oid"] else "deleted"
+
+
+@click.command("restore")
+@click.argument("repository", shell_complete=complete_repository)
+@click.argument("names", nargs=-1)
+@click.option(
+    "--at",
+    required=True,
+    type=PointInTime(or_revision=True),
+    help="ISO 8601, '10m ago', or before:REVISION with a revision from `quorepo ref log`.",
+)
+@click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
+@click.option("--plan", default="", help="Fail unless the plan is the one that --dry-run named.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option(
+    "--request-id",
+    type=click.UUID,
+    help="Repeat an earlier request whose outcome is not known (a UUID).",
+)
+@common_options
+def restore(
+    repository: str,
+    names: tuple[str, ...],
+    at: datetime | Revision,
+    dry_run: bool,
+    plan: str,
+    yes: bool,
+    request_id: uuid.UUID | None,
+    settings: Settings,
+) -> None:
+    """Sets refs back to an earlier moment, all or none.
+
+    NAMES are branches or full names. Without them it restores all refs, and deletes the refs that
+    were created since. Another restore undoes it.
+
+    \b
+    Examples:
+      quorepo ref restore team/app main --at before:1.42
+      quorepo ref restore team/app --at '10m ago' --dry-run
+    """
+    from quorepo.errors import OutcomeUnknown
+
+    start = shlex.join(["quorepo", "ref", "restore", repository, *names])
+    # Suggested commands name the exact moment, because "10m ago" moves.
+    same = f"{start} --at {moment(at) if isinstance(at, datetime) else f'before:{at}'}"
+    when: dict[str, Any] = {"at" if isinstance(at, datetime) else "before": at}
+    repeated = str(request_id) if request_id else None
+    with api_client(settings) as client:
+        call = functools.partial(
+            client.refs.restore, repository, names, request_id=repeated, **when
+        )
+        if dry_run or not yes:
+            planned = call(dry_run=True, expected_plan=plan)
+            plan, again = planned.plan, f"{same} --plan {planned.plan} --yes"
+            if dry_run or not planned.changes:
+                _emit(planned, at, settings, f"nothing was changed; to do it: {again}", undo=None)
+                return
+            note(_heading(at) + change_lines(planned.changes, planned.change_count))
+            confirm(f"Change these refs of {repository!r}?", yes=False, again=again)
+        try:
+            done = call(expected_plan=plan)
+        except OutcomeUnknown as error:
+            again = f"{same}{plan and f' --plan {plan}'} --yes --request-id {error.request_id}"
+            raise Failure(str(error), next_step=again, exit_code=EXIT_UNKNOWN) from error
+    undo = f"{start} --at before:{done.revision}" if done.changes else None
+    _emit(done, at, settings, f"restored; to undo it: {undo}", undo=undo)
+
+
+def _heading(at: datetime | Revision) -> str:
+    return f"{moment_line(at)}\n" if isinstance(at, datetime) else ""
+
+
+def _emit(
+    result: RefRestore,
+    at: datetime | Revision,
+    settings: Settings,
+    last_line: str,
+    *,
+    undo: str | None,
+) -> None:
+    document = {
+        "at": moment(at) if isinstance(at, datetime) else None,
+        "restored": undo is not None,
+        "revision": str(result.revision),
+        "changes": [change_document(change) for change in result.changes],
+        "change_count": result.change_count,
+        "plan": result.plan,
+        "undo": undo,
+    }
+    told = f"{change_lines(result.changes, result.change_count)}\n{last_line}"
+    unchanged = "the refs are as they were then; nothing was changed"
+    emit_done(document, settings.output, _heading(at) + (told if result.changes else unchanged))
+
+
+def change_lines(changes: Sequence[RefChange], count: int) -> str:
+    """A line for each change; `count` includes the changes that are not given."""
+    lines = []
+    for change in changes:
+        old, new = change.old_oid, change.new_oid
+        verb = "move" if old and new else "create" if new else "delete"
+        lines.append(f"{verb:6}  {_short(old):12} -> {_short(new):12}  {text(change.name)}")
+    if more := count - len(lines):
+        lines.append(f"and {more} more")
+    return "\n".join(lines)
+
+
+def change_document(change: RefChange | RefLogEntry) -> dict[str, str | None]:
+    return {
+        "name": text(change.name),
+        "old_oid": change.old_oid or None,
+        "new_oid": change.new_oid or None,
+    }
+
+
+def _short(oid: str | None) -> str:
+    return oid[:12] if oid else "(none)"

@@ -1,0 +1,1 @@
+"""`quorepo restore`, and the restore of single repositories through the public API."""

@@ -1,0 +1,102 @@
+"""`quorepo restore`: its options, and the choice between the kinds of restore."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import TYPE_CHECKING
+
+import click
+
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, archive_options
+from quorepo.rpc.cli.backup.source import located
+from quorepo.rpc.cli.common.moments import PointInTime
+from quorepo.rpc.cli.common.shared_options import Settings, common_options, config_option
+
+if TYPE_CHECKING:
+    from quorepo.types import Revision
+
+
+@click.command("restore")
+@archive_options
+@click.option(
+    "--at",
+    type=PointInTime(or_revision=True),
+    help="ISO 8601, '10m ago', or before:REVISION with a revision from `quorepo ref log`.  "
+    "[default: the latest moment]",
+)
+@click.option(
+    "--timeline",
+    type=click.IntRange(1, 10**18),
+    metavar="NUMBER",
+    help="A timeline from `quorepo backup list`.  [default: the one in force at TIME]",
+)
+@click.option("--repository", metavar="PATH", help="The repository that had this path at TIME.")
+@click.option("--below", metavar="PATH", help="All repositories at or below this path.")
+@click.option("--as", "new_path", metavar="NEWPATH", help="Restore to this path instead of PATH.")
+@config_option(required=False)
+@click.option(
+    "--allow-partial",
+    is_flag=True,
+    help="In a restore of everything, take what there is if the archive lacks entries or packs.",
+)
+@click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@common_options
+def command(
+    source: ArchiveOptions,
+    at: datetime | Revision | None,
+    timeline: int | None,
+    repository: str | None,
+    below: str | None,
+    new_path: str | None,
+    config: str | None,
+    allow_partial: bool,
+    dry_run: bool,
+    yes: bool,
+    settings: Settings,
+) -> None:
+    """Brings data back from the backup, as it was at any moment.
+
+    With --repository or --below it writes into the running cluster, with your token. A repository
+    that still has the path gets its old refs back, and `quorepo ref restore` can undo that. After
+    a break, repeat the command.
+
+    Without them it restores everything into the empty data directory of the stopped node of
+    --config, which becomes the only member of a new cluster. What was revoked or purged since
+    stays so. If that node's backup.url names the archive, the old cluster is superseded and takes
+    no more writes; otherwise the archive is only read.
+
+    Without --from, the archive is the backup.url of --config, or else of the running cluster.
+
+    \b
+    Examples:
+      quorepo restore --from /mnt/backup --config /var/lib/quorepo/quorepo.toml --dry-run
+      quorepo restore --at '2h ago' --repository team/app --as team/app-old
+      quorepo restore --from /mnt/backup --at 2030-01-31T14:00Z --below team --dry-run
+    """
+    if repository is None and below is None:
+        from quorepo.rpc.cli.restore.cluster import Choice, restore_cluster
+
+        if new_path is not None:
+            raise click.UsageError("--as needs --repository PATH or --below PATH.")
+        source = located(source, config, settings) if config else source
+        choice = Choice(source, at, timeline, allow_partial)
+        restore_cluster(choice, config, dry_run=dry_run, yes=yes, output=settings.output)
+        return
+    if allow_partial:
+        raise click.UsageError("--allow-partial is only for a restore of everything.")
+
+    if repository is not None and below is not None:
+        raise click.UsageError("--repository and --below exclude each other.")
+
+    from quorepo.rpc.cli.restore.repositories import restore_repositories
+    from quorepo.rpc.cli.restore.wanted import Wanted
+    from quorepo.storage.errors import InvalidArgument
+
+    try:
+        wanted = Wanted(repository or below or "", new_path, below is not None, at, timeline)
+    except InvalidArgument as error:
+        raise click.UsageError(str(error)) from error
+    restore_repositories(
+        located(source, config, settings), wanted, settings, dry_run=dry_run, yes=yes
+    )

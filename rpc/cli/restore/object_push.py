@@ -1,0 +1,127 @@
+"""Pushes the objects that a plan's refs reach and its repository lacks."""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from collections.abc import Sequence
+from pathlib import Path
+
+from quorepo import Client
+from quorepo.rpc.cli.restore.present import lacking_objects
+from quorepo.rpc.cli.restore.repository_plan import Plan
+from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF
+from quorepo.storage.errors import OutcomeUnknown, Rejected
+from quorepo.storage.git.commit_reader import CommitReader
+from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.git.pack_builder import select_contents
+from quorepo.storage.git.pack_entries import encode_header
+from quorepo.storage.git.pack_writer import write_pack
+from quorepo.storage.git.pktline import FLUSH, encode, read_all
+from quorepo.storage.git.walk import commits_between
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, PackFile
+from quorepo.storage.verify.fsck_policy import FsckPolicy
+from quorepo.storage.verify.ingest import ingest_bytes
+from quorepo.types import RefChange
+
+_TIMEOUT_S = 6 * 3600.0
+
+
+class ObjectPush:
+    """`objects` are the fetched packs, and `folder` takes the request's body."""
+
+    def __init__(self, client: Client, plan: Plan, objects: PackSet, folder: Path) -> None:
+        self._client = client
+        self._plan = plan
+        self._objects = objects
+        self._body = folder / "push"
+        self._wants = tuple(map(bytes.fromhex, sorted(plan.lacking)))
+        self._common = self._held_commits() if plan.live and plan.live.pack_count else ()
+
+    def _held_commits(self) -> tuple[bytes, ...]:
+        reader = CommitReader(self._objects)
+        held = map(bytes.fromhex, set(self._plan.former.refs().values()) - self._plan.lacking)
+        tips = reader.roots(held).commits
+        unsure = commits_between(reader, reader.roots(self._wants).commits, tips).new
+        lacking = lacking_objects(self._client, self._plan.path, (oid.hex() for oid in unsure))
+        return (*tips, *(oid for oid in unsure if oid.hex() not in lacking))
+
+    def send(self, *, atomic: bool) -> list[RefChange]:
+        """Stores the objects and makes the plan's changes. Returns the changes that are left for
+        the API, because a push can neither touch a hidden ref nor delete HEAD's branch."""
+        changes = left = self._plan.changes
+        if any(change.new_oid for change in changes):
+            done = self._push(changes, self._objects, self._wants, atomic=atomic)
+            left = [change for change in changes if change.name not in done]
+            if any(change.new_oid and change.name in done for change in changes):
+                return left
+        self._carry()
+        return left
+
+    def _carry(self) -> None:
+        """A pack is stored only together with a ref, so a temporary ref brings it. That ref names
+        an empty blob: any other value could show hidden history to git clients."""
+        object_format = self._objects.object_format
+        data = struct.pack(">4sLL", b"PACK", 2, 1) + encode_header(BLOB, 0) + zlib.compress(b"")
+        trailer = object_format.new_hash()
+        trailer.update(data)
+        nothing = PackSet([], object_format)
+        made = ingest_bytes(data + trailer.digest(), nothing, [], StorageLimits(), FsckPolicy({}))
+        assert made is not None
+        pack = PackFile(self._body, self._body, made.digest, object_format)
+        pack.preload(made.pack, made.index)
+        (blob,) = pack.iter_oids()
+        assert self._plan.live is not None
+        name = b"refs/restoring/%d" % self._plan.live.revision.counter
+        objects = PackSet([*self._objects.packs, pack], object_format)
+        carrier = RefChange(name=name, old_oid="", new_oid=blob.hex())
+        self._push([carrier], objects, (*self._wants, blob), atomic=True)
+        self._client.refs.delete(self._plan.path, [name])
+
+    def _push(
+        self,
+        changes: Sequence[RefChange],
+        objects: PackSet,
+        wants: tuple[bytes, ...],
+        *,
+        atomic: bool,
+    ) -> set[bytes]:
+        zero = objects.object_format.zero.hex()
+        options = f"\0report-status object-format={objects.object_format.value}"
+        options += " atomic" if atomic else ""
+        request = FetchRequest(version=2, wants=wants, done=True, ofs_delta=True)
+        had = Negotiation(common=self._common)
+        selection = select_contents(CommitReader(objects), request, had, tags=(), tips=wants)
+        with self._body.open("wb") as file:
+            for change in changes:
+                ids = f"{change.old_oid or zero} {change.new_oid or zero} "
+                file.write(encode(ids.encode() + change.name + options.encode()))
+                options = ""
+            file.write(FLUSH)
+            file.flush()
+            write_pack(file, objects, selection, ofs_delta=True, thin=bool(self._common))
+        transfers = self._client.transfers
+        report = transfers.receive_pack(self._plan.path, self._body, timeout_s=_TIMEOUT_S)
+        return _accepted(b"".join(report), len(changes))
+
+
+def _accepted(report: bytes, count: int) -> set[bytes]:
+    """The refs that a push changed. Raises for each refusal that the API would repeat."""
+    done, refused = set(), 0
+    for line in read_all(report):
+        word, _, rest = (line if isinstance(line, bytes) else b"").rstrip(b"\n").partition(b" ")
+        told = rest.decode("utf-8", "backslashreplace")
+        if word == b"ok":
+            done.add(rest)
+        elif word == b"ng":
+            name, _, reason = told.partition(" ")
+            if reason not in (ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF):
+                raise Rejected(f"the cluster refused {name}: {reason}")
+            refused += 1
+        elif word and told != "ok":
+            raise Rejected(f"the cluster refused the push: {told}")
+    if len(done) + refused < count:
+        raise OutcomeUnknown("the outcome of the push is not known")
+    return done

@@ -1,0 +1,125 @@
+"""The repositories of an archive at one moment. It reads rows only, and no pack."""
+
+from __future__ import annotations
+
+import dataclasses
+import tempfile
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.replay import Moment, Rebuilt, rebuild, time_text
+from quorepo.cluster.backup.archive.timelines import groups_of
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.state.access_schema import has_access_tables
+from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.effects import object_format_of
+from quorepo.cluster.state.machine_repositories import Repository, load
+from quorepo.rpc.edge.access.rights import Place
+from quorepo.storage.objectformat import ObjectFormat
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Former:
+    """A repository as it was. Object ids are in hex, as in the API."""
+
+    path: str
+    row: Repository
+    group: Rebuilt
+    directory: Rebuilt
+
+    @property
+    def object_format(self) -> ObjectFormat:
+        found = object_format_of(self.row.object_format)
+        assert found is not None, "apply refuses other formats"
+        return found
+
+    @property
+    def detached_head(self) -> str:
+        return (self.row.detached_head or b"").hex()
+
+    @property
+    def head(self) -> bytes:
+        """The name of HEAD's branch, or the id of its commit if it was detached."""
+        return self.detached_head.encode() or self.row.head
+
+    def refs(self) -> dict[bytes, str]:
+        query = "SELECT name, lower(hex(oid)) FROM refs WHERE repository_id = ? ORDER BY name"
+        return dict(self.group.state.execute(query, (self.row.repository_id,)))
+
+    def access_left_behind(self, new_path: str) -> list[str]:
+        """Its grants, rules and callbacks that do not cover a new repository at `new_path`."""
+        state, own = self.directory.state, self.row.repository_id
+        if not has_access_tables(state):
+            return []
+        query = (
+            "SELECT 'grant ' || role || ' for ' || subject FROM grants WHERE scope = :scope"
+            " UNION ALL SELECT trim(kind || ' ' || name) FROM policies WHERE scope = :scope"
+        )
+        return [
+            f"{what} on {self.path if scope == own else scope}"
+            for scope in sorted(set(Place(self.path, own).scopes) - set(Place(new_path).scopes))
+            for (what,) in state.execute(query, {"scope": scope})
+        ]
+
+
+@dataclasses.dataclass(slots=True)
+class Past:
+    """Rebuilds each group in `scratch` when it is first needed; `stack` closes the groups."""
+
+    archive: Archive
+    timeline: int
+    moment: Moment
+    scratch: Path
+    stack: ExitStack
+    _groups: dict[int, Rebuilt] = dataclasses.field(default_factory=dict, init=False)
+
+    def at(self, moment: Moment, timeline: int = 0) -> Past:
+        """Another moment of the same archive."""
+        other = dataclasses.replace(self, moment=moment, timeline=timeline or self.timeline)
+        return self if (other.moment, other.timeline) == (self.moment, self.timeline) else other
+
+    def group(self, number: int) -> Rebuilt:
+        """The group's state, even if the archive lacks some of its entries."""
+        if number not in self._groups:
+            log = ArchivedLog(self.archive, self.timeline, number)
+            rebuilt = rebuild(log, Path(tempfile.mkdtemp(dir=self.scratch)), self.moment)
+            self._groups[number] = self.stack.enter_context(closing(rebuilt))
+        return self._groups[number]
+
+    def all_groups(self) -> list[Rebuilt]:
+        return [self.group(number) for number in groups_of(self.archive, self.timeline)]
+
+    def whole_group(self, number: int) -> Rebuilt:
+        """Raises ArchiveDamaged if the archive lacks entries before the moment."""
+        if not self.group(number).missing:
+            return self.group(number)
+        broken = [group for group in self.all_groups() if group.missing]
+        # The first lost entry may have the same millisecond as the last entry that is there.
+        last_ms = min(group.known_until_ms or 0 for group in broken) - 1
+        step = "quorepo backup list shows the moments that can be restored"
+        if last_ms > 0:
+            step = f"the last moment before the damage is --at {time_text(last_ms)}"
+        causes = "; ".join(group.missing for group in broken)
+        raise ArchiveDamaged(f"the archive is incomplete: {causes}", next_step=step)
+
+    def repositories(self, path: str, *, is_prefix: bool = False) -> list[Former]:
+        """The repository with this path, or all at and below a prefix such as `team/`.
+
+        A repository needs both its path and its living row. So a creation that the moment cuts in
+        two has not happened, and such a deletion has.
+        """
+        directory, found = self.whole_group(DIRECTORY_GROUP), []
+        rows = directory.state.execute(
+            "SELECT path, repository_id, group_id FROM paths"
+            " WHERE path = :path OR (:is_prefix AND instr(path || '/', :path) = 1)"
+            " ORDER BY path",
+            {"path": path, "is_prefix": is_prefix},
+        )
+        for name, repository_id, number in rows.fetchall():
+            group = self.whole_group(number)
+            row = load(group.state, repository_id)
+            if row is not None and row.deleted_ms is None:
+                found.append(Former(name, row, group, directory))
+        return found

@@ -1,0 +1,53 @@
+"""Questions to the running cluster about one repository."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+
+from quorepo import Client, errors
+from quorepo.types import Repository
+
+_BATCH_MAX = 1000
+
+T = TypeVar("T")
+
+
+def live_repository(client: Client, path: str) -> Repository | None:
+    try:
+        return client.repositories.get(path)
+    except errors.NotFound:
+        return None
+
+
+def live_refs(client: Client, path: str) -> dict[bytes, str]:
+    return {ref.name: ref.oid for ref in client.refs.list(path)}
+
+
+def head_of(live: Repository) -> bytes:
+    """In the form of `Former.head`."""
+    return live.detached_head_oid.encode() or live.head
+
+
+def lacking_objects(client: Client, path: str, oids: Iterable[str]) -> set[str]:
+    """A stored object brings all that it refers to (storage/DESIGN.md, invariant 3)."""
+    lacking = set(oids)
+
+    def ask(batch: Sequence[str]) -> None:
+        lacking.difference_update(one.oid for one in client.commits.check_objects(path, batch))
+
+    in_batches(ask, list(lacking))
+    return lacking
+
+
+def in_batches(call: Callable[[Sequence[T]], object], items: Sequence[T]) -> None:
+    """Halves the batches until they fit the node's limits, which a client cannot read."""
+    done, size = 0, min(len(items), _BATCH_MAX)
+    while done < len(items):
+        try:
+            call(items[done : done + size])
+            done += size
+        except errors.LimitExceeded:
+            size //= 2
+            if not size:
+                raise

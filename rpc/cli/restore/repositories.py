@@ -1,0 +1,223 @@
+"""`quorepo restore --repository|--below`: the plan, the question and the report."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import math
+import re
+import shlex
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+
+from rich.filesize import decimal
+
+from quorepo import Client, errors
+from quorepo.cluster.backup.archive.store_url import StoreUrl
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, may_pass
+from quorepo.rpc.cli.common.api import api_client, moment, text
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.common.moments import moment_line
+from quorepo.rpc.cli.common.output import emit, note, say
+from quorepo.rpc.cli.common.progress import progress
+from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.rpc.cli.ref.undo import change_document, change_lines
+from quorepo.rpc.cli.restore.past import Former
+from quorepo.rpc.cli.restore.present import head_of
+from quorepo.rpc.cli.restore.repository_plan import Plan, plan_restore
+from quorepo.rpc.cli.restore.restorer import Restorer
+from quorepo.rpc.cli.restore.wanted import Wanted
+from quorepo.storage.errors import QuorepoError, Rejected
+
+_SHOWN_MAX = 50  # refs of one repository; -o json has all
+_CLOCK_SKEW_S, _CATCH_UP_S = 5.0, 30.0
+_REPEAT = "repeat the command; it goes on where it stopped"
+
+
+@dataclasses.dataclass(slots=True)
+class _Item:
+    """One repository and what became of it."""
+
+    former: Former
+    new_path: str | None
+    plan: Plan | None = None
+    restored: bool = False
+    undo: str | None = None
+    failure: Failure | None = None
+
+
+def restore_repositories(
+    source: ArchiveOptions, wanted: Wanted, settings: Settings, *, dry_run: bool, yes: bool
+) -> None:
+    """A repository that is refused does not hold up the others."""
+    at = wanted.at if isinstance(wanted.at, datetime) else None
+    with (
+        source.opened() as archive,
+        api_client(settings) as client,
+        source.scratch() as scratch,
+        contextlib.ExitStack() as stack,
+    ):
+        _catch_up(client, archive.bucket.url, wanted)
+        found, purged, items = wanted.find(archive, scratch, stack), archive.purged(), []
+        for former in found:
+            if former.row.repository_id not in purged:
+                items.append(_Item(former, wanted.destination(former)))
+            elif wanted.is_below:
+                note(f"{former.path} was purged and is left out")
+        if not items:
+            raise Failure(f"{wanted.path!r} was purged for good; no restore brings it back")
+        for item in items:
+            try:
+                item.plan = plan_restore(client, item.former, item.new_path)
+            except (Rejected, errors.PermissionDenied) as error:
+                item.failure = _failure(error)
+        due = [item for item in items if item.plan and item.plan.action != "none"]
+        if due and not dry_run:
+            if not yes:
+                note(_told(items, at, with_cost=True))
+                confirm("Restore this?", yes=False, again="repeat the command with --yes")
+            _run(client, due, scratch)
+    _report(items, at, settings, dry_run=dry_run)
+
+
+def _catch_up(client: Client, url: StoreUrl, wanted: Wanted) -> None:
+    """Without this, a restore of a recent moment would lack the last pushes before it."""
+    age_s = (
+        (datetime.now(UTC) - wanted.at).total_seconds() if isinstance(wanted.at, datetime) else 0
+    )
+    try:
+        status = client.backup.status()
+        is_its_archive = status.url and StoreUrl.parse(status.url).location == url.location
+        behind_s = math.inf if status.behind_s is None else status.behind_s
+        if is_its_archive and behind_s and age_s <= behind_s + _CLOCK_SKEW_S:
+            client.backup.now(timeout_s=_CATCH_UP_S)
+    except (errors.PermissionDenied, errors.Unauthenticated):
+        return  # the plan says what the archive cannot know
+    except errors.ApiError as error:
+        note(f"warning: the archive may lack the latest changes: {_failure(error).message}")
+
+
+def _run(client: Client, items: Sequence[_Item], scratch: Path) -> None:
+    done, total = 0, _cost(items)[0]
+    with progress("restore", in_bytes=True) as advance:
+
+        def on_bytes(count: int) -> None:
+            nonlocal done
+            done += count
+            advance("bytes fetched", done, total)
+
+        for item in items:
+            assert item.plan is not None
+            restorer = Restorer(client, item.plan, scratch, on_bytes)
+            try:
+                restorer.run()
+                item.restored = True
+            except (QuorepoError, errors.ApiError) as error:
+                item.failure = _failure(error)
+            if restorer.revision:
+                path = shlex.quote(item.plan.path)
+                item.undo = f"quorepo ref restore {path} --at before:{restorer.revision}"
+            if item.failure and item.failure.exit_code != EXIT_FAILED:
+                return
+
+
+def _failure(error: QuorepoError | errors.ApiError) -> Failure:
+    """Replaces the advice that is meant for a git client or for a caller of the API."""
+    step = error.next_step or "repeat the command when the cause is gone"
+    cause = str(error).removesuffix(f"; {step}").partition("; nothing was changed")[0]
+    if error.conclusion == "unknown":
+        return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNKNOWN)
+    if may_pass(error) or isinstance(error, errors.Unavailable):
+        return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNAVAILABLE)
+    if isinstance(error, errors.ReferenceMismatch) or "stale info" in cause:
+        step = "a ref moved meanwhile; repeat the command for a new plan"
+    elif re.search(r"refs_per_transaction_max|command_bytes_max", cause):
+        step = "one transaction cannot change so many refs; give a free path with --as"
+    elif key := re.search(r"\b(limits\.\w+_max|git\.fsck)\b", cause):
+        step = f"change {key[0]} on the nodes, and repeat the command"
+    return Failure(cause, next_step=step)
+
+
+def _report(
+    items: Sequence[_Item], at: datetime | None, settings: Settings, *, dry_run: bool
+) -> None:
+    fetch_bytes, estimated_s = _cost(items)
+    document = {
+        "dry_run": dry_run,
+        "at": moment(at) if at else None,
+        "fetch_bytes": fetch_bytes,
+        "estimated_s": estimated_s,
+        "repositories": [_document(item) for item in items],
+    }
+    ending = "\nnothing was changed" if dry_run else ""
+    emit(document, settings.output, lambda: say(_told(items, at, with_cost=dry_run) + ending))
+    failures = [item.failure for item in items if item.failure]
+    if failures:
+        worst = max(failures, key=lambda failure: failure.exit_code)
+        if any(item.restored or item.undo for item in items):
+            # The other codes promise that nothing was changed.
+            worst = Failure(worst.message, next_step=worst.next_step, exit_code=EXIT_UNKNOWN)
+        if len(items) > 1:
+            restored = sum(item.restored for item in items)
+            counts = f"of {len(items)} repositories, {restored} restored and {len(failures)} failed"
+            raise Failure(
+                f"{counts}: {worst.message}", next_step=worst.next_step, exit_code=worst.exit_code
+            )
+        raise worst
+
+
+def _cost(items: Sequence[_Item]) -> tuple[int, int]:
+    """Bytes to fetch, and seconds."""
+    plans = [item.plan for item in items if item.plan]
+    return sum(p.fetch_bytes for p in plans), math.ceil(sum(p.estimated_s for p in plans))
+
+
+def _document(item: _Item) -> dict[str, Any]:
+    former, plan = item.former, item.plan
+    return {
+        "path": item.new_path or former.path,
+        "source_path": former.path,
+        "source_revision": f"{former.row.incarnation}.{former.row.counter}",
+        "action": plan.action if plan else "none",
+        "restored": item.restored,
+        "head": text(former.head),
+        "changes": [change_document(change) for change in plan.changes] if plan else [],
+        "notes": plan.notes if plan else [],
+        "undo": item.undo,
+        "error": item.failure.message if item.failure else None,
+    }
+
+
+def _told(items: Sequence[_Item], at: datetime | None, *, with_cost: bool) -> str:
+    lines = [moment_line(at)] if at else []
+    lines += ["\n".join(_lines(item)).replace("\n", "\n  ") for item in items]
+    if with_cost:
+        size, seconds = _cost(items)
+        room = f", up to about {decimal(2 * max(_cost([one])[0] for one in items))} of scratch"
+        lines.append(f"{decimal(size)} to fetch{room if size else ''}, roughly {seconds} s")
+    return "\n".join(lines)
+
+
+def _lines(item: _Item) -> Iterator[str]:
+    former, plan = item.former, item.plan
+    path = item.new_path or former.path
+    origin = f"{former.path} at revision {former.row.incarnation}.{former.row.counter}"
+    if item.failure or not plan:
+        yield f"{path}: failed: {item.failure}"
+    elif plan.action == "none":
+        yield f"{path}: already equals {origin}"
+    else:
+        how = "as a new repository" if plan.action == "create" else "in place"
+        yield f"{path}: {'restored' if item.restored else 'to restore'} {how} from {origin}"
+        # Refs that go or move come first, because they matter most to the question.
+        changes = sorted(plan.changes, key=lambda one: (not one.old_oid, bool(one.new_oid)))
+        if changes and (plan.live or not item.restored):
+            yield change_lines(changes[:_SHOWN_MAX], len(changes))
+        if plan.live and plan.moves_head:
+            yield f"HEAD    {text(head_of(plan.live))} -> {text(former.head)}"
+    yield from plan.notes if plan else ()
+    if item.undo:
+        yield f"to undo the change of the refs: {item.undo}"

@@ -1,0 +1,108 @@
+"""Compares a repository as it was with the running cluster. It changes nothing."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import Literal
+
+from quorepo import Client
+from quorepo.cluster.backup.archive.catalog import Source
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.cluster.backup.archive.unpacking import plan_packs
+from quorepo.rpc.cli.restore.past import Former
+from quorepo.rpc.cli.restore.present import head_of, lacking_objects, live_refs, live_repository
+from quorepo.storage.errors import AlreadyExists, Rejected
+from quorepo.types import RefChange, Repository
+
+# Round figures for an estimate. The node's verification of the objects takes most of the time.
+_BYTES_PER_S, _OBJECTS_PER_S, _PACKS_PER_S, _REFS_PER_S = 20e6, 10_000, 200, 5000
+_CALLS_S = 0.1
+
+
+@dataclasses.dataclass(slots=True)
+class Plan:
+    """The difference between `former` and the repository at `path`."""
+
+    former: Former
+    path: str
+    live: Repository | None  # None: the path is free
+    changes: list[RefChange]
+    lacking: set[str]  # the values of refs and HEAD whose objects are not there
+    sources: list[Source]  # the packs to fetch
+    notes: list[str] = dataclasses.field(default_factory=list)
+
+    @property
+    def moves_head(self) -> bool:
+        return self.live is not None and head_of(self.live) != self.former.head
+
+    @property
+    def has_settings(self) -> bool:
+        """Whether the description, the read-only flag and the object format are as they were."""
+        live, row = self.live, self.former.row
+        return (
+            live is not None
+            and (live.description, live.read_only) == (row.description, row.read_only)
+            and live.object_format == self.former.object_format.value
+        )
+
+    @property
+    def action(self) -> Literal["create", "update", "none"]:
+        if self.live is None:
+            return "create"
+        return "update" if self.changes or self.moves_head else "none"
+
+    @property
+    def fetch_bytes(self) -> int:
+        return sum(one.pack.pack_bytes + one.pack.index_bytes for one in self.sources)
+
+    @property
+    def estimated_s(self) -> float:
+        return (
+            _CALLS_S * (self.action != "none")
+            + self.fetch_bytes / _BYTES_PER_S
+            + sum(one.pack.object_count for one in self.sources) / _OBJECTS_PER_S
+            + len(self.sources) / _PACKS_PER_S
+            + len(self.changes) / _REFS_PER_S
+        )
+
+
+def compare(client: Client, former: Former, path: str) -> Plan:
+    live = live_repository(client, path)
+    then, now = former.refs(), live_refs(client, path) if live else {}
+    changes = [
+        RefChange(name=name, old_oid=now.get(name, ""), new_oid=then.get(name, ""))
+        for name in sorted(then | now)
+        if then.get(name) != now.get(name)
+    ]
+    lacking = {*then.values(), former.detached_head} - {*now.values(), ""}
+    if live and live.pack_count:
+        lacking = lacking_objects(client, path, lacking)
+    sources = plan_packs(former.group, former.row.repository_id) if lacking else []
+    return Plan(former, path, live, changes, lacking, sources)
+
+
+def plan_restore(client: Client, former: Former, new_path: str | None) -> Plan:
+    """Raises Rejected if the restore must not write to the path."""
+    plan = compare(client, former, new_path or former.path)
+    live = plan.live
+    if live is None:
+        plan.notes += [f"not restored: {one}" for one in former.access_left_behind(plan.path)]
+    elif new_path or live.repository_id != former.row.repository_id:
+        # An equal repository is the result of an earlier run, or as good as one.
+        if plan.action != "none" or not plan.has_settings:
+            raise AlreadyExists(
+                f"a different repository exists at {plan.path!r}",
+                next_step="give a free path with --as, or rename that repository",
+            )
+    elif live.read_only and plan.action != "none":
+        raise Rejected(
+            f"{plan.path!r} is read-only",
+            next_step="give a free path with --as, or clear read_only with UpdateRepository",
+        )
+    elif not plan.has_settings:
+        plan.notes.append("the description and the read-only flag stay as they are now")
+    if (until_ms := former.group.known_until_ms) is not None:
+        original = live_repository(client, former.path) if new_path else live
+        if original is None or original.checksum != former.row.checksum.hex():
+            plan.notes.append(f"the archive cannot know of changes after {time_text(until_ms)}")
+    return plan

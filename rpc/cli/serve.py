@@ -1,0 +1,28 @@
+"""`quorepo serve`: one node in the foreground."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+from quorepo.rpc.cli.common.shared_options import config_option
+
+
+@click.command("serve")
+@config_option()
+def command(config: str) -> None:
+    """Runs one node until it is told to stop (SIGTERM or Ctrl-C).
+
+    \b
+    Exit codes: 0 stopped as asked, 74 I/O error of the disk, 75 the node runs already,
+    78 wrong configuration or a data directory that does not fit.
+
+    \b
+    Examples:
+      quorepo serve
+      quorepo serve --config n1/quorepo.toml
+    """
+    from quorepo.rpc.node.serve import serve
+
+    sys.exit(serve(config))

@@ -1,0 +1,103 @@
+"""git's stateful protocol, as it runs through `ssh`: what is asked for, and where a request ends.
+
+HTTP and gRPC carry one request at a time; here a client waits for its answer, and goes on.
+Owns that difference, for the SSH server and for `quorepo transfer`. Must not know who carries the
+bytes.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Collection
+from typing import NamedTuple
+
+from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.git.pktline import DELIM, FLUSH, RESPONSE_END, Marker, PktLineReader, encode
+
+DONE = encode(b"done\n")
+TRANSFERS = ("git-upload-pack", "git-receive-pack")
+ARCHIVE = "git-upload-archive"
+_MARKERS = {Marker.FLUSH: FLUSH, Marker.DELIM: DELIM, Marker.RESPONSE_END: RESPONSE_END}
+
+
+def parse_command(command: str, services: Collection[str] = TRANSFERS) -> tuple[str, str]:
+    """The service and the path in what git has `ssh` run: `git-upload-pack 'team/app'`.
+
+    Raises:
+        InvalidArgument: it is none of `services`.
+    """
+    try:
+        words = shlex.split(command)
+    except ValueError:
+        words = []
+    if len(words) == 3 and words[0] == "git":
+        words = [f"git-{words[1]}", words[2]]
+    if len(words) != 2 or words[0] not in services:
+        raise InvalidArgument(f"{command[:64]!a} is neither a fetch nor a push of git")
+    return words[0], words[1].lstrip("/")
+
+
+class Sections:
+    """What a client sends, cut where it waits for an answer. Packets first, then raw bytes."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._reader = PktLineReader()
+        self._taken = bytearray()
+
+    @property
+    def is_begun(self) -> bool:
+        """Whether a part of a section is here: the client may not leave now."""
+        return bool(self._taken or self._reader.pending_bytes)
+
+    def feed(self, data: bytes) -> None:
+        """Adds what was received."""
+        self._reader.feed(data)
+
+    def take(self, *, or_done: bool = False) -> bytes | None:
+        """Everything up to a flush, with it; None: more has to come first. `or_done`: a line `done`
+        ends it too, as it ends a fetch of protocol 0 and 1.
+
+        Raises:
+            InvalidArgument: it is too long, or no pkt-line.
+        """
+        while (packet := self._reader.next_packet()) is not None:
+            whole = _MARKERS[packet] if isinstance(packet, Marker) else encode(packet)
+            self._taken += whole
+            if packet is Marker.FLUSH or (or_done and whole == DONE):
+                section, self._taken = bytes(self._taken), bytearray()
+                return section
+            if len(self._taken) > self._bytes_max:
+                raise InvalidArgument(f"a request of git exceeds {self._bytes_max} bytes")
+        return None
+
+    def take_rest(self) -> bytes:
+        """What was received behind the last section: the beginning of a pack."""
+        return self._reader.take_rest()
+
+
+class Commands(NamedTuple):
+    """What the commands of a push say of what follows them."""
+
+    capabilities: frozenset[bytes]
+    creates: bool  # a pack follows; without one git keeps its end open, and waits
+
+    @property
+    def has_options(self) -> bool:
+        """A section of push options follows."""
+        return b"push-options" in self.capabilities
+
+
+def look_at(commands: bytes) -> Commands:
+    """Reads the first section of a push. Raises InvalidArgument when it is no pkt-line."""
+    reader = PktLineReader()
+    reader.feed(commands)
+    capabilities: frozenset[bytes] = frozenset()
+    creates = False
+    while isinstance(packet := reader.next_packet(), bytes):
+        line, separator, features = packet.rstrip(b"\n").partition(b"\0")
+        if separator:
+            capabilities = frozenset(features.split())
+        words = line.split(b" ", 2)
+        creates = creates or (len(words) == 3 and bool(words[1].strip(b"0")))
+    return Commands(capabilities, creates)

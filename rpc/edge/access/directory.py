@@ -1,0 +1,248 @@
+"""What this node's directory says about users and rights, and whether that is new enough.
+
+Lookups run on the event loop and are remembered until the directory changes. Must not know what a
+row allows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import sys
+import time
+from collections.abc import Callable, Hashable, Sequence
+from sqlite3 import Connection
+from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+
+from quorepo.cluster.state.glance import Glance, Moment
+from quorepo.cluster.state.levels import cluster_level
+from quorepo.cluster.state.lookups import path_in
+from quorepo.cluster.state.path_lookups import renamed_from
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import uses_access
+from quorepo.rpc.edge.access.rights import Place
+from quorepo.rpc.edge.reads.noted_time import NotedTime
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
+from quorepo.rpc.edge.shared_rounds import Rounds
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.logs import fields
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+_Arguments = TypeVarTuple("_Arguments")
+
+_FRESH_S = 0.5  # half of the second in which a revocation must reach this node
+_PATIENCE_S = 3.0  # longer than an election
+_NOTE_INTERVAL_S = 5.0
+_RETRY_INTERVAL_S = 0.2
+_BUSY_TIMEOUT_S = 0.2  # readers wait only while SQLite recovers its log after a crash
+_REMEMBERED_BYTES_MAX = 64 * 1024 * 1024
+_ANSWER_BYTES = 400  # about, without the arguments
+
+
+class Directory:
+    """Lives in the edge's event loop. Lookups raise Unavailable when this node has no state."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        layout = edge.reads.layout(GROUP_DIRECTORY)
+        self._glance = Glance(layout)
+        self._reader = StateReader(layout, busy_timeout_s=_BUSY_TIMEOUT_S)
+        self._changes = edge.reads.changes
+        self._number: int | None = None
+        self._moment: Moment | None = None
+        self._remembered: dict[Hashable, Any] = {}
+        self._remembered_bytes = 0
+        self._was_in_use = False
+        self._rounds: Rounds[None, None] = Rounds(self._ask_core)
+        self._noted = NotedTime(edge.config.node.data_dir / "directory-seen")
+        self._fresh_until = 0.0
+        self._seen_ms = 0  # this node has every change from before this time
+        self._log_time_ms = 0
+        self._was_stale = False
+        self.is_cut_off = False  # no majority answered the last question
+
+    def close(self) -> None:
+        """Closes the state file."""
+        self._glance.close()
+        self._reader.close()
+
+    def remembered(self, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
+        """The result of a function that depends only on its arguments and the directory."""
+        if self._changes is None or self._changes.number != self._number:
+            self._look()
+        remembered, key = self._remembered, (function, arguments)
+        try:
+            found: _T = remembered[key]
+        except KeyError:
+            if self._remembered_bytes >= _REMEMBERED_BYTES_MAX:
+                remembered.clear()
+                self._remembered_bytes = 0
+            self._remembered_bytes += _ANSWER_BYTES + _text_bytes(arguments)
+            # If the directory changes meanwhile, this goes into a table that is already discarded.
+            found = remembered[key] = function(*arguments)
+        return found
+
+    def rows(
+        self, lookup: Callable[[Connection, *_Arguments], list[_T]], *arguments: *_Arguments
+    ) -> list[_T]:
+        """A few rows by their keys, from a function of `cluster/state/access_lookups.py`."""
+        return self.remembered(self._rows, lookup, arguments)
+
+    async def many_rows(
+        self, lookup: Callable[[Connection, *_Arguments], list[_T]], *arguments: *_Arguments
+    ) -> list[_T]:
+        """The same for a listing, which is read in a thread and not remembered."""
+
+        def read(connection: Connection) -> list[_T]:
+            return lookup(connection, *arguments) if uses_access(connection) else []
+
+        return await self._edge.reads.in_thread(lambda: self._reader.read(read))
+
+    def place(self, path: str) -> Place:
+        """What a normalized path names now."""
+        return self.remembered(self._place, path)
+
+    def renamed_from(self, path: str) -> Place | None:
+        """Where the repository is now that a rename took from a normalized path."""
+        return self.remembered(self._renamed_from, path)
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether the directory has anything on access. False also if this node never had state."""
+        try:
+            self._was_in_use = self.remembered(self._uses_access)
+        except Unavailable:  # a busy file must not switch the rules off
+            return self._was_in_use
+        return self._was_in_use
+
+    @property
+    def level(self) -> int:
+        """The level that the cluster has reached."""
+        return self.remembered(self._level)
+
+    def now_ms(self) -> int:
+        """The time by which tokens end: a clock that is behind must not keep them alive."""
+        return max(self._edge.clock_ms(), self._log_time_ms)
+
+    @property
+    def age_ms(self) -> int:
+        """How long this node has not heard a majority; 0 while it does."""
+        return max(1, self._edge.clock_ms() - self._seen_ms) if self.is_cut_off else 0
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether too much may have been revoked since this node last heard a majority."""
+        return self.is_cut_off and self.age_ms > self._edge.config.auth.stale_max_s * 1000
+
+    @property
+    def is_due(self) -> bool:
+        """Whether a request must wait for `confirm` before it relies on the directory."""
+        return time.monotonic() > self._fresh_until
+
+    async def confirm(self) -> None:
+        """Waits until this node has every acknowledged change, or knows that it is cut off."""
+        if not self.is_cut_off:  # else `watch` asks, and requests need not wait
+            await self._ask()
+
+    async def watch(self) -> None:
+        """Runs for ever. Notes when a majority was last heard, and notices its return."""
+        noted_at = 0.0
+        while True:
+            await asyncio.sleep(_RETRY_INTERVAL_S)
+            if self.is_cut_off:
+                await self._ask()
+                self._tell_staleness()
+            elif time.monotonic() > noted_at + _NOTE_INTERVAL_S and await self._is_in_use_by_now():
+                noted_at = time.monotonic()
+                await self._ask()
+                await self._noted.write(self._seen_ms)
+
+    async def _is_in_use_by_now(self) -> bool:
+        """Reads in a thread: on a disk that hangs, the event loop must still answer for health."""
+        if not self._was_in_use:
+            with contextlib.suppress(Unavailable):  # no state yet
+                found = await asyncio.to_thread(self._reader.read, uses_access)
+                self._was_in_use |= found
+        return self._was_in_use
+
+    def _tell_staleness(self) -> None:
+        if self.is_stale and not self._was_stale:
+            log.error(
+                "no majority for longer than auth.stale_max_s: only users of auth.tokens_file are "
+                "let in",
+                extra=fields(age_s=self.age_ms // 1000),
+            )
+        elif self._was_stale and not self.is_stale:
+            log.info("a majority is there again: all users are let in")
+        self._was_stale = self.is_stale
+
+    async def _ask(self) -> None:
+        try:
+            await self._rounds.ask(None, _PATIENCE_S)
+        except (Unavailable, TimeoutError):
+            if not self._seen_ms:  # this process has heard none
+                self._seen_ms = await self._edge.reads.in_thread(self._seen_before)
+                self._log_time_ms = max(self._log_time_ms, self._seen_ms)
+            self.is_cut_off = True
+
+    async def _ask_core(self, waiting: Sequence[None], timeout_s: float) -> Sequence[None]:
+        asked_at, asked_ms = time.monotonic(), self._edge.clock_ms()
+        await self._edge.core.read_index([GROUP_DIRECTORY], timeout_s)
+        log_time_ms = await asyncio.to_thread(self._edge.reads.newest_log_time_ms)
+        self._log_time_ms = max(self._log_time_ms, log_time_ms)
+        self._fresh_until, self._seen_ms, self.is_cut_off = asked_at + _FRESH_S, asked_ms, False
+        return waiting
+
+    def _seen_before(self) -> int:
+        try:
+            return max(self._noted.read(), self._reader.log_time_ms())
+        except Unavailable:  # no state, so nothing to go by
+            return 0
+
+    def _look(self) -> None:
+        number = None if self._changes is None else self._changes.number
+        moment = self._glance.moment()
+        if moment is None or moment != self._moment:
+            self._remembered, self._remembered_bytes = {}, 0
+        self._moment, self._number = moment, None if moment is None else number
+
+    def _uses_access(self) -> bool:
+        return self._read(lambda connection: [uses_access(connection)])[0]
+
+    def _level(self) -> int:
+        return self._read(lambda connection: [cluster_level(connection)])[0]
+
+    def _place(self, path: str) -> Place:
+        [row] = self._read(lambda connection: [path_in(connection, path)])
+        return Place(path, "" if row is None else row.repository_id)
+
+    def _renamed_from(self, path: str) -> Place | None:
+        [found] = self._read(lambda connection: [renamed_from(connection, path)])
+        return found and Place(*found)
+
+    def _rows(self, lookup: Callable[..., list[Any]], arguments: tuple[Any, ...]) -> list[Any]:
+        if not self.remembered(self._uses_access):
+            return []
+        return self._read(lambda connection: lookup(connection, *arguments))
+
+    def _read(self, function: Callable[[Connection], list[_T]]) -> list[_T]:
+        rows = None if self._moment is None else self._glance.read(function)
+        return self._reader.read(function) if rows is None else rows
+
+
+def _text_bytes(values: tuple[object, ...]) -> int:
+    """Callers choose the texts: the scopes of one deep path take hundreds of kilobytes."""
+    size = 0
+    for value in values:
+        if isinstance(value, tuple):
+            size += _text_bytes(value)
+        elif isinstance(value, (str, bytes)):
+            size += sys.getsizeof(value)
+    return size

@@ -1,0 +1,280 @@
+"""May this caller do that: the one place that decides, for every protocol.
+
+A caller that may not read a repository gets the same answer as if it did not exist. Must not know
+HTTP routes or gRPC services.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import shlex
+from typing import TYPE_CHECKING
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.rpc.edge.access.directory import Directory
+from quorepo.rpc.edge.access.logins import Logins, no_credential
+from quorepo.rpc.edge.access.rights import (
+    ALLOWED,
+    ANONYMOUS,
+    ANYONE,
+    EVERYTHING,
+    ROLES,
+    Action,
+    Identity,
+    Place,
+    Role,
+    deciding_grants,
+    highest,
+    normalize_scope,
+)
+from quorepo.rpc.edge.access.visits import Visit, current_visit
+from quorepo.rpc.edge.callbacks.previews import PreviewReader
+from quorepo.storage.errors import (
+    NotFound,
+    PermissionDenied,
+    QuorepoError,
+    RepositoryNotFound,
+    Unavailable,
+)
+from quorepo.storage.logs import fields
+from quorepo.storage.names import normalize_path
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+log = logging.getLogger(__name__)
+
+_REVIEW_INTERVAL_S = 0.25
+
+
+class Guard:
+    """Lives in the edge's event loop."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self.directory = Directory(edge)
+        self.logins = Logins(edge, self.directory)
+        self.visits: set[Visit] = set()
+
+    async def authorize(self, action: Action, path: str | None = None) -> None:
+        """Checks that the current visit may do `action` on a repository; without a path, on `/`.
+
+        Raises: InvalidArgument for a wrong path, and what `require` raises.
+        """
+        visit = current_visit()
+        assert visit is not None, "every protocol serves its requests inside a visit"
+        identity = visit.identity
+        if not identity.limits and action in ALLOWED[identity.role]:
+            return  # a user of the file, who needs no directory
+        path = "/" if path is None else normalize_path(path)
+        directory = self.directory
+        if isinstance(identity.voucher, PreviewReader) and path == identity.voucher.preview.path:
+            preview_id = identity.voucher.preview.repository_id
+            self.require(identity, action, Place(path, preview_id))
+            visit.allowed[path] = {action: preview_id}  # so the real repository stays shut
+            return
+        if not (identity.is_replicated or directory.is_in_use):
+            raise self._refusal(identity, action, Place(path))
+        if directory.is_due:
+            await directory.confirm()
+        place = directory.place(path)
+        # A grant can hide one repository in a readable folder. An absent one must fail as early.
+        by_grants = identity.role == "none" or not identity.is_within_limits(action, place)
+        must_exist = action == "read" and by_grants and path != "/"
+        is_allowed = self.may(identity, action, place)
+        if not is_allowed or (must_exist and not place.repository_id):
+            if identity.user or is_allowed:  # another node may have made it a moment ago
+                await directory.confirm()
+                place = directory.place(path)
+            self.require(identity, action, place)
+            if must_exist and not place.repository_id:
+                raise self._absent(path) if identity.user else self._for_stranger(identity, place)
+        if action != "create":
+            visit.allowed.setdefault(path, {})[action] = place.repository_id
+
+    def require(self, identity: Identity, action: Action, place: Place) -> None:
+        """Checks a right by what this node knows now.
+
+        Raises:
+            Unauthenticated: the caller presented nothing.
+            RepositoryNotFound: the caller may not read the repository.
+            PermissionDenied: the caller may read it, or the place is no single repository.
+            Unavailable: this node cannot tell.
+        """
+        if not self.may(identity, action, place):
+            raise self._refusal(identity, action, place)
+
+    def may(self, identity: Identity, action: Action, place: Place = EVERYTHING) -> bool:
+        """The same as a question, to filter what a caller is shown."""
+        if action == "create":  # a grant on a former repository at this path does not count
+            place = Place(place.path)
+        if not identity.is_within_limits(action, place):
+            # A preview's token must never open a real repository.
+            is_preview = isinstance(identity.voucher, PreviewReader)
+            return action == "read" and not is_preview and self.is_public(place)
+        return action in ALLOWED[identity.role] or action in ALLOWED[self._granted(identity, place)]
+
+    def is_public(self, place: Place) -> bool:
+        """Whether the place is a repository that `@anyone` may read, and so every caller."""
+        return not place.path.endswith("/") and self._granted(ANONYMOUS, place) != "none"
+
+    def require_no_more_public(self, identity: Identity, old: str, new: str, what: str) -> None:
+        """Checks a change that takes the role of `@anyone` on something from `old` to `new`.
+
+        Raises: PermissionDenied if that raises the role, and the caller is no admin of `/`.
+        """
+        if highest((old, new)) != old and not self.may(identity, "admin"):
+            self._edge.metrics.access_refusals.labels("admin").inc()
+            raise PermissionDenied(
+                f"only an admin of '/' may {what}, because it gives {ANYONE} the role {new!r}; "
+                "nothing was changed",
+                next_step="ask an admin of '/'",
+            )
+
+    def as_seen(self, identity: Identity, place: Place) -> Place:
+        """The place without its repository, if the caller may not read that."""
+        return place if self.may(identity, "read", place) else Place(place.path)
+
+    def administers(self, identity: Identity, place: Place) -> bool:
+        """Whether the caller is an admin of the place or above it. A narrower grant does not take
+        that away, or an admin of a path could shut out the admins of `/`."""
+        above = [Place(scope) for scope in Place(place.path).scopes]
+        return any(self.may(identity, "admin", each) for each in (place, *above))
+
+    async def named(self, path: str) -> Place:
+        """What `team/app`, `team/` or `/` names after the read index. Judges no right.
+
+        Raises: InvalidArgument, Unavailable.
+        """
+        path = normalize_scope(path)
+        await self._edge.reads.confirm()
+        if path.endswith("/"):
+            return Place(path)
+        view = await self._edge.reads.find(path, consistency="local")
+        return Place(path, "" if view is None else view.repository_id)
+
+    async def administered(self, identity: Identity, path: str) -> Place:
+        """The place on which a caller wants to manage grants or rules; `scopes[0]` is its scope.
+
+        Raises: NotFound for a repository that does not exist, and what `require` raises.
+        """
+        place = await self.named(path)
+        if not self.administers(identity, place):
+            raise self._refusal(identity, "admin", place)
+        self.require_existing(place)
+        return place
+
+    @staticmethod
+    def require_existing(place: Place) -> None:
+        """Raises NotFound if the place is a repository that does not exist."""
+        if not (place.repository_id or place.path.endswith("/")):
+            raise NotFound(
+                f"repository {place.path!r} does not exist",
+                next_step=f"create it first, or write {place.path}/ for all repositories below it",
+            )
+
+    def subjects(self, account: str) -> tuple[str, ...]:
+        """The names whose grants count for a user of the directory, or for nobody ("")."""
+        if not account:
+            return (ANYONE,)
+        return (account, *self.directory.rows(access_lookups.groups_of, account), ANYONE)
+
+    def grants(self, account: str, place: Place) -> list[GrantRow]:
+        """For each name of a user, the grant that counts on a place."""
+        found = self.directory.rows(access_lookups.grants_on, self.subjects(account), place.scopes)
+        return deciding_grants(found, place)
+
+    def role(self, account: str, place: Place) -> Role:
+        """The role that those grants come to."""
+        return highest(grant.role for grant in self.grants(account, place))
+
+    def tell_new_path(self, identity: Identity, error: object) -> None:
+        """Adds to the error for a renamed repository's old path where the repository is now, if
+        the caller may read it there."""
+        if isinstance(error, RepositoryNotFound) and (new := self._new_path(identity, error.path)):
+            error.metadata["renamed_to"] = new
+            error.next_step = (
+                f"it was renamed to {new!r}: use that path, or create another repository at the "
+                f"old path with: quorepo repo create {shlex.quote(error.path)}"
+            )
+
+    async def watch(self) -> None:
+        """Runs for ever, and ends the visits whose credential or right to read has ended."""
+        while True:
+            await asyncio.sleep(_REVIEW_INTERVAL_S)
+            for visit in list(self.visits):
+                try:
+                    self._review(visit)
+                except QuorepoError as error:
+                    if visit.end(error):
+                        self._edge.metrics.visits_ended.inc()
+                        told = fields(user=visit.identity.user, why=error.message)
+                        log.info("access ended", extra=told)
+
+    def _review(self, visit: Visit) -> None:
+        """A write that lost its grant runs on: it is refused with words before it is proposed."""
+        visit.identity = self.logins.again(visit.identity)
+        for path, actions in visit.allowed.items():
+            if (repository_id := actions.get("read")) is not None:
+                now = self.directory.rows(access_lookups.paths_of, repository_id) or [path]
+                if not self.may(visit.identity, "read", Place(now[0], repository_id)):
+                    raise self._refusal(visit.identity, "read", Place(path))
+
+    def _new_path(self, identity: Identity, path: str) -> str:
+        with contextlib.suppress(Unavailable):  # the error is right without the advice
+            place = self.directory.renamed_from(path)
+            if place is not None and self.may(identity, "read", place):
+                return place.path
+        return ""
+
+    def _for_stranger(self, identity: Identity, place: Place) -> QuorepoError:
+        """Asks for a credential, except at the free old path of a public repository."""
+        if not place.repository_id and self._new_path(identity, place.path):
+            return RepositoryNotFound(place.path)
+        return no_credential()
+
+    def _absent(self, path: str) -> QuorepoError:
+        if not self.directory.is_cut_off:
+            return RepositoryNotFound(path)
+        return Unavailable(
+            f"this node knows no repository {path!r}, and it hears no majority",
+            next_step="use another node",
+        )
+
+    def _granted(self, identity: Identity, place: Place) -> Role:
+        directory = self.directory
+        if not identity.is_replicated and (directory.is_stale or not directory.is_in_use):
+            return "none"
+        return directory.remembered(self.role, identity.account, place)
+
+    def _refusal(self, identity: Identity, action: Action, place: Place) -> QuorepoError:
+        if (visit := current_visit()) is not None:
+            visit.lacked[place.path] = action
+        if not identity.user:
+            return self._for_stranger(identity, place)
+        self._edge.metrics.access_refusals.labels(action).inc()
+        if action == "create":
+            place = Place(place.path)
+        elif not place.path.endswith("/"):
+            place = self.as_seen(identity, place)
+            if self.may(identity, action, place) or not self.may(identity, "read", place):
+                return self._absent(place.path)
+        what = f"do this ({action})" if place == EVERYTHING else f"{action} {place.path!r}"
+        if not identity.is_within_limits(action, place):
+            return PermissionDenied(
+                f"this token of {identity.user!r} may not {what}",
+                next_step="use a token that was made for it",
+            )
+        role = highest((identity.role, self._granted(identity, place)))
+        needed = next(each for each in ROLES if action in ALLOWED[each])
+        next_step = f"use a token with the role {needed!r}"
+        if identity.is_replicated:
+            where = place.path if place.repository_id else place.scopes[0]
+            next_step = f"ask an admin for the role {needed!r} on {where!r}"
+        return PermissionDenied(
+            f"user {identity.user!r} has the role {role!r} and may not {what}", next_step=next_step
+        )

@@ -1,0 +1,313 @@
+"""Who is calling: a token or an SSH key becomes an `Identity`, for every protocol.
+
+This node's file of users is asked first and needs no cluster. Then come the directory's users, and
+signed tokens. Only a credential that is none of these goes to callbacks. Must not know what a
+caller may do.
+"""
+
+from __future__ import annotations
+
+import binascii
+import dataclasses
+import functools
+import hashlib
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, NamedTuple
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_schema import ID_BYTES
+from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
+from quorepo.rpc.edge.access.directory import Directory
+from quorepo.rpc.edge.access.rights import ANONYMOUS, Identity, Proof, Voucher
+from quorepo.rpc.edge.access.signed_tokens import (
+    OWN_ISSUER,
+    Issued,
+    Minted,
+    Reach,
+    check_issued,
+    check_minted,
+    issuer_of,
+)
+from quorepo.rpc.edge.access.users_file import FileUsers
+from quorepo.rpc.edge.callbacks.guests import Credential, Guests, NobodyToAsk
+from quorepo.rpc.edge.callbacks.records import authenticating
+from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
+from quorepo.storage.names import normalize_path
+from quorepo.v1 import access_pb2
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+HEADER_CHARACTERS_MAX = 4096
+_NEXT_STEP = "pass a token as the password (HTTP Basic) or as a bearer token"
+_GRACE_MS = 60_000  # for the clock of an issuer
+_DAY_MS = 86_400_000
+
+
+class _Judged(NamedTuple):
+    """What the directory says of a proof, at whatever time."""
+
+    identity: Identity
+    begins_ms: int = 0
+    used_ms: int | None = None  # the last use of a stored credential
+
+
+def no_credential() -> Unauthenticated:
+    """The answer to a caller that presented nothing."""
+    return Unauthenticated("no credential", next_step=_NEXT_STEP)
+
+
+class Logins:
+    """Lives in the edge's event loop.
+
+    Its methods raise Unauthenticated for a credential that is not valid, and Unavailable while this
+    node cannot tell: git forgets a stored password after the first, but not after the second.
+    """
+
+    def __init__(self, edge: EdgeContext, directory: Directory) -> None:
+        self._edge = edge
+        self._directory = directory
+        self.used: set[bytes] = set()  # digests whose use today is not yet in the directory
+        self.guests = Guests(edge)
+        self.preview_readers: dict[bytes, Voucher] = {}  # by the digest of their token
+
+    async def by_header(
+        self, authorization: str | None, repository: str | Callable[[], Awaitable[str]] = ""
+    ) -> Identity:
+        """The caller behind an `Authorization` header, or the same value in gRPC's metadata.
+
+        `repository` is the path that the request names: its callbacks may know the token.
+        """
+        if not authorization:
+            raise no_credential()
+        proofs, is_ours = _presented(authorization)
+        if self.preview_readers and (reader := self.preview_readers.get(proofs[-1].value)):
+            return reader.now()
+        try:
+            return await self._log_in(proofs, is_ours)
+        except Unauthenticated:
+            if is_ours or not self._may_be_guest(proofs[-1]):
+                raise
+            path = repository if isinstance(repository, str) else await repository()
+            token, *login = _tokens(authorization)
+            if not path.strip("/"):
+                raise
+        credential = Credential(token, *login) if token else Credential(*login)
+        return await self.guests.identify(credential, normalize_path(path))
+
+    async def for_fetch(self, authorization: str | None, repository: str) -> Identity:
+        """`by_header` for a fetch over HTTP, which needs no credential for what is public."""
+        if not authorization and self._directory.is_in_use:
+            return ANONYMOUS
+        try:
+            return await self.by_header(authorization, repository)
+        except NobodyToAsk:  # a guest must not be worse off for showing its token
+            if not self._edge.guard.is_public(self._directory.place(normalize_path(repository))):
+                raise
+            return ANONYMOUS
+
+    async def by_key(self, key: bytes) -> Identity:
+        """The owner of a public key, in the bytes that SSH sends."""
+        proof = Proof("key", hashlib.sha256(key).digest())
+        try:
+            return await self._log_in((proof,), False)
+        except Unauthenticated:
+            if not self._may_be_guest(proof):
+                raise
+        return await self.guests.identify(Credential.of_key(key), "")
+
+    def _may_be_guest(self, proof: Proof) -> bool:
+        """A callback must not let in an expired credential, or that of a disabled user."""
+        directory = self._directory
+        if not (directory.is_in_use and authenticating(directory)):
+            return False
+        return not directory.rows(access_lookups.owner_of, proof.value)
+
+    def again(self, identity: Identity) -> Identity:
+        """The same caller by what this node knows now."""
+        if identity.proof is None:
+            return identity if identity.voucher is None else identity.voucher.now()
+        return self._edge.file_users.find(identity.proof) or self._replicated(identity.proof)
+
+    def as_maker(self, identity: Identity) -> Minted:
+        """The claims that a token inherits when this caller mints it."""
+        proof = identity.proof
+        if proof is None:
+            raise PermissionDenied(f"{identity.user!r} is no user of this cluster, and cannot mint")
+        maker: str | Issued = identity.account
+        maker_id = proof.value[:ID_BYTES].hex()
+        if proof.kind == "signed":
+            if issuer_of(proof.value) == OWN_ISSUER:
+                return self._minted_claims(proof.value)
+            maker, key = check_issued(proof.value, self._issuer(issuer_of(proof.value)))
+            maker_id = _key_id(key)
+        return Minted(
+            iss=OWN_ISSUER, sub=identity.user, exp=0, reach=(), maker=maker, maker_id=maker_id
+        )
+
+    async def _log_in(self, proofs: tuple[Proof, ...], is_ours: bool) -> Identity:
+        """`is_ours`: the credential looks as if it were made for the directory.
+
+        The directory judges only the last proof. Its users can choose their tokens, and a token
+        such as `git` would capture every caller that logs in under that name.
+        """
+        for proof in proofs:
+            if (identity := self._edge.file_users.find(proof)) is not None:
+                return identity
+        directory = self._directory
+        if not (is_ours or directory.is_in_use):
+            raise _unknown("token")
+        if directory.is_due:
+            await directory.confirm()
+        try:
+            return self._replicated(proofs[-1])
+        except Unauthenticated as error:
+            if directory.is_cut_off and is_ours:
+                raise Unavailable(
+                    f"{error.message}, as far as this node knows, and it hears no majority",
+                    next_step="use another node",
+                ) from None
+            raise
+
+    def _replicated(self, proof: Proof) -> Identity:
+        directory = self._directory
+        if directory.is_cut_off and directory.is_stale:
+            raise Unavailable(
+                "this node has heard no majority for longer than auth.stale_max_s, and lets in "
+                "only the users of auth.tokens_file",
+                next_step="use another node",
+            )
+        identity, begins_ms, used_ms = directory.remembered(
+            self._judge, proof, self._edge.file_users
+        )
+        now_ms = directory.now_ms()
+        if 0 < identity.expires_ms <= now_ms:
+            raise Unauthenticated("the credential has expired", next_step="get a new token")
+        if now_ms < begins_ms:
+            raise Unauthenticated(
+                "the token is not good yet, or ends later than its issuer's tokens may",
+                next_step="look at its claims 'nbf', 'iat' and 'exp', and at the issuer's clock",
+            )
+        if used_ms is not None and used_ms // _DAY_MS < now_ms // _DAY_MS:
+            self.used.add(proof.value)
+        return identity
+
+    def _judge(self, proof: Proof, file_users: FileUsers) -> _Judged:
+        if proof.kind != "signed":
+            return self._stored(proof)
+        name = issuer_of(proof.value)
+        if name == OWN_ISSUER:
+            return self._minted(proof, file_users)
+        claims, key = check_issued(proof.value, self._issuer(name))
+        return self._issued(proof, claims, _key_id(key))
+
+    def _stored(self, proof: Proof, user: str = "") -> _Judged:
+        """With `user`, the proof's value may be only the start of a digest."""
+        for row in self._directory.rows(access_lookups.usable_credentials, *proof):
+            if user in ("", row.user):
+                identity = Identity(row.user, "none", row.user, (), row.expires_ms, True, proof)
+                return _Judged(identity, used_ms=row.used_ms)
+        raise _unknown(proof.kind)
+
+    def _issuer(self, name: str) -> bytes:
+        """An unknown issuer has no keys, so strangers do not learn which issuers exist."""
+        return next(iter(self._directory.rows(access_lookups.issuer, name)), b"")
+
+    def _issued(self, proof: Proof, claims: Issued, key_id: str) -> _Judged:
+        issuer = access_pb2.Issuer.FromString(self._issuer(claims.iss))
+        revoked = self._directory.rows(access_lookups.revocations, claims.iss, claims.sub)
+        is_revoked = any(claims.iat * 1000 <= revoked_ms for revoked_ms in revoked)
+        if is_revoked or key_id not in map(_key_id, issuer.public_keys):
+            raise Unauthenticated(
+                "the token was revoked", next_step="get a new token, with a later claim 'iat'"
+            )
+        if issuer.audience not in ((claims.aud,) if isinstance(claims.aud, str) else claims.aud):
+            raise Unauthenticated(f"the token's claim 'aud' must be {issuer.audience!r}")
+        if claims.iat and claims.exp - claims.iat > issuer.life_max_s + _GRACE_MS / 1000:
+            raise Unauthenticated(f"this issuer's tokens may live {issuer.life_max_s:g} s at most")
+        if not (claims.repositories or claims.repository_ids):
+            raise Unauthenticated("the token has no claim 'repositories' or 'repository_ids'")
+        most = Reach.model_validate(
+            {"repositories": tuple(issuer.below), "operations": tuple(issuer.operations)}
+        )
+        identity = Identity(
+            f"{claims.iss}:{claims.sub}",
+            limits=(most.limit(), claims.limit()),
+            expires_ms=int(claims.exp * 1000) + _GRACE_MS,
+            is_replicated=True,
+            proof=proof,
+        )
+        begins_s = max(claims.nbf, claims.iat, claims.exp - issuer.life_max_s)
+        return _Judged(identity, int(begins_s * 1000) - _GRACE_MS)
+
+    def _minted_claims(self, token: bytes) -> Minted:
+        return check_minted(token, tuple(self._directory.rows(access_lookups.signing_key)))
+
+    def _minted(self, proof: Proof, file_users: FileUsers) -> _Judged:
+        claims = self._minted_claims(proof.value)
+        made_with = Proof("token", bytes.fromhex(claims.maker_id))
+        try:
+            if isinstance(claims.maker, Issued):
+                maker = self._issued(proof, claims.maker, claims.maker_id).identity
+            else:
+                in_file = file_users.with_token(claims.maker, made_with.value)
+                maker = in_file or self._stored(made_with, claims.maker).identity
+        except Unauthenticated:
+            raise Unauthenticated("the token that made this token has ended") from None
+        identity = dataclasses.replace(
+            maker,
+            user=claims.sub,
+            minted_by=maker.user,
+            limits=(*maker.limits, *(reach.limit() for reach in claims.reach)),
+            expires_ms=claims.exp * 1000,
+            is_replicated=True,
+            proof=proof,
+        )
+        return _Judged(identity)
+
+
+def _key_id(pem: str) -> str:
+    return token_digest(pem)[:ID_BYTES].hex()
+
+
+def _unknown(kind: str) -> Unauthenticated:
+    return Unauthenticated(f"unknown {kind}", next_step=_NEXT_STEP)
+
+
+@functools.lru_cache(maxsize=4096)
+def _presented(authorization: str) -> tuple[tuple[Proof, ...], bool]:
+    """What a header may prove, the likeliest proof last, and whether that looks like ours."""
+    # A file of users holds the digest of the empty token if a script hashed an unset variable.
+    tokens = [token for token in _tokens(authorization) if token]
+    if not tokens:
+        raise Unauthenticated("the token is empty", next_step=_NEXT_STEP)
+    proofs = [Proof("token", token_digest(token)) for token in tokens]  # for the file
+    for token, proof in zip(tokens, proofs, strict=True):
+        if token.startswith(TOKEN_PREFIX):
+            return (*proofs, proof), True
+        if token.startswith("ey") and token.count(".") == 2 and token.isascii():
+            return (*proofs, Proof("signed", token.encode())), True
+    return (*proofs, proofs[0]), False
+
+
+def _tokens(authorization: str) -> list[str]:
+    """In HTTP Basic the token is the password, or the user name (`https://TOKEN@host`). GitHub's
+    and Gitea's clients send the scheme `token`."""
+    if len(authorization) > HEADER_CHARACTERS_MAX:
+        raise Unauthenticated("the authorization header is too long", next_step=_NEXT_STEP)
+    scheme, _, value = authorization.strip().partition(" ")
+    if scheme.lower() in ("bearer", "token"):
+        return [value.strip()]
+    if scheme.lower() != "basic":
+        raise Unauthenticated(
+            f"authorization scheme {scheme[:32]!r} is not supported", next_step=_NEXT_STEP
+        )
+    try:
+        decoded = binascii.a2b_base64(value.strip(), strict_mode=True).decode("utf-8")
+    except ValueError as error:  # binascii.Error, UnicodeDecodeError
+        raise Unauthenticated("the basic credential is not decodable") from error
+    user, separator, password = decoded.partition(":")
+    if not separator:
+        raise Unauthenticated("the basic credential has no password", next_step=_NEXT_STEP)
+    return [password, user]

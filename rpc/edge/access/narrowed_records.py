@@ -1,0 +1,33 @@
+"""What a restore keeps of an issuer or a callback that changed after the restored moment."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from quorepo.rpc.edge.access.rights import Place
+from quorepo.v1 import access_pb2, callback_pb2
+
+
+def narrowed_issuer(then: bytes, later: bytes) -> bytes:
+    """The issuer with what both records allow; empty if that is nothing."""
+    old, new = access_pb2.Issuer.FromString(then), access_pb2.Issuer.FromString(later)
+    old.public_keys[:] = [key for key in old.public_keys if key in new.public_keys]
+    old.operations[:] = [one for one in old.operations if one in new.operations]
+    old.below[:] = dict.fromkeys(_within(old.below, new.below) + _within(new.below, old.below))
+    old.life_max_s = min(old.life_max_s, new.life_max_s)
+    is_left = old.public_keys and old.operations and old.below and old.audience == new.audience
+    return old.SerializeToString() if is_left else b""
+
+
+def _within(paths: Sequence[str], others: Sequence[str]) -> list[str]:
+    return [path for path in paths if not {path, *Place(path).scopes}.isdisjoint(others)]
+
+
+def narrowed_callback(then: bytes, later: bytes) -> bytes:
+    """The callback with its later secret. It logs callers in only if it still did so later."""
+    old, new = (callback_pb2.SetCallbackRequest.FromString(one) for one in (then, later))
+    old.secret = new.secret or old.secret
+    old.callback.authenticates &= (
+        new.callback.authenticates and new.callback.url == old.callback.url
+    )
+    return old.SerializeToString()

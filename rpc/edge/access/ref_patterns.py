@@ -1,0 +1,70 @@
+"""Patterns of ref names, as rules and signed tokens write them. Pure; see docs/rules.md."""
+
+from __future__ import annotations
+
+import fnmatch
+import functools
+import re
+
+from quorepo.rpc.edge.access.foreign_patterns import translated
+from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.git.refnames import check_ref_name
+
+_PATTERN_BYTES_MAX = 255
+_WILDCARD = re.compile(rb"[*?]|\[!?[\w.-]+\]")
+
+
+@functools.lru_cache(maxsize=4096)
+def compile_patterns(*patterns: str, with_tags: bool) -> re.Pattern[bytes]:
+    """Matches the full names that any pattern names. `with_tags`: a short name means tags too."""
+    globs = [glob for pattern in patterns for glob in _in_full(pattern, with_tags)]
+    either = "|".join(fnmatch.translate(glob.encode().decode("latin-1")) for glob in globs)
+    return re.compile((either or "(?!)").encode("latin-1"))
+
+
+def checked_pattern(pattern: str) -> str:
+    """Raises InvalidArgument for a pattern that no ref can match."""
+    if not _is_valid(pattern):
+        raise InvalidArgument(
+            f"{pattern[:80]!r} is no ref pattern",
+            next_step=advice_on(pattern)
+            or f"write up to {_PATTERN_BYTES_MAX} bytes, such as main, 'release/*', "
+            "'refs/tags/*' or '*'",
+        )
+    return pattern
+
+
+def meant_by(pattern: str) -> list[str]:
+    """The patterns that together mean one in another tool's syntax; else empty."""
+    meant = translated(pattern) if len(pattern) <= _PATTERN_BYTES_MAX else []
+    return meant if all(map(_is_valid, meant)) else []
+
+
+def advice_on(pattern: str) -> str:
+    """`meant_by` in words."""
+    meant = " and ".join(map(repr, meant_by(pattern)))
+    return meant and f"if that is another tool's syntax, use {meant}"
+
+
+def is_literal(pattern: str) -> bool:
+    """Whether the pattern has no wildcard."""
+    return not _WILDCARD.search(pattern.encode())
+
+
+def starts_of(pattern: str) -> list[bytes]:
+    """Every full name that a rule's pattern matches begins with one of these."""
+    return [_WILDCARD.split(glob.encode())[0] for glob in _in_full(pattern, with_tags=True)]
+
+
+def _is_valid(pattern: str) -> bool:
+    example = b"refs/heads/" + _WILDCARD.sub(b"x", pattern.encode())
+    return check_ref_name(example) is None and len(pattern.encode()) <= _PATTERN_BYTES_MAX
+
+
+def _in_full(pattern: str, with_tags: bool) -> list[str]:
+    if pattern in ("*", "**", "HEAD") or pattern.startswith("refs/"):
+        return [pattern]
+    if pattern.startswith(("heads/", "tags/")):
+        return [f"refs/{pattern}"]
+    branches = f"refs/heads/{pattern}"
+    return [branches, f"refs/tags/{pattern}"] if with_tags else [branches]

@@ -1,0 +1,109 @@
+"""The rules that hold for one caller on one repository: the directory's, and a signed token's.
+
+Must not read refs or objects; `rpc/edge/writes/rule_checks.py` judges changes by these rules.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from collections.abc import Iterator
+
+from quorepo.cluster.state import access_lookups
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
+from quorepo.rpc.edge.access.rights import Identity, Place
+from quorepo.v1 import rule_pb2
+
+RULE = "rule"  # the kind in the table `policies`
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RefRule:
+    """One rule as it holds for one caller. A limit of 0 is no limit."""
+
+    name: str  # for refusals
+    refs: re.Pattern[bytes]
+    scope: str = ""  # empty: it comes from the caller's token
+    pattern: str = ""  # empty for an inverted rule
+    is_inverted: bool = False  # it holds for the refs that do not match
+    has_pushers: bool = False
+    may_push: bool = True
+    no_force: bool = False
+    no_delete: bool = False
+    max_file_bytes: int = 0
+    max_push_bytes: int = 0
+    max_repository_bytes: int = 0
+
+    def matches(self, ref: bytes) -> bool:
+        """Whether the rule holds for this full ref name."""
+        return (self.refs.match(ref) is None) == self.is_inverted
+
+    @property
+    def protects(self) -> bool:
+        """Whether the rule limits more than sizes."""
+        return self.no_force or self.no_delete or self.has_pushers or not self.may_push
+
+    @property
+    def literal_names(self) -> list[bytes]:
+        """The refs that the rule names, if its pattern has no wildcard."""
+        return starts_of(self.pattern) if self.pattern and is_literal(self.pattern) else []
+
+    @property
+    def is_for_history(self) -> bool:
+        """Whether the pattern can match a branch or a tag."""
+        return bool(self.pattern) and any(
+            start.startswith(kind) or kind.startswith(start)
+            for start in starts_of(self.pattern)
+            for kind in (b"refs/heads/", b"refs/tags/")
+        )
+
+
+def rules_for(guard: Guard, identity: Identity, place: Place) -> tuple[RefRule, ...]:
+    """The rules by what this node knows now."""
+    if not guard.directory.is_in_use:
+        return tuple(_of_token(identity))
+    names = guard.subjects(identity.account)
+    maker = identity.minted_by or identity.user
+    if not identity.account and ":" in maker:
+        # A callback's user is PATH/:NAME, and a path may hold a colon.
+        source, colon, _sub = maker.partition("/:" if identity.voucher else ":")
+        names = (maker, f"{source}{colon}*")
+    return (*guard.directory.remembered(_stored, guard, names, place), *_of_token(identity))
+
+
+def _stored(guard: Guard, names: tuple[str, ...], place: Place) -> list[RefRule]:
+    rules = []
+    for row in guard.directory.rows(access_lookups.policies_on, RULE, place.scopes):
+        rule = rule_pb2.Rule.FromString(row.record)
+        path = row.scope if row.scope.endswith("/") else place.path
+        rules.append(
+            RefRule(
+                f"rule {row.name!r} on {path!r}",
+                compile_patterns(row.name, with_tags=True),
+                row.scope,
+                row.name,
+                has_pushers=bool(rule.pushers),
+                may_push=not rule.pushers or not set(rule.pushers).isdisjoint(names),
+                no_force=rule.no_force,
+                no_delete=rule.no_delete,
+                max_file_bytes=rule.max_file_bytes,
+                max_push_bytes=rule.max_push_bytes,
+                max_repository_bytes=rule.max_repository_bytes,
+            )
+        )
+    return rules
+
+
+def _of_token(identity: Identity) -> Iterator[RefRule]:
+    for limit in identity.limits:
+        if limit.refs is None:
+            continue
+        # A short name opens only branches, because a tag of the same name would hide the branch.
+        allowed = compile_patterns(*(ref.pattern for ref in limit.refs), with_tags=False)
+        yield RefRule("the token's claim 'refs'", allowed, is_inverted=True, may_push=False)
+        for pattern, no_force, no_delete in limit.refs:
+            if no_force or no_delete:
+                refs = compile_patterns(pattern, with_tags=True)
+                name = f"the token's rule {pattern!r}"
+                yield RefRule(name, refs, pattern=pattern, no_force=no_force, no_delete=no_delete)

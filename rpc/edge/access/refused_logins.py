@@ -1,0 +1,76 @@
+"""Refused logins: a line for each, until one address has too many of them.
+
+Owns how many lines an address gets in a while, and the count of those that were left out: any
+client can cause any number of refusals, and must not fill a disk that way. Must not know how a
+login works.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ipaddress
+import logging
+from collections.abc import Callable
+from typing import Final
+
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+WINDOW_S: Final = 60.0
+LINES_MAX: Final = 5  # of one address in a window
+ADDRESSES_MAX: Final = 200  # with a window of their own; all others share one
+_OTHERS: Final = "others"
+_IPV6_PREFIX: Final = 64  # one customer has all addresses of it
+_PATH_CHARACTERS_MAX: Final = 200
+
+
+class RefusedLogins:
+    """Each edge has one instance, which lives in its event loop."""
+
+    def __init__(
+        self,
+        window_s: float = WINDOW_S,
+        on_each: Callable[[str, str, str, str], None] = lambda *_: None,
+    ) -> None:
+        """`on_each` gets the arguments of every `tell`."""
+        self._on_each = on_each
+        self._window_s = window_s
+        self._counts: dict[str, int] = {}  # of the addresses with a window that is open
+
+    def tell(self, via: str, client: str, path: str = "", why: str = "wrong credential") -> None:
+        """A login was refused. `why` must not quote what the client sent."""
+        self._on_each(via, client, path, why)
+        place = _place(client)
+        if place not in self._counts and len(self._counts) >= ADDRESSES_MAX:
+            place = _OTHERS
+        count = self._counts.get(place, 0) + 1
+        self._counts[place] = count
+        if count == 1:
+            asyncio.get_running_loop().call_later(self._window_s, self._close, place)
+        if count <= LINES_MAX:
+            log.info(
+                "login refused",
+                extra=fields(via=via, client=client, path=path[:_PATH_CHARACTERS_MAX], why=why),
+            )
+
+    def _close(self, place: str) -> None:
+        left_out = self._counts.pop(place) - LINES_MAX
+        if left_out > 0:
+            log.info(
+                "more logins refused",
+                extra=fields(client=place, left_out=left_out, seconds=self._window_s),
+            )
+
+
+def _place(client: str) -> str:
+    """The key that refusals are counted under: an address, or an IPv6 network."""
+    if ":" not in client:
+        return client
+    try:
+        address = ipaddress.IPv6Address(client.partition("%")[0])
+    except ValueError:
+        return client
+    if address.ipv4_mapped is not None:
+        return str(address.ipv4_mapped)
+    return str(ipaddress.IPv6Network((address, _IPV6_PREFIX), strict=False))

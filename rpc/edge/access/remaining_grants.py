@@ -1,0 +1,44 @@
+"""What a user still reaches after the removal of a grant or of a place in a group."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from sqlite3 import Connection
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.rpc.edge.access.rights import ANYONE, Place, deciding_grants
+
+
+def reaching(
+    connection: Connection, subject: str, places: Sequence[Place]
+) -> list[tuple[GrantRow, str]]:
+    """The grants that give a subject a role on these places or below them, each with its path.
+    The subject's own grants come first, and those of `@anyone` last."""
+    names = (subject, *access_lookups.groups_of(connection, subject), ANYONE)
+    found: dict[GrantRow, str] = {}
+    for place in places:
+        above = access_lookups.grants_on(connection, names, place.scopes)
+        for grant in deciding_grants(above, place):
+            found[grant] = grant.scope if grant.scope.endswith("/") else place.path
+    if folders := {place.path for place in places if place.path.endswith("/")}:
+        for name in names:
+            for grant, path in _grants_of(connection, name):
+                if not folders.isdisjoint(Place(path).scopes):
+                    found[grant] = path
+    giving = [(grant, path) for grant, path in found.items() if grant.role != "none"]
+    return sorted(giving, key=lambda row: (names.index(row[0].subject), row[1]))
+
+
+def reaching_as_group(connection: Connection, user: str, group: str) -> list[tuple[GrantRow, str]]:
+    """`reaching` for the places on which a group has a role."""
+    places = [
+        Place(path, "" if grant.scope.endswith("/") else grant.scope)
+        for grant, path in _grants_of(connection, group)
+        if grant.role != "none"
+    ]
+    return reaching(connection, user, places)
+
+
+def _grants_of(connection: Connection, subject: str) -> list[tuple[GrantRow, str]]:
+    return access_lookups.grants_below(connection, "/", subject, ("", ""), -1)  # -1: no limit

@@ -1,0 +1,162 @@
+"""Roles, scopes and identities, and the role that a set of grants comes to. Pure.
+
+A *scope* is what a grant or a rule is attached to: `/`, a path with a slash at its end, or a
+repository id. A *place* is what a request touches; it lies in several scopes.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import re
+from collections.abc import Iterable, Mapping
+from typing import Literal, NamedTuple, Protocol, cast, get_args
+
+from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.names import normalize_path
+
+Action = Literal["read", "write", "create", "delete", "admin"]
+Role = Literal["none", "read", "write", "admin"]
+ROLES: tuple[Role, ...] = get_args(Role)
+ALLOWED: Mapping[Role, frozenset[Action]] = {
+    "none": frozenset(),
+    "read": frozenset({"read"}),
+    "write": frozenset({"read", "write", "create"}),
+    "admin": frozenset(get_args(Action)),
+}
+ANYONE = "@anyone"
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")  # of a user, a group or an issuer
+_CACHED_CHARACTERS_MAX = 1024  # of all folders of one path
+
+
+class Place(NamedTuple):
+    """One repository (`team/app`), all below a path (`team/`), or everything (`/`)."""
+
+    path: str  # normalized
+    repository_id: str = ""  # empty: the path names no repository
+
+    @property
+    def scopes(self) -> tuple[str, ...]:
+        """The scopes that contain this place, the narrowest first."""
+        above = _folders(self.path)
+        return (self.repository_id, *above) if self.repository_id else above
+
+
+EVERYTHING = Place("/")
+
+
+class RefLimit(NamedTuple):
+    """Refs that a signed token may change, and how."""
+
+    pattern: str
+    no_force: bool = False
+    no_delete: bool = False
+
+
+class Limit(NamedTuple):
+    """What a signed token cannot exceed."""
+
+    actions: frozenset[Action]
+    paths: frozenset[str] = frozenset()  # of repositories, or with a slash at their end
+    repository_ids: frozenset[str] = frozenset()
+    refs: tuple[RefLimit, ...] | None = None  # None: all refs
+
+    def allows(self, action: Action, place: Place) -> bool:
+        """Whether the action on the place is within this limit."""
+        return action in self.actions and (
+            place.repository_id in self.repository_ids
+            or place.path in self.paths
+            or not self.paths.isdisjoint(_folders(place.path))
+        )
+
+
+class Proof(NamedTuple):
+    """What a caller presented, in a form that can be judged again while the request runs."""
+
+    kind: Literal["token", "key", "signed"]
+    value: bytes  # the SHA-256 of a token or an SSH key; a signed token itself
+
+
+class Voucher(Protocol):
+    """Vouches for a caller that has no `Proof` (`rpc/edge/callbacks/`). Raises what `Logins`
+    raises."""
+
+    def now(self) -> Identity:
+        """The caller by what is known, without waiting."""
+
+    async def renewed(self, path: str = "") -> Identity:
+        """The caller by a fresh answer; with a normalized `path`, for that repository."""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Identity:
+    """An authenticated caller."""
+
+    user: str  # the actor in the history; empty: the caller presented nothing
+    role: Role = "admin"  # holds on every path, within `limits`; grants add to it
+    account: str = ""  # the user whose grants and groups count; empty: none
+    limits: tuple[Limit, ...] = ()  # all of them hold
+    expires_ms: int = 0  # 0: never
+    is_replicated: bool = False  # the directory vouches for the caller, not this node's file
+    proof: Proof | None = dataclasses.field(default=None, repr=False, compare=False)
+    voucher: Voucher | None = dataclasses.field(default=None, repr=False, compare=False)
+    minted_by: str = ""  # of a token that the cluster signed: the user that began the chain
+
+    @property
+    def reads_all(self) -> bool:
+        """Whether no grant can hide a repository from the caller: a user of the file."""
+        return not self.limits and self.role != "none"
+
+    def is_within_limits(self, action: Action, place: Place) -> bool:
+        """Whether the caller's token leaves room for the action."""
+        return all(limit.allows(action, place) for limit in self.limits)
+
+
+ANONYMOUS = Identity("", "none", limits=(Limit(frozenset({"read"}), frozenset({"/"})),))
+
+
+def deciding_grants(grants: Iterable[GrantRow], place: Place) -> list[GrantRow]:
+    """For each subject, the grant with the longest path, of the grants on a place's scopes."""
+    scopes = place.scopes
+    widest_first = sorted(grants, key=lambda grant: -scopes.index(grant.scope))
+    return list({grant.subject: grant for grant in widest_first}.values())
+
+
+def highest(roles: Iterable[str]) -> Role:
+    """The role that includes all of these."""
+    return max(cast(Iterable[Role], roles), key=ROLES.index, default="none")
+
+
+def normalize_scope(path: str) -> str:
+    """The normal form of `team/app`, `team/` or `/`. Raises InvalidArgument."""
+    if path == "/":
+        return path
+    if not path or path == "*" or path.endswith(("/*", "/**")):
+        raise InvalidArgument(
+            f"{path[:80]!r} is no path",
+            next_step="write team/app for one repository, team/ for all below it, or / for all",
+        )
+    is_folder = path.endswith("/") and not path.rstrip("/").endswith(".git")
+    return normalize_path(path) + ("/" if is_folder else "")
+
+
+def checked_name(name: str, what: str) -> str:
+    """The name of a user, a group or an issuer. Raises InvalidArgument."""
+    if not NAME.fullmatch(name):
+        raise InvalidArgument(
+            f"{name[:80]!r} is not usable as the name of {what}",
+            next_step="use up to 64 letters, digits, '.', '_' and '-', a letter or digit first",
+        )
+    return name
+
+
+def _folders(path: str) -> tuple[str, ...]:
+    is_small = len(path) * path.count("/") <= _CACHED_CHARACTERS_MAX
+    return _cached_folders(path) if is_small else _cached_folders.__wrapped__(path)
+
+
+@functools.lru_cache(maxsize=4096)
+def _cached_folders(path: str) -> tuple[str, ...]:
+    ends = [position + 1 for position, character in enumerate(path) if character == "/"]
+    return (*(path[:end] for end in reversed(ends) if end > 1), "/")

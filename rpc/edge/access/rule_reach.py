@@ -1,0 +1,59 @@
+"""Counts the present refs that a rule's pattern matches, for the answer to SetRule."""
+
+from __future__ import annotations
+
+import contextlib
+import time
+from collections.abc import Iterator
+
+from quorepo.cluster.state.reader import StateReader
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.access.ref_patterns import compile_patterns, starts_of
+from quorepo.rpc.edge.access.rights import Place
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+
+_COUNTING_S = 2.0  # a rule on `/` must not wait for all refs of a cluster
+_PAGE_SIZE = 1000
+
+
+def count_matches(
+    reads: Reads, place: Place, pattern: str, hidden: tuple[bytes, ...]
+) -> tuple[int, bool]:
+    """Returns the number, and whether the time ran out before all refs were counted. Blocks."""
+    refs = compile_patterns(pattern, with_tags=True)
+    count, ends = 0, time.monotonic() + _COUNTING_S
+    with (
+        contextlib.closing(StateReader(reads.layout(GROUP_DIRECTORY))) as directory,
+        contextlib.closing(StateReader(reads.layout(GROUP_STORAGE))) as storage,
+    ):
+        for repository_id in _repositories(directory, place):
+            for names in _pages(storage, repository_id, pattern):
+                count += sum(bool(refs.match(n)) and not is_hidden(n, hidden) for n in names)
+                if time.monotonic() > ends:
+                    return count, True
+    return count, False
+
+
+def _repositories(directory: StateReader, place: Place) -> Iterator[str]:
+    if place.repository_id:
+        yield place.repository_id
+        return
+    after = ""
+    while rows := directory.paths(after, _PAGE_SIZE, place.path.removeprefix("/")):
+        yield from (row.repository_id for row in rows)
+        after = rows[-1].path
+
+
+def _pages(storage: StateReader, repository_id: str, pattern: str) -> Iterator[list[bytes]]:
+    """The names that may match; at least one page, so that the caller sees the time pass."""
+    if pattern == "HEAD":  # it is no row of the refs
+        yield [b"HEAD"]
+        return
+    for start in starts_of(pattern):
+        after = b""
+        while True:
+            names = [row.name for row in storage.refs(repository_id, start, after, _PAGE_SIZE)]
+            yield names
+            if len(names) < _PAGE_SIZE:
+                break
+            after = names[-1]

@@ -1,0 +1,200 @@
+"""Signed tokens (JWT): their claims, signatures and keys. docs/forge.md describes the claims.
+
+An issuer signs with its private key. The cluster signs its own tokens with the directory's secret
+key, and names their maker in them. Must not know the time, or whether anything was revoked.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Sequence
+from typing import Annotated, Any, Literal, TypeVar, get_args
+
+import jwt
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
+from jwt.algorithms import OKPAlgorithm
+from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator
+
+from quorepo.cluster.state.access_schema import ID_BYTES
+from quorepo.rpc.edge.access.rights import Action, Limit, RefLimit, normalize_scope
+from quorepo.storage.errors import InvalidArgument, Unauthenticated
+from quorepo.v1 import access_pb2
+
+OWN_ISSUER = "quorepo"
+Operation = Literal["read", "write", "create", "delete"]
+OPERATIONS: tuple[Operation, ...] = get_args(Operation)
+
+_OWN_ALGORITHM = "HS256"
+# RFC 9864 gives EdDSA on this curve the name Ed25519, which PyJWT does not know.
+_FOR_ED25519, _FOR_P256, _FOR_RSA = ("EdDSA", "Ed25519"), ("ES256",), ("RS256",)
+_ISSUED_ALGORITHMS = (*_FOR_ED25519, *_FOR_P256, *_FOR_RSA)
+_JWS = jwt.PyJWS(["EdDSA", *_FOR_P256, *_FOR_RSA, _OWN_ALGORITHM])
+_JWS.register_algorithm("Ed25519", OKPAlgorithm())
+_RSA_BITS_MIN = 2048
+_VERIFIED_MAX = 10_000  # tokens whose signature need not be checked again
+_YEAR_9999_S = 253_370_764_800
+
+_Claims = TypeVar("_Claims", bound=BaseModel)
+_PublicKey = ed25519.Ed25519PublicKey | ec.EllipticCurvePublicKey | rsa.RSAPublicKey
+
+
+def _scope(path: str) -> str:
+    try:
+        return normalize_scope(path)
+    except InvalidArgument as error:
+        raise ValueError(str(error)) from None
+
+
+_Text = Annotated[str, Field(min_length=1, max_length=255, pattern=r"^[^\p{C}\p{Zl}\p{Zp}]*$")]
+_Time = Annotated[float, Field(ge=0, le=_YEAR_9999_S)]  # seconds
+
+
+class _Refs(BaseModel):
+    # A misspelt restriction must not open more.
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    pattern: _Text
+    no_force: bool = False
+    no_delete: bool = False
+
+
+class Reach(BaseModel):
+    """The claims that say what a token opens."""
+
+    model_config = ConfigDict(frozen=True)
+
+    repositories: tuple[Annotated[str, AfterValidator(_scope)], ...] = ()
+    repository_ids: tuple[_Text, ...] = ()
+    operations: tuple[Operation, ...] = ("read",)
+    refs: tuple[_Refs, ...] | None = None  # absent: all refs
+
+    @field_validator("refs")
+    @classmethod
+    def _not_null(cls, refs: tuple[_Refs, ...] | None) -> tuple[_Refs, ...]:
+        if refs is None:  # Go writes an empty list as null
+            raise ValueError("null is ambiguous: write [] for no ref, or leave it out for all refs")
+        return refs
+
+    def limit(self) -> Limit:
+        """Writing includes reading, because a push begins with a list of the refs."""
+        actions: set[Action] = set(self.operations)
+        if "write" in actions:
+            actions.add("read")
+        refs = tuple(RefLimit(r.pattern, r.no_force, r.no_delete) for r in self.refs or ())
+        return Limit(
+            frozenset(actions),
+            frozenset(self.repositories),
+            frozenset(self.repository_ids),
+            None if self.refs is None else refs,
+        )
+
+
+class Issued(Reach):
+    """The claims of an issuer's token."""
+
+    iss: str
+    sub: _Text
+    aud: str | tuple[str, ...]
+    exp: _Time
+    iat: _Time = 0
+    nbf: _Time = 0
+
+
+class Minted(BaseModel):
+    """The claims of a token that the cluster signed."""
+
+    model_config = ConfigDict(frozen=True)
+
+    iss: str
+    sub: str  # the actor
+    exp: int
+    reach: tuple[Reach, ...]  # of this token, and of the minted tokens that it descends from
+    # The first maker: a user and the id of a token, or an issuer's token and the id of its key.
+    maker: str | Issued
+    maker_id: str
+
+
+@functools.lru_cache(maxsize=_VERIFIED_MAX)
+def issuer_of(token: bytes) -> str:
+    """The claim `iss`, not yet verified. Raises Unauthenticated."""
+    try:
+        name = jwt.decode(token, options={"verify_signature": False}).get("iss")
+    except (jwt.DecodeError, RecursionError):
+        raise Unauthenticated("the signed token is not decodable") from None
+    except jwt.PyJWTError as error:  # such as an unknown extension in `crit`
+        raise Unauthenticated(f"the signed token's header: {str(error)[:100]!a}") from None
+    if not isinstance(name, str) or not name.isascii():
+        raise Unauthenticated("the signed token does not name its issuer in the claim 'iss'")
+    return name
+
+
+@functools.lru_cache(maxsize=_VERIFIED_MAX)
+def check_issued(token: bytes, record: bytes) -> tuple[Issued, str]:
+    """The claims of a token that the issuer of this record signed, and the key that verified it.
+
+    The token has passed `issuer_of`. Raises Unauthenticated.
+    """
+    named = _JWS.get_unverified_header(token).get("alg")
+    if named not in _ISSUED_ALGORITHMS:
+        raise Unauthenticated(
+            f"the token's algorithm {str(named)[:32]!a} is none of {', '.join(_ISSUED_ALGORITHMS)}"
+        )
+    issuer = access_pb2.Issuer.FromString(record)
+    for pem in issuer.public_keys:
+        # The key decides the algorithm, never the token.
+        key, algorithms = public_key(pem)
+        if (claims := _verified(token, key, algorithms, Issued)) is not None:
+            return claims, pem
+    raise Unauthenticated("no registered key has signed this token")
+
+
+@functools.lru_cache(maxsize=_VERIFIED_MAX)
+def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
+    """The claims of a token that this cluster signed. Raises Unauthenticated."""
+    for key in keys:
+        if (claims := _verified(token, key, (_OWN_ALGORITHM,), Minted)) is not None:
+            # A stolen key must not make an admin's token, or match a maker by an empty id.
+            if not claims.reach or len(claims.maker_id) != 2 * ID_BYTES:
+                break
+            return claims
+    raise Unauthenticated("this token is of another cluster, or the signing key was replaced")
+
+
+def sign(claims: Minted, key: bytes) -> str:
+    """The token with these claims."""
+    return jwt.encode(claims.model_dump(mode="json", exclude_defaults=True), key, _OWN_ALGORITHM)
+
+
+@functools.lru_cache(maxsize=1000)
+def public_key(pem: str) -> tuple[_PublicKey, Sequence[str]]:
+    """An issuer's key and the names of its algorithm. Raises InvalidArgument."""
+    next_step = "give the output of: openssl pkey -in PRIVATE_KEY -pubout"
+    if "PRIVATE KEY" in pem:
+        raise InvalidArgument("this is a private key", next_step=next_step)
+    try:
+        key = serialization.load_pem_public_key(pem.encode())
+    except (ValueError, UnsupportedAlgorithm):
+        raise InvalidArgument("this is no public key in PEM format", next_step=next_step) from None
+    if isinstance(key, ed25519.Ed25519PublicKey):
+        return key, _FOR_ED25519
+    if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1):
+        return key, _FOR_P256
+    if isinstance(key, rsa.RSAPublicKey) and key.key_size >= _RSA_BITS_MIN:
+        return key, _FOR_RSA
+    raise InvalidArgument(f"the key must be Ed25519, P-256, or RSA of {_RSA_BITS_MIN} bits or more")
+
+
+def _verified(
+    token: bytes, key: Any, algorithms: Sequence[str], kind: type[_Claims]
+) -> _Claims | None:
+    """None: this key has not signed the token."""
+    try:
+        return kind.model_validate_json(_JWS.decode(token, key, algorithms))
+    except jwt.PyJWTError:
+        return None
+    except ValidationError as error:
+        first = error.errors()[0]
+        claim = ".".join(map(str, first["loc"]))
+        raise Unauthenticated(f"the token's claim {claim!r}: {first['msg']}") from None

@@ -1,0 +1,196 @@
+"""The file of users (`auth.tokens_file`): who has which token or SSH keys, and which role.
+
+Owns its format. Must not know how a credential is presented. Errors never repeat the file's
+content.
+"""
+
+from __future__ import annotations
+
+import binascii
+import dataclasses
+import hashlib
+import hmac
+import logging
+import re
+import tomllib
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import load_ssh_public_key
+
+from quorepo.cluster.peer.certificates import read_private
+from quorepo.rpc.common.public_keys import CERTIFICATE, openssh_line
+from quorepo.rpc.common.tokens import token_digest
+from quorepo.rpc.edge.access.rights import NAME, Identity, Proof, Role
+from quorepo.storage.errors import ConfigError
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_ROLES = ("read", "write", "admin")
+_TOKEN_CHARACTERS_MIN = 20
+_SHA256_HEX = re.compile(r"[0-9a-f]{64}")
+_RSA_BITS_MIN = 2048
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class TokenDigest:
+    """What the file keeps of a token."""
+
+    sha256: bytes
+    role: Role
+
+    @classmethod
+    def of(cls, token: str, role: Role = "admin") -> TokenDigest:
+        """The digest of a token."""
+        return cls(token_digest(token), role)
+
+
+class FileUsers:
+    """The users of one version of the file. Each has one role on all repositories."""
+
+    def __init__(
+        self, tokens: Mapping[str, str | TokenDigest], keys: Mapping[bytes, Identity] | None = None
+    ) -> None:
+        """Takes what `load_tokens` and `load_ssh_keys` give."""
+        self._digests: dict[str, bytes] = {}
+        self._identities: dict[Proof, Identity] = {}
+        self.roles: dict[str, Role] = {}
+        for user, given in tokens.items():
+            token = given if isinstance(given, TokenDigest) else TokenDigest.of(given)
+            self._digests[user] = token.sha256
+            self._add(user, token.role, Proof("token", token.sha256))
+        for key, owner in (keys or {}).items():
+            self._add(owner.user, owner.role, Proof("key", hashlib.sha256(key).digest()))
+        lines = (f"{i.user} {i.role} {p.kind} {p.value.hex()}" for p, i in self._identities.items())
+        # Equal for files that mean the same. It is a secret: a guessed token can be tested with it.
+        self.digest = hashlib.sha256("\n".join(sorted(lines)).encode()).digest()
+
+    def find(self, proof: Proof) -> Identity | None:
+        """The owner of a token or key. Digests are compared, so the time tells nothing of it."""
+        return self._identities.get(proof)
+
+    def with_token(self, user: str, digest_start: bytes) -> Identity | None:
+        """The user, if the digest of the user's token still has this prefix."""
+        digest = self._digests.get(user, b"")
+        return self.find(Proof("token", digest)) if digest.startswith(digest_start) else None
+
+    def derived_key(self, purpose: bytes) -> bytes:
+        """The secret with which members below level 5 sign."""
+        digests = b"".join(sorted(self._digests.values()))
+        return hmac.new(digests, b"quorepo " + purpose, hashlib.sha256).digest()
+
+    def _add(self, user: str, role: Role, proof: Proof) -> None:
+        self._identities[proof] = Identity(user, role, account=user, proof=proof)
+        self.roles[user] = role
+
+
+def load_users(path: Path) -> FileUsers:
+    """Raises ConfigError, as `load_tokens` and `load_ssh_keys` do."""
+    return FileUsers(load_tokens(path), load_ssh_keys(path))
+
+
+def load_tokens(path: Path) -> Mapping[str, str | TokenDigest]:
+    """User name to token, or to a token's digest and role; users without a token are left out.
+
+    Raises:
+        ConfigError: missing, readable by others, not TOML, a name, a token or a key that is not
+            usable, or nobody with a token.
+    """
+    tokens: dict[str, str | TokenDigest] = {}
+    for user, value, _keys in _users(path):
+        if isinstance(value, str):
+            tokens[user] = value
+        elif "sha256" in value:
+            tokens[user] = TokenDigest(bytes.fromhex(value["sha256"]), value["role"])
+    digests = [t if isinstance(t, TokenDigest) else TokenDigest.of(t) for t in tokens.values()]
+    if not digests:  # what the nodes sign with (`FileUsers.derived_key`) would be no secret
+        raise ConfigError(f"auth.tokens_file {str(path)!r}: no user has a token")
+    if len({token.sha256 for token in digests}) != len(digests):
+        raise ConfigError(f"auth.tokens_file {str(path)!r}: two users have the same token")
+    return tokens
+
+
+def load_ssh_keys(path: Path) -> Mapping[bytes, Identity]:
+    """Public keys, as SSH sends them, and whose they are.
+
+    Raises:
+        ConfigError: as `load_tokens`, or two users have the same key.
+    """
+    owners: dict[bytes, Identity] = {}
+    for user, value, keys in _users(path):
+        for key in keys:
+            if key in owners:
+                raise ConfigError(f"auth.tokens_file {str(path)!r}: an SSH key stands there twice")
+            owners[key] = Identity(user, value["role"])
+    return owners
+
+
+def _users(path: Path) -> Iterator[tuple[str, Any, list[bytes]]]:
+    """The name, the entry and the SSH keys of each user."""
+    text = read_private(path, "tokens_file", "auth")
+    try:
+        data = tomllib.loads(text.decode())
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"auth.tokens_file {str(path)!r} is not TOML: {error}") from error
+    for user, value in data.items():
+        if not NAME.fullmatch(user):
+            raise ConfigError(f"auth.tokens_file {str(path)!r}: user name {user!r} is not usable")
+        try:
+            yield user, value, _check(user, value)
+        except ValueError as error:
+            raise ConfigError(f"auth.tokens_file {str(path)!r}: {error}") from None
+
+
+def _check(user: str, value: object) -> list[bytes]:
+    """The user's SSH keys. Raises ValueError."""
+    if isinstance(value, dict):
+        known = value.keys() <= {"sha256", "role", "ssh_keys"} and len(value) > 1
+        if not known or value.get("role") not in _ROLES:
+            raise ValueError(
+                f"{user!r} needs a `role` of {', '.join(_ROLES)}, and `sha256`, `ssh_keys` or both"
+            )
+        digest, keys = value.get("sha256", "0" * 64), value.get("ssh_keys", [])
+        if not isinstance(digest, str) or not _SHA256_HEX.fullmatch(digest):
+            raise ValueError(f"the sha256 of {user!r} must be 64 lowercase hex digits")
+        if not isinstance(keys, list):
+            raise ValueError(f"the ssh_keys of {user!r} must be a list of public keys")
+        return list(_ssh_keys(user, keys))
+    if not isinstance(value, str) or len(value) < _TOKEN_CHARACTERS_MIN:
+        raise ValueError(
+            f"the token of {user!r} must be a string of at least {_TOKEN_CHARACTERS_MIN} characters"
+        )
+    return []
+
+
+def _ssh_keys(user: str, keys: list[object]) -> Iterator[bytes]:
+    for number, key in enumerate(keys, 1):
+        what = f"SSH key {number} of {user!r}"
+        if "-cert-" in str(key).strip().partition(" ")[0]:  # a node must still start with this file
+            log.warning(
+                "auth.tokens_file: a key is ignored", extra=fields(why=f"{what} {CERTIFICATE}")
+            )
+        else:
+            yield ssh_key(key, what)
+
+
+def ssh_key(content: object, what: str) -> bytes:
+    """The key of a `.pub` file, in the bytes that SSH sends. Raises ValueError about `what`."""
+    try:
+        line = openssh_line(str(content))
+    except ValueError as error:
+        raise ValueError(f"{what} {error}") from None
+    if line.startswith("ssh-dss"):
+        raise ValueError(f"{what} is a DSA key, which nobody takes any more")
+    try:
+        key = load_ssh_public_key(line.encode())
+    except (ValueError, UnsupportedAlgorithm):
+        raise ValueError(
+            f"{what} is no public key; it must be a line as in ~/.ssh/id_ed25519.pub"
+        ) from None
+    if isinstance(key, rsa.RSAPublicKey) and key.key_size < _RSA_BITS_MIN:
+        raise ValueError(f"{what} has {key.key_size} bits; RSA needs {_RSA_BITS_MIN} at least")
+    return binascii.a2b_base64(line.split()[1])

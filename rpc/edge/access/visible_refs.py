@@ -1,0 +1,113 @@
+"""Which refs a caller of the API sees: `git.hidden_refs` are for admins alone.
+
+Owns what a view without them is, and the refusal to change them. Must not know any service. A
+hidden ref is not there for others: not by its name, not in a list, not in a count and not as HEAD.
+What only such a ref reaches is still an object of the repository, which the API shows by its id;
+git clients do not get it (`storage/git/reachability.py`).
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Mapping
+from functools import partial
+
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.access.rights import Identity
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.errors import PermissionDenied
+from quorepo.storage.git.advertise import RefsView
+from quorepo.storage.git.ref_table import RefMap
+from quorepo.storage.packs.pack_set import PackSet
+
+
+def hidden_from(edge: EdgeContext, identity: Identity) -> tuple[bytes, ...]:
+    """The starts of the ref names that a caller does not see; empty: it sees all."""
+    hidden = edge.config.git.hidden_prefixes
+    # Admins of `/` only: every reader is the admin of a fork, which has the same refs.
+    return () if not hidden or edge.guard.may(identity, "admin") else hidden
+
+
+def shown_to(edge: EdgeContext, identity: Identity, view: RepositoryView) -> RepositoryView:
+    """The same picture as this caller may see it. Reads nothing."""
+    hidden = hidden_from(edge, identity)
+    return _Visible(view, hidden) if hidden else view
+
+
+def check_not_hidden(edge: EdgeContext, identity: Identity, names: Iterable[bytes]) -> None:
+    """Checks a change of refs, without revealing whether a hidden ref exists.
+
+    Raises:
+        PermissionDenied: one of the names is hidden from the caller.
+    """
+    hidden = hidden_from(edge, identity)
+    for name in names:
+        if is_hidden(name, hidden):
+            raise PermissionDenied(
+                f"deny updating a hidden ref: {name[:200].decode('utf-8', 'backslashreplace')!r} "
+                "is one of git.hidden_refs; nothing was changed",
+                next_step="use a token with the role 'admin', or another name",
+            )
+
+
+class _Visible(RepositoryView):
+    """A view without hidden refs. It reads through the full view, which caches the results."""
+
+    def __init__(self, whole: RepositoryView, hidden: tuple[bytes, ...]) -> None:
+        self.__dict__.update(whole.__dict__)
+        self._whole = whole
+        self._without = hidden
+        self.hides_refs = True
+        self.refs = _Refs(whole.refs, hidden)
+
+    @property
+    def head(self) -> bytes:
+        head = self._whole.head
+        return b"" if is_hidden(head, self._without) else head
+
+    @property
+    def packs(self) -> PackSet:
+        return self._whole.packs
+
+    @property
+    def knows_refs(self) -> bool:
+        return self._whole.knows_refs and self._whole.knows_git_view
+
+    def refs_view(self) -> RefsView:
+        return self._whole.git_view()
+
+    def git_view(self) -> RefsView:
+        return self._whole.git_view()
+
+
+class _Refs(Mapping[bytes, bytes]):
+    """Refs by name, in the order of the whole mapping."""
+
+    def __init__(self, whole: Mapping[bytes, bytes], hidden: tuple[bytes, ...]) -> None:
+        self._whole = whole
+        self._hidden = hidden
+
+    def __getitem__(self, name: bytes) -> bytes:
+        if is_hidden(name, self._hidden):
+            raise KeyError(name)
+        return self._whole[name]
+
+    def __iter__(self) -> Iterator[bytes]:
+        return (name for name in self._whole if not is_hidden(name, self._hidden))
+
+    def __len__(self) -> int:
+        """Hidden refs are adjacent, so counting needs no scan. A listing counts the refs of every
+        repository.
+        """
+        whole = self._whole
+        position = (
+            whole.position if isinstance(whole, RefMap) else partial(bisect_left, list(whole))
+        )
+        ranges = [(name, name + b"\0") for name in self._hidden]
+        ranges += [(name + b"/", name + b"0") for name in self._hidden]  # a zero follows a slash
+        count, end = len(whole), 0
+        for first, behind in sorted(ranges):
+            start, end = max(end, position(first)), max(end, position(behind))
+            count -= end - start
+        return count

@@ -1,0 +1,144 @@
+"""One request or connection of one caller: what it was allowed, and its end when that is revoked.
+
+Every protocol serves a request inside a `Visit`. The read path tells the visit which repository a
+path turned out to name, and the write path tells it before it makes a command. Must not know any
+protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import contextvars
+import hashlib
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any, Self
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.commands import is_foreign
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.rights import ANYONE, Action, Identity, Place
+from quorepo.storage.errors import QuorepoError, Unavailable
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.access.guard import Guard
+
+
+_DIGEST_BYTES = 16
+_DIGEST_LEVEL = 7
+
+_current: contextvars.ContextVar[Visit | None] = contextvars.ContextVar("visit", default=None)
+
+
+def current_visit() -> Visit | None:
+    """The visit that the running task works for; None for the node's own work."""
+    return _current.get()
+
+
+def user_served() -> str:
+    """The user whose share of the node the running task uses; empty for the node's own work."""
+    visit = _current.get()
+    return "" if visit is None else visit.identity.minted_by or visit.identity.user or ANYONE
+
+
+def opened(path: str, repository_id: str) -> None:
+    """The running task is about to use this repository. Raises what `Guard.require` raises.
+
+    A rename may have put another repository at the path since the caller was authorized.
+    """
+    visit = _current.get()
+    if visit is None:
+        return
+    visit.used[path] = repository_id
+    if path in visit.allowed:
+        for action, judged_id in visit.allowed[path].items():
+            if judged_id != repository_id:
+                visit.require(action, Place(path, repository_id))
+                visit.allowed[path][action] = repository_id
+
+
+class Visit:
+    """A context manager. When the visit is ended, its block raises the reason."""
+
+    __slots__ = (
+        *("_close", "_guard", "_proposes", "_reset", "_task"),
+        *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
+    )
+
+    def __init__(
+        self, guard: Guard, identity: Identity, close: Callable[[], None] | None = None
+    ) -> None:
+        """`close` ends a connection, which has no block; add such a visit to `guard.visits`."""
+        self._guard = guard
+        self._close = close
+        self._task: asyncio.Task[Any] | None = None
+        self._proposes = False
+        self.identity = identity
+        self.messages: tuple[str, ...] = ()  # of callbacks, for the caller's terminal
+        # What grants or a signed token allowed: by path and action, the repository that was judged.
+        self.allowed: dict[str, dict[Action, str]] = {}
+        self.request_digest = b""  # of a request that may change something, as far as it was read
+        self.ended_by: QuorepoError | None = None
+        # For the audit, by path: the ids of the opened repositories, and the missing rights.
+        self.used: dict[str, str] = {}
+        self.lacked: dict[str, Action] = {}
+
+    def __enter__(self) -> Self:
+        self._task = asyncio.current_task()
+        self._reset = _current.set(self)
+        self._guard.visits.add(self)
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
+        if exception:  # every protocol's errors pass here
+            self._guard.tell_new_path(self.identity, exception[0])
+        self._guard.visits.discard(self)
+        _current.reset(self._reset)
+        if self.ended_by is not None and self._task is not None:
+            only_we_cancelled = self._task.uncancel() == 0
+            if only_we_cancelled and kind is asyncio.CancelledError:
+                raise self.ended_by from None
+
+    def require(self, action: Action, place: Place) -> None:
+        """Judges credential and right anew. Raises what `Guard.require` and `Logins` raise."""
+        self.identity = self._guard.logins.again(self.identity)
+        self._guard.require(self.identity, action, place)
+
+    def has_moved(self, path: str, repository_id: str) -> bool:
+        """Whether the repository has another path now, at which other grants or rules may hold."""
+        paths = self._guard.directory.rows(access_lookups.paths_of, repository_id)
+        return bool(paths) and path not in paths
+
+    def note_request(self, part: bytes) -> None:
+        """Adds the next part of what the caller asks for to `request_digest`."""
+        digest = hashlib.sha256(self.request_digest)
+        digest.update(part)
+        self.request_digest = digest.digest()[:_DIGEST_BYTES]
+
+    def is_foreign(self, kept: log_pb2.Result) -> bool:
+        """Whether a kept result answers a different request of another caller."""
+        return is_foreign(kept, self.identity.user, self.request_digest)
+
+    def about_to_propose(self, command: log_pb2.Command) -> None:
+        """From now on the visit is not interrupted: a refusal would claim that nothing happened.
+
+        Puts the request's digest into the command, once all members would keep it.
+        Raises the reason of its end, if the caller was told that already.
+        """
+        if self.ended_by is not None:
+            raise self.ended_by
+        self._proposes = True
+        with contextlib.suppress(Unavailable):  # a node without state knows no level
+            if self._guard.directory.level >= _DIGEST_LEVEL:
+                command.request_digest, command.level = self.request_digest, _DIGEST_LEVEL
+
+    def end(self, reason: QuorepoError) -> bool:
+        """Interrupts the request or closes the connection. Returns whether it did."""
+        if self._proposes or self.ended_by is not None:
+            return False
+        self.ended_by = reason
+        if self._close is not None:
+            self._close()
+        elif self._task is not None:
+            self._task.cancel()
+        return True

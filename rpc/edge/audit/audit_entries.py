@@ -1,0 +1,84 @@
+"""An entry of the audit, a query for entries, and the order in which all sources give them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Literal, NamedTuple
+
+import msgspec
+
+from quorepo.rpc.edge.access.rights import ANYONE
+
+Kind = Literal["change", "refusal", "read"]
+
+_STEPS_MAX = 20_000  # of one source for one page, so that a rare match does not make a call long
+
+
+class Entry(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
+    """See AuditRecord in protos/quorepo/v1/audit.proto. Files hold it as JSON: add fields only."""
+
+    time_ms: int = 0
+    user: str = ""
+    action: str
+    path: str = ""
+    repository_id: str = ""
+    subject: str = ""
+    reason: str = ""
+    detail: str = ""
+    other_path: str = ""  # `detail` may name it, so only its admins see `detail`
+    refs: tuple[tuple[str, str, str], ...] = ()  # name, old, new
+    refs_more: int = 0
+    request_id: str = ""
+    via: str = ""
+    client: str = ""
+    count: int = 1
+
+
+class Key(NamedTuple):
+    """The place of an entry among the entries of all groups and nodes."""
+
+    time_ms: int
+    source: str = ""
+    position: int = 0
+
+
+Step = tuple[Key, Entry | None]  # None: the entry there does not match
+
+
+class Query(NamedTuple):
+    """What a page asks of each source. It judges no right."""
+
+    after: Key
+    size: int
+    path: str = "/"  # normalized
+    repository_id: str = ""  # that has this path now; its former paths match too
+    user: str = ""
+    hidden: tuple[bytes, ...] = ()  # starts of the ref names that the caller does not see
+
+    def wants_user(self, user: str) -> bool:
+        """NAME includes NAME:sub."""
+        return self.user in ("", user or ANYONE) or user.startswith(f"{self.user}:")
+
+    def wants_place(self, path: str, repository_id: str) -> bool:
+        """Whether an entry with this path and id lies in the path that was asked for."""
+        if self.path.endswith("/"):
+            return self.path == "/" or path.startswith(self.path)
+        return path == self.path or "" != repository_id == self.repository_id
+
+
+class Scan(NamedTuple):
+    """What one source has for a page."""
+
+    found: list[tuple[Key, Entry]]
+    stopped_at: Key | None  # None: the source has no more
+
+
+def scan(steps: Iterable[Step], size: int) -> Scan:
+    """The first `size` matches, or fewer if they are far apart."""
+    found = []
+    for count, (key, entry) in enumerate(steps, 1):
+        if entry is not None:
+            found.append((key, entry))
+        if len(found) >= size or count >= _STEPS_MAX:
+            return Scan(found, key)
+    return Scan(found, None)

@@ -1,0 +1,123 @@
+"""The replicated history as entries of the audit, each under the path of its time. Blocks."""
+
+from __future__ import annotations
+
+import functools
+import heapq
+from collections.abc import Iterable, Iterator, Mapping
+from sqlite3 import Connection
+
+from msgspec.structs import replace
+
+from quorepo.cluster.state.access_lookups import paths_of
+from quorepo.cluster.state.access_schema import has_access_tables
+from quorepo.cluster.state.history_lookups import former_paths, history_from, ref_changes
+from quorepo.cluster.state.lookups import repository_in
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import has_recovery_tables
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.audit.audit_entries import Entry, Key, Query, Scan, Step, scan
+from quorepo.storage.logs import request_text
+
+_REFS_MAX = 100
+_ACTIONS = {"replace": "optimize"}
+
+
+def scan_changes(
+    directory: StateReader, groups: Mapping[int, StateReader], query: Query
+) -> list[Scan]:
+    """A page's entries of the directory and of each storage group. Raises Unavailable."""
+
+    def of_group(group: int, storage: Connection) -> Scan:
+        def steps(paths: Connection) -> Iterable[Step]:
+            return heapq.merge(
+                _transactions(storage, paths, str(group), query),
+                _purges(storage, str(group), query),
+            )
+
+        return directory.read(lambda paths: scan(steps(paths), query.size))
+
+    return [
+        directory.read(lambda connection: scan(_access_changes(connection, query), query.size)),
+        *(reader.read(functools.partial(of_group, group)) for group, reader in groups.items()),
+    ]
+
+
+def _transactions(
+    storage: Connection, directory: Connection, source: str, query: Query
+) -> Iterator[Step]:
+    @functools.cache
+    def paths(repository_id: str) -> tuple[list[tuple[int, str]], str]:
+        """The former paths, and the last."""
+        last = next(iter(paths_of(directory, repository_id)), "")
+        if not last and (tombstone := repository_in(storage, repository_id)) is not None:
+            last = tombstone.deleted_path or ""
+        return former_paths(directory, repository_id), last
+
+    for row in history_from(storage, "transactions", lambda ms, at: (ms, source, at) > query.after):
+        key, repository_id = Key(row["time_ms"], source, row["log_index"]), row["repository_id"]
+        former, last = paths(repository_id)
+        path = next((path for until_ms, path in former if key.time_ms <= until_ms), last)
+        if not (query.wants_user(row["actor"]) and query.wants_place(path, repository_id)):
+            yield key, None
+            continue
+        changes = ref_changes(storage, repository_id, row["counter"])
+        shown = [change for change in changes if not is_hidden(change[0], query.hidden)]
+        entry = Entry(
+            user=row["actor"],
+            action=_ACTIONS.get(row["kind"]) or row["kind"],
+            path=path,
+            repository_id=repository_id,
+            request_id=request_text(row["request_id"]),
+            refs=tuple(
+                (name.decode("utf-8", "backslashreplace"), (old or b"").hex(), (new or b"").hex())
+                for name, old, new in shown[:_REFS_MAX]
+            ),
+            refs_more=max(0, len(shown) - _REFS_MAX),
+        )
+        yield key, entry if shown or not changes else None
+
+
+def _purges(storage: Connection, source: str, query: Query) -> Iterator[Step]:
+    if not has_recovery_tables(storage):
+        return
+    for row in history_from(storage, "purged", lambda ms, at: (ms, source, at) > query.after):
+        tombstone = repository_in(storage, row["repository_id"])
+        assert tombstone is not None, "a tombstone stays for ever"
+        path, repository_id = tombstone.deleted_path or "", tombstone.repository_id
+        entry = Entry(user=row["actor"], action="purge", path=path, repository_id=repository_id)
+        is_wanted = query.wants_user(entry.user) and query.wants_place(path, repository_id)
+        yield Key(row["time_ms"], source, row["log_index"]), entry if is_wanted else None
+
+
+def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
+    def key_of(time_ms: int, index: int, part: int) -> Key:
+        return Key(time_ms, "0", 2 * index + part)
+
+    if not has_access_tables(directory):
+        return
+    for row in history_from(
+        directory, "access_history", lambda ms, at: key_of(ms, at, 1) > query.after
+    ):
+        whole = Entry(
+            user=row["actor"],
+            action=row["action"],
+            path=row["path"],
+            repository_id="" if row["scope"].endswith("/") else row["scope"],
+            subject=row["subject"],
+            detail=row["detail"],
+            request_id=request_text(row["request_id"]),
+        )
+        parts = [whole]
+        if whole.action == "rename":  # the two paths may have different admins
+            old, new = whole.detail.removeprefix("from "), whole.path
+            parts = [
+                replace(whole, path=old, detail=f"to {new}", other_path=new),
+                replace(whole, other_path=old),
+            ]
+        # The storage group has the deletion that a release belongs to.
+        is_wanted = whole.action != "release" and query.wants_user(whole.user)
+        for part, entry in enumerate(parts):
+            if (key := key_of(row["time_ms"], row["log_index"], part)) > query.after:
+                matches = is_wanted and query.wants_place(entry.path, entry.repository_id)
+                yield key, entry if matches else None

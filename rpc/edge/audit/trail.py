@@ -1,0 +1,129 @@
+"""The refusals and reads of this node: counted in memory, and written in batches by a thread.
+
+A request never waits for the disk, and never fails because of it. Must not know any protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import logging
+from collections.abc import Callable
+from pathlib import Path
+
+from msgspec.structs import replace
+
+from quorepo.rpc.edge.audit.audit_entries import Entry, Kind
+from quorepo.rpc.edge.audit.trail_files import FileSet
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_WRITE_INTERVAL_S = 5.0
+_ENTRIES_MAX = 50_000  # of one tally in one batch
+_LEFT_OUT = "left out"
+
+_Batch = dict[Entry, list[int]]  # the time of the first request, and the count
+
+
+class Tally:
+    """One class of requests. It has its own memory and files, so it displaces no other class."""
+
+    def __init__(
+        self, kind: Kind, files: FileSet, each_max: int, clock_ms: Callable[[], int]
+    ) -> None:
+        """`each_max`: most different entries of one user in one batch."""
+        self.kind, self.files = kind, files
+        self._each_max = each_max
+        self._clock_ms = clock_ms
+        self._batch: _Batch = {}
+        self._of_user: collections.Counter[str] = collections.Counter()
+
+    def count(self, entry: Entry, share_of: str = "") -> None:
+        """Counts one request. The texts of the entry must be valid Unicode."""
+        counted = self._batch.get(entry)
+        if counted is None:
+            if len(self._batch) >= _ENTRIES_MAX:
+                entry = Entry(action=_LEFT_OUT, detail="too many requests")
+            elif self._of_user[share_of] >= self._each_max:
+                entry = Entry(user=share_of, action=_LEFT_OUT, detail="too many requests")
+            else:
+                self._of_user[share_of] += 1
+            counted = self._batch.setdefault(entry, [self._clock_ms(), 0])
+        counted[1] += 1
+
+    def take(self) -> _Batch:
+        """Ends the batch."""
+        batch, self._batch = self._batch, {}
+        self._of_user.clear()
+        return batch
+
+    def lost(self, batch: _Batch) -> None:
+        """The next batch begins with the number of requests that this batch had."""
+        times, counts = zip(*batch.values(), strict=True)
+        gap = Entry(action=_LEFT_OUT, detail="the node could not write its files")
+        self._batch = {gap: [times[0], sum(counts)], **self._batch}
+
+
+class Trail:
+    """Lives in the edge's event loop."""
+
+    def __init__(
+        self, folder: Path, bytes_max: int, disk: DiskReserve, clock_ms: Callable[[], int]
+    ) -> None:
+        self.tallies: dict[str, Tally] = {}
+
+        def tally(name: str, kind: Kind, eighths: int, each_max: int) -> Tally:
+            files = FileSet(folder, name, bytes_max * eighths // 8)
+            return self.tallies.setdefault(name, Tally(kind, files, each_max, clock_ms))
+
+        self.refusals = tally("refusals", "refusal", 2, 200)
+        self.logins = tally("logins", "refusal", 1, 200)
+        self.reads = tally("reads", "read", 4, 20_000)
+        self.public_reads = tally("public-reads", "read", 1, 2000)
+        self.problem = "" if bytes_max else "audit.bytes_max is 0"
+        self._is_on = bytes_max > 0
+        self._disk = disk
+        self._writing = asyncio.Lock()
+
+    async def keep_writing(self) -> None:
+        """Runs until it is cancelled, and then writes the rest."""
+        try:
+            while True:
+                await asyncio.sleep(_WRITE_INTERVAL_S)
+                await self.write()
+        finally:
+            await self.write()
+
+    async def write(self) -> None:
+        """Writes all that was counted so far."""
+        await asyncio.shield(self._write())  # the lock must be held as long as the thread runs
+
+    async def _write(self) -> None:
+        async with self._writing:
+            problems = []
+            for tally in self.tallies.values():
+                if (batch := tally.take()) and self._is_on:
+                    problems.append(await asyncio.to_thread(self._append, tally.files, batch))
+                    if problems[-1]:
+                        tally.lost(batch)
+            problem = max(problems, default=self.problem)
+            if problem and problem != self.problem:
+                log.warning("the audit loses refusals and reads", extra=fields(why=problem))
+            self.problem = problem
+
+    def _append(self, files: FileSet, batch: _Batch) -> str:
+        """Returns what went wrong."""
+        try:
+            if self._disk.low():  # the reserve is for the log
+                return "the disk is full"
+            files.append(
+                replace(entry, time_ms=time_ms, count=count)
+                for entry, (time_ms, count) in batch.items()
+            )
+        except OSError as error:
+            return error.strerror or type(error).__name__
+        except UnicodeEncodeError:
+            return "a record is not valid Unicode"
+        return ""

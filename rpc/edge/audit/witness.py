@@ -1,0 +1,179 @@
+"""Turns requests into entries of this node's trail: what counts as a read, and as a refusal.
+
+It never sees a credential, a push option or a URL. Must not know any protocol.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from typing import TYPE_CHECKING, Any
+
+from quorepo.rpc.edge.access.rights import Identity, Place, normalize_scope
+from quorepo.rpc.edge.access.visits import Visit
+from quorepo.rpc.edge.audit.audit_entries import Entry
+from quorepo.rpc.edge.record import Change
+from quorepo.storage.errors import (
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    Unauthenticated,
+    Unavailable,
+)
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+_TEXT_CHARACTERS_MAX = 300
+_ACTIONS = {
+    **dict.fromkeys(("git-upload-pack", "UploadPack"), "fetch"),
+    **dict.fromkeys(("git-receive-pack", "ReceivePack"), "push"),
+    "git-upload-archive": "archive",
+}
+_NO_REPOSITORY = {"": ""}
+# They hand a repository on, and its own history does not show that.
+_READING_CHANGES = ("ForkRepository", "MintToken")
+
+
+class AuditedVisit(Visit):
+    """A visit that leaves its read or its refusal in the trail."""
+
+    __slots__ = ("_action", "_client", "_edge", "_is_change", "_via", "is_read_due")
+
+    def __init__(
+        self,
+        edge: EdgeContext,
+        identity: Identity,
+        action: str,
+        via: str,
+        client: str,
+        change: Change | None,
+    ) -> None:
+        """`action`: git's service or the API's method. `change`: None for a read."""
+        Visit.__init__(self, edge.guard, identity)
+        self._edge, self._action, self._via = edge, _ACTIONS.get(action, action), via
+        self._client = client
+        self._is_change, self.is_read_due = change is not None, change is None
+        if change is not None:
+            change.on_end = self._changed
+
+    def __exit__(self, kind: type[BaseException] | None, *exception: object) -> None:
+        if not self._is_change:
+            error = self.ended_by or exception[0]
+            if self.lacked:
+                for path, action in self.lacked.items():
+                    self._refused(path, PermissionDenied.reason, f"lacks the right {action!r}")
+            elif self.ended_by is not None or isinstance(error, PermissionDenied):
+                if self.ended_by is not None:  # it may have got a part
+                    self.note_read()
+                reason = Unauthenticated if isinstance(error, Unauthenticated) else PermissionDenied
+                detail = "" if self.ended_by is None else "access ended during the request"
+                self._refused(next(iter(self.used), ""), reason.reason, detail)
+            elif self.used or kind is None:
+                self.note_read()
+        Visit.__exit__(self, kind, *exception)
+
+    def note_read(self) -> None:
+        """Counts the read, once. A request that may last for days calls this at its start."""
+        if self.is_read_due:
+            self.is_read_due = False
+            for path, repository_id in (self.used or _NO_REPOSITORY).items():
+                self._read(path, repository_id)
+
+    def _read(self, path: str, repository_id: str) -> None:
+        user, trail = self.identity.user, self._edge.trail
+        entry = Entry(
+            user=user,
+            action=self._action,
+            path=path,
+            repository_id=repository_id,
+            via=self._via,
+            client=self._client,
+        )
+        (trail.reads if user else trail.public_reads).count(entry, self.identity.minted_by or user)
+
+    def _changed(self, change: Change) -> None:
+        if change.outcome == "applied" and change.action in _READING_CHANGES:
+            self._read(*_place(self._edge, self._path_of(change)))
+        if change.has_parts or change.outcome not in ("refused", "partial"):
+            return
+        line: dict[str, Any] = change.line()
+        path, reason, detail = self._path_of(change), change.reason, change.why
+        if reason == NotFound.reason and path in self.lacked:  # only the caller must not know
+            reason, detail = PermissionDenied.reason, f"lacks the right {self.lacked[path]!r}"
+        refs = tuple(
+            (ref["name"], (ref["old"] or "")[:64], (ref["new"] or "")[:64])
+            for ref in line.get("refs", ())
+            if "refused" in ref or not change.refs_refused
+        )
+        self._refused(
+            path,
+            reason,
+            detail,
+            subject=line.get("subject", ""),
+            other_path=_place(self._edge, line.get("new_path", "")).path,
+            refs=refs,
+            refs_more=max(0, (change.refs_refused or change.refs_count) - len(refs)),
+        )
+
+    def _path_of(self, change: Change) -> str:
+        """Only calls on access mean a folder by a slash at the end."""
+        path = _place(self._edge, change.path).path
+        bare = path.removesuffix("/")
+        return bare if bare in self.used or bare in self.lacked else path
+
+    def _refused(self, path: str, reason: str, detail: str, **more: Any) -> None:
+        user = self.identity.user
+        if not user:  # every git asks without a credential first
+            return
+        place = _place(self._edge, path)
+        entry = Entry(
+            user=user,
+            action=self._action,
+            path=place.path,
+            repository_id=place.repository_id,
+            reason=reason,
+            detail=_text(detail),
+            via=self._via,
+            client=self._client,
+            **more,
+        )
+        self._edge.trail.refusals.count(entry, self.identity.minted_by or user)
+
+
+def login_refused(edge: EdgeContext, via: str, client: str, path: str, why: str) -> None:
+    """Counts a refused login."""
+    place = _place(edge, path.rstrip("/") if via == "http" else "")
+    edge.trail.logins.count(
+        Entry(
+            action="login",
+            path=place.path,
+            repository_id=place.repository_id,
+            reason=Unauthenticated.reason,
+            detail=_text(why),
+            via=via,
+            client=client,
+        )
+    )
+
+
+def bundle_read(edge: EdgeContext, client: str, path: str) -> None:
+    """Counts the download of a bundle whose signed URL names no user."""
+    path, repository_id = _place(edge, path)
+    edge.trail.public_reads.count(
+        Entry(action="bundle", path=path, repository_id=repository_id, via="http", client=client)
+    )
+
+
+def _place(edge: EdgeContext, asked: str) -> Place:
+    """What a client's text names. A text such as `team/../x` names nothing."""
+    path = ""
+    with contextlib.suppress(InvalidArgument, Unavailable):
+        path = normalize_scope(asked)
+        if edge.guard.directory.is_in_use:  # else no grant goes by the id
+            return edge.guard.directory.place(path)
+    return Place(path)
+
+
+def _text(text: str) -> str:
+    return text[:_TEXT_CHARACTERS_MAX].encode("utf-8", "backslashreplace").decode()

@@ -1,0 +1,222 @@
+"""One signed HTTP request to a callback, and its answer, within limits of time and size.
+
+The answer is not trusted, and an error never quotes it: the URL may name a server that its admin
+cannot read. Must not know what is asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hmac
+import io
+import json
+import logging
+import ssl
+import unicodedata
+from collections.abc import AsyncIterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from http import HTTPStatus
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from urllib.parse import SplitResult, urlsplit
+from weakref import WeakValueDictionary
+
+import aiohttp
+from pydantic import AfterValidator, BaseModel, StrictBool, ValidationError
+
+from quorepo.rpc.common.client_tls import client_context
+from quorepo.rpc.edge.callbacks.records import Callback
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.logs import fields
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+log = logging.getLogger(__name__)
+
+_ANSWER_BYTES_MAX = 64 * 1024
+_MESSAGE_CHARACTERS_MAX = 2000
+_RESOLVER_THREADS = 16  # apart from the loop's threads, which a slow name server must not take
+
+
+def _plain(text: str | None) -> str:
+    """Without the characters that a terminal would take for commands."""
+    lines = (text or "").expandtabs(4)[:_MESSAGE_CHARACTERS_MAX].strip().splitlines()
+    return "\n".join(
+        "".join("?" if unicodedata.category(each)[0] == "C" else each for each in line)
+        for line in lines
+    )
+
+
+class Answer(BaseModel):
+    """What every answer holds. Validators get the `Callback` as their context."""
+
+    allow: StrictBool
+    message: Annotated[str | None, AfterValidator(_plain)] = ""
+
+
+_Answer = TypeVar("_Answer", bound=Answer)
+
+
+class CallbackFailed(Unavailable):
+    """A callback said neither yes nor no."""
+
+
+class _Unusable(Exception):
+    """Why a request gave no answer, in words that a caller may see."""
+
+
+class Sender:
+    """Lives in the edge's event loop."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._config = edge.config.callbacks
+        self._threads = ThreadPoolExecutor(_RESOLVER_THREADS, thread_name_prefix="callbacks")
+        self._turns: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
+        self._tls: ssl.SSLContext | None = None
+
+    def close(self) -> None:
+        """Ends the threads."""
+        self._threads.shutdown(wait=False, cancel_futures=True)
+
+    async def ask(
+        self,
+        callback: Callback,
+        kind: Literal["push", "login", "rename"],
+        repository: str,
+        question: Mapping[str, object],
+        expected: type[_Answer],
+    ) -> _Answer:
+        """Raises CallbackFailed, or plain Unavailable if the callback was not asked at all."""
+        metrics, path = self._edge.metrics, callback.path(repository)
+        async with self._turn(callback, kind, path):
+            now_s = self._edge.clock_ms() // 1000
+            about = {"kind": kind, "time": now_s, "path": path, "repository": repository or None}
+            body = json.dumps({**about, **question}).encode()
+            try:
+                with metrics.callback_seconds.labels(kind).time():
+                    async with asyncio.timeout(callback.timeout_s):
+                        content = await self._post(callback, body)
+                answer = expected.model_validate_json(content, context=callback)
+            except (_Unusable, aiohttp.ClientError, OSError, ValueError) as error:
+                why = _reason(error, callback, expected)
+                metrics.callbacks.labels(kind, "failed").inc()
+                told = fields(path=path, kind=kind, why=why, cause=_cause(error))
+                log.warning("callback failed", extra=told)
+                raise CallbackFailed(
+                    f"the callback of {path!r} failed: {why}",
+                    next_step="try again, or tell an admin of that path",
+                ) from None
+        metrics.callbacks.labels(kind, "yes" if answer.allow else "no").inc()
+        return answer
+
+    @contextlib.asynccontextmanager
+    async def _turn(self, callback: Callback, kind: str, path: str) -> AsyncIterator[None]:
+        """A full queue is no failure of the callback, or a flood would get past `fail_open`."""
+        new = asyncio.Semaphore(self._config.concurrent_max)
+        turns = self._turns.setdefault((callback.scope, kind), new)
+        try:
+            async with asyncio.timeout(callback.timeout_s):
+                await turns.acquire()
+        except TimeoutError:
+            self._edge.metrics.callbacks.labels(kind, "busy").inc()
+            raise Unavailable(
+                f"too many requests wait for the callback of {path!r} (callbacks.concurrent_max)",
+                next_step="try again later",
+            ) from None
+        try:
+            yield
+        finally:
+            turns.release()
+
+    async def _post(self, callback: Callback, body: bytes) -> bytes:
+        url = urlsplit(callback.url)
+        loop = asyncio.get_running_loop()
+        *others, last = await loop.run_in_executor(self._threads, self._prepare, url)
+        signature = hmac.new(callback.secret.encode(), body, "sha256").hexdigest()
+        headers = {
+            "Host": url.netloc,
+            "User-Agent": "quorepo",
+            "Content-Type": "application/json",
+            "Accept-Encoding": "identity",
+            "Quorepo-Signature": f"sha256={signature}",
+        }
+        # A silent address must leave time for the next address.
+        timeout = aiohttp.ClientTimeout(sock_connect=callback.timeout_s / (len(others) + 1))
+        async with aiohttp.ClientSession(
+            headers=headers, timeout=timeout, auto_decompress=False
+        ) as session:
+            for address in others:
+                try:
+                    return await self._post_to(session, url, address, body)
+                except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+                    log.debug("callback's address is not reached", extra=fields(error=str(error)))
+            return await self._post_to(session, url, last, body)
+
+    def _prepare(self, url: SplitResult) -> list[str]:
+        """Loads the CAs, and gives the allowed addresses of a URL as HOST:PORT. Blocks."""
+        # It loads urllib3, which an edge without callbacks does not need.
+        from quorepo.rpc.edge.imports.allowed_connections import AddressRefused, allowed_addresses
+
+        is_plain = url.scheme == "http"
+        if is_plain and not self._config.allow_http:
+            raise _Unusable("this node does not allow http:// (callbacks.allow_http)")
+        if not is_plain and self._tls is None:
+            try:
+                self._tls = client_context(ca_file=self._config.ca_file)
+            except OSError as error:
+                raise _Unusable("this node cannot read callbacks.ca_file") from error
+        port = url.port or (80 if is_plain else 443)
+        try:
+            found = allowed_addresses(url.hostname or "", port, self._config.allow_private)
+        except AddressRefused:
+            raise _Unusable("its address is not public (callbacks.allow_private)") from None
+        hosts = [address[0] for *_, address in found]
+        return [f"[{host}]:{port}" if ":" in host else f"{host}:{port}" for host in hosts]
+
+    async def _post_to(
+        self, session: aiohttp.ClientSession, url: SplitResult, address: str, body: bytes
+    ) -> bytes:
+        """Connects to the address that was judged; the name serves only the certificate."""
+        async with session.post(
+            url._replace(netloc=address).geturl(),
+            data=io.BytesIO(body),
+            allow_redirects=False,
+            ssl=self._tls or True,
+            server_hostname=url.hostname if url.scheme == "https" else None,
+        ) as response:
+            if response.status != HTTPStatus.OK:
+                raise _Unusable(f"it answered with the status {response.status}, not 200")
+            content = bytearray()
+            async for piece in response.content.iter_any():
+                content += piece
+                if len(content) > _ANSWER_BYTES_MAX:
+                    raise _Unusable(f"its answer has more than {_ANSWER_BYTES_MAX} bytes")
+            return bytes(content)
+
+
+def _reason(error: Exception, callback: Callback, expected: type[Answer]) -> str:
+    if isinstance(error, _Unusable):
+        return str(error)
+    if isinstance(error, TimeoutError):
+        return f"it did not answer within {callback.timeout_s:g} s"
+    if isinstance(error, ValidationError):
+        where = error.errors()[0]["loc"]
+        if not where:
+            return "its answer is no JSON object"
+        if where[0] in expected.model_fields:
+            return f"the field {where[0]!r} of its answer is missing or not allowed"
+        return "its answer has an unknown field"
+    if isinstance(error, aiohttp.ClientConnectorCertificateError):
+        found = getattr(error.certificate_error, "verify_message", "")
+        return f"its certificate is not trusted (callbacks.ca_file): {found}"
+    if isinstance(error, aiohttp.ClientSSLError):
+        return "the TLS handshake with it failed"
+    return "it cannot be reached" if isinstance(error, OSError) else "it sent no whole HTTP answer"
+
+
+def _cause(error: Exception) -> str:
+    """The words of the system or of OpenSSL, for the log. Other errors may quote the answer."""
+    return str(error.__cause__) if isinstance(error.__cause__, OSError) else ""

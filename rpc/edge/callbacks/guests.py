@@ -1,0 +1,203 @@
+"""Guests: callers whose token or SSH key only a callback knows.
+
+Owns which callbacks see a credential, and how long their answers count. A guest has no account, so
+no grant holds for it. Must not know the cluster's own credentials: `rpc/edge/access/logins.py`
+keeps those away from here.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import contextvars
+import copy
+import dataclasses
+from collections import OrderedDict
+from time import monotonic
+from typing import TYPE_CHECKING, Any
+
+from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_validator
+
+from quorepo.rpc.edge.access.rights import ALLOWED, Identity, Limit, Place
+from quorepo.rpc.edge.access.signed_tokens import Reach
+from quorepo.rpc.edge.callbacks.callback_sender import Answer
+from quorepo.rpc.edge.callbacks.records import Callback, authenticating, callbacks_on
+from quorepo.storage.errors import QuorepoError, Unauthenticated, Unavailable
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+_REMEMBERED_MAX = 10_000
+_FAILURE_REMEMBERED_S = 1.0
+_SLACK_S = 1.0  # between the end of an answer and the review that asks again
+
+
+@dataclasses.dataclass(frozen=True, slots=True, repr=False)
+class Credential:
+    """What an unknown caller presented, in the fields that a callback gets."""
+
+    token: str | None = None
+    login: str | None = None  # the user name of HTTP Basic
+    key: str | None = None
+
+    @classmethod
+    def of_key(cls, key: bytes) -> Credential:
+        """A public key as `authorized_keys` has it; SSH's bytes begin with the key's type."""
+        kind = key[4 : 4 + int.from_bytes(key[:4], "big")].decode("ascii", "replace")
+        return cls(key=f"{kind} {base64.b64encode(key).decode()}")
+
+
+class NobodyToAsk(Unauthenticated):
+    """The credential may be a guest's, but no callback may see it for this path."""
+
+
+class _Login(Answer, Reach):
+    # A misspelt restriction must not open more.
+    model_config = ConfigDict(frozen=True, extra="forbid")
+
+    user: str | None = Field(None, max_length=255, validate_default=True)
+    repository_ids: tuple[()] = ()  # an id does not show whether it lies below the path
+
+    @model_validator(mode="before")
+    @classmethod
+    def _plain_no(cls, answer: Any) -> Any:
+        """Go fills the other fields of a no with null, and the no must not become a failure."""
+        if isinstance(answer, dict) and answer.get("allow") is False:
+            return {name: value for name, value in answer.items() if value is not None}
+        return answer
+
+    @field_validator("user")
+    @classmethod
+    def _named(cls, user: str | None, info: ValidationInfo) -> str | None:
+        if info.data.get("allow") and not (user and user.isprintable()):
+            raise ValueError("a yes names its user")
+        return user
+
+    @field_validator("repositories")
+    @classmethod
+    def _below(cls, paths: tuple[str, ...], info: ValidationInfo) -> tuple[str, ...]:
+        assert isinstance(info.context, Callback)
+        if any(info.context.scope not in Place(path).scopes for path in paths):
+            raise ValueError("beyond the callback's path")
+        return paths
+
+
+class Guests:
+    """Lives in the edge's event loop."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._known: OrderedDict[tuple[Callback, Credential, str], _Guest] = OrderedDict()
+
+    async def identify(self, credential: Credential, path: str) -> Identity:
+        """Asks the callbacks that cover a normalized path, the narrowest first, until a yes.
+
+        SSH shows a key before it names a path. All callbacks are asked then, since a public key is
+        no secret, and a yes opens only the connection.
+
+        Raises: Unauthenticated if all say no, Unavailable if a callback could not tell.
+        """
+        assert path or credential.key
+        scopes = Place(path).scopes
+        errors: list[QuorepoError] = []
+        for callback in authenticating(self._edge.guard.directory):
+            if not path or callback.scope in scopes:
+                try:
+                    return await self._guest(callback, credential, path).renewed()
+                except Unauthenticated as error:
+                    errors.append(error)
+                except Unavailable as error:
+                    errors.insert(0, error)
+        raise errors[0] if errors else NobodyToAsk(_unknown(credential).message)
+
+    def _guest(self, callback: Callback, credential: Credential, path: str) -> _Guest:
+        known, key = self._known, (callback, credential, path)
+        guest = known.pop(key, None) or _Guest(self._edge, callback.scope, credential, path)
+        while known and (len(known) >= _REMEMBERED_MAX or next(iter(known.values())).is_over):
+            known.popitem(last=False)
+        known[key] = guest
+        return guest
+
+
+class _Guest:
+    """The latest answer of one callback about one credential and repository; a `Voucher`."""
+
+    def __init__(self, edge: EdgeContext, scope: str, credential: Credential, path: str) -> None:
+        self._edge = edge
+        self._scope = scope
+        self._credential = credential
+        self._path = path
+        self._verdict: Identity | QuorepoError = _unknown(credential)
+        self._fresh_until = 0.0
+        self._asking: asyncio.Task[None] | None = None
+
+    @property
+    def is_over(self) -> bool:
+        return self._asking is None and monotonic() > self._fresh_until
+
+    def now(self) -> Identity:
+        """A running request goes on under the last answer while the next answer is awaited."""
+        callback = self._ask_if_due()
+        if monotonic() > self._fresh_until + callback.timeout_s + _SLACK_S:
+            raise Unavailable(
+                f"the callback of {self._scope!r} has not confirmed this caller in time",
+                next_step="try again",
+            )
+        if isinstance(self._verdict, QuorepoError):
+            raise copy.deepcopy(self._verdict)  # each request adds its own metadata
+        return self._verdict
+
+    async def renewed(self, path: str = "") -> Identity:
+        if path and path != self._path:
+            guard = self._edge.guard
+            try:
+                return await guard.logins.guests.identify(self._credential, path)
+            except Unauthenticated:  # the yes to an SSH login still opens what is public
+                if not guard.is_public(guard.directory.place(path)):
+                    raise
+        self._ask_if_due()
+        if self._asking is not None:
+            await asyncio.shield(self._asking)
+        return self.now()
+
+    def _ask_if_due(self) -> Callback:
+        directory = self._edge.guard.directory
+        if directory.is_stale:
+            raise Unavailable(
+                "this node has heard no majority for longer than auth.stale_max_s",
+                next_step="use another node",
+            )
+        found = callbacks_on(directory, (self._scope,))
+        if not (found and found[0].authenticates):
+            raise _unknown(self._credential)
+        if self.is_over:
+            # Several requests share the question, so it runs in the context of none.
+            self._asking = contextvars.Context().run(self._edge.spawn, self._ask(found[0]), "login")
+        return found[0]
+
+    async def _ask(self, callback: Callback) -> None:
+        question, kept_s = dataclasses.asdict(self._credential), callback.remember_s
+        try:
+            answer = await self._edge.callbacks.ask(callback, "login", self._path, question, _Login)
+            self._verdict = self._judged(answer)
+        except Unavailable as error:
+            self._verdict, kept_s = error.with_traceback(None), min(kept_s, _FAILURE_REMEMBERED_S)
+        finally:
+            self._asking = None
+        self._fresh_until = monotonic() + kept_s
+
+    def _judged(self, answer: _Login) -> Identity | QuorepoError:
+        if not answer.allow:
+            return _unknown(self._credential, answer.message or "")
+        given = answer.limit()
+        if "repositories" not in answer.model_fields_set:
+            given = given._replace(paths=frozenset({self._path}))
+        most = Limit(ALLOWED["admin"] - {"admin"}, frozenset({self._scope} if self._path else ()))
+        # No name of a user or an issuer has a slash, so this actor is never one of theirs.
+        actor = f"{self._scope}:{answer.user}"
+        return Identity(actor, limits=(most, given), is_replicated=True, voucher=self)
+
+
+def _unknown(credential: Credential, message: str = "") -> Unauthenticated:
+    return Unauthenticated(f"unknown {'key' if credential.key else 'token'}", next_step=message)

@@ -1,0 +1,191 @@
+"""A repository as it would be after a change, and the tokens with which callbacks read it.
+
+A preview is a repository of its own, with a random id, in a temporary folder of links to packs.
+Caches and derived files go by that id or that folder, in workers too, so nothing of a refused
+change reaches the readers of the real repository. The folder is made at the first read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import secrets
+import shutil
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from quorepo.cluster.state.machine_transactions import first_head
+from quorepo.cluster.state.rows import PackRow, PathRow, RefRow, RepositoryRow, RepositorySnapshot
+from quorepo.internal.v1.log_pb2 import PackAddition
+from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
+from quorepo.rpc.edge.access.rights import ALLOWED, Identity, Limit
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path, new_repository_id
+from quorepo.storage.disk.links import CopyFailed, share
+from quorepo.storage.errors import RepositoryNotFound, Unauthenticated, Unavailable
+from quorepo.storage.objectformat import ObjectFormat
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+class Preview:
+    """Lives in the edge's event loop; close it."""
+
+    def __init__(
+        self,
+        edge: EdgeContext,
+        path: str,
+        real: RepositoryView | None,
+        object_format: ObjectFormat,
+        refs: Mapping[bytes, bytes | None],
+        packs: Sequence[PackAddition] = (),
+        head: bytes = b"",
+    ) -> None:
+        """`refs`: the new values, None for a deletion. `head`: the new branch of HEAD, if any."""
+        self._edge = edge
+        self._real = real
+        self._object_format = object_format
+        self._refs = refs
+        self._packs = packs
+        self._head = head
+        self.path = path
+        self.creates = real is None
+        self.repository_id = new_repository_id()
+        self._folder = edge.config.node.data_dir / "tmp" / f"preview-{self.repository_id}"
+        self._making: asyncio.Task[RepositoryView] | None = None
+
+    @contextlib.contextmanager
+    def token(self, actor: str) -> Iterator[str]:
+        """A token that reads this preview on this node until the block ends."""
+        token = f"{TOKEN_PREFIX}preview_{secrets.token_hex(24)}"
+        reader, readers = PreviewReader(self, actor), self._edge.guard.logins.preview_readers
+        readers[token_digest(token)] = reader
+        try:
+            yield token
+        finally:
+            reader.has_ended = True
+            del readers[token_digest(token)]
+
+    async def view(self) -> RepositoryView:
+        """Raises Unavailable if a pack has left this node."""
+        if self._making is None:
+            self._making = self._edge.spawn(self._edge.reads.in_thread(self._make), "preview")
+        return await asyncio.shield(self._making)
+
+    def close(self) -> None:
+        """Removes the folder, after all tokens have ended."""
+        if self._making is not None:
+            self._edge.spawn(self._remove(self._making), "remove preview")
+
+    async def _remove(self, making: asyncio.Task[RepositoryView]) -> None:
+        await asyncio.wait((making,))
+        await asyncio.to_thread(shutil.rmtree, self._folder)
+
+    def _make(self) -> RepositoryView:
+        self._folder.mkdir(mode=0o700)
+        real, reads = self._real, self._edge.reads
+        if real is None:
+            group, now_ms = GROUP_STORAGE, self._edge.clock_ms()
+            row = RepositoryRow(
+                self.repository_id, 1, 0, self._object_format, b"", 0, b"", now_ms, None
+            )
+            before = RepositorySnapshot(row, [], [], 0, 0)
+        else:  # read anew: a consolidation may have replaced the packs of the view
+            group = real.group
+            before = reads.snapshot(group, real.repository_id)
+        layout = GroupLayout(self._folder, group)
+        packs = self._link_packs(before, reads.layout(group), layout)
+        refs = {**dict(before.refs), **self._refs}
+        row = self._row(before, refs.pop(b"HEAD", None))
+        rows = [RefRow(name, oid) for name, oid in sorted(refs.items()) if oid]
+        path = PathRow(self.path, self.repository_id, group, row.created_ms)
+        history_id = self.repository_id
+        if real is not None and real.path == self.path:
+            history_id = real.repository_id
+        elif real is not None:  # the callbacks of a new path see as much as a fork there would
+            row = dataclasses.replace(row, forked_from=real.repository_id)
+        view = reads.apart(path, RepositorySnapshot(row, rows, packs, 0, 0), layout)
+        view.history_id = history_id
+        view.is_preview = True
+        return view
+
+    def _row(self, before: RepositorySnapshot, detached: bytes | None) -> RepositoryRow:
+        row = dataclasses.replace(before.repository, repository_id=self.repository_id)
+        if self._head or detached:
+            return dataclasses.replace(row, head=self._head or row.head, detached_head=detached)
+        branches = [n for n, oid in self._refs.items() if oid and n.startswith(b"refs/heads/")]
+        if branches and not before.refs and row.head not in branches:
+            return dataclasses.replace(row, head=first_head(branches))
+        return row
+
+    def _link_packs(
+        self, before: RepositorySnapshot, real: GroupLayout, own: GroupLayout
+    ) -> list[PackRow]:
+        real_id = before.repository.repository_id
+        for name in ("pack", "info"):
+            (own.repository(self.repository_id) / "objects" / name).mkdir(parents=True)
+        packs = {pack.digest: pack for pack in before.packs}
+        inline = {new.digest: (new.pack, new.index) for new in self._packs if new.pack}
+        for new in self._packs:
+            sizes = new.pack_bytes, new.index_bytes, new.object_count
+            thin = new.thin_bytes, new.thin_object_count
+            packs.setdefault(new.digest, PackRow(new.digest, new.index_digest, *sizes, *thin, 0))
+        for digest in packs:
+            home = real.pack_paths(real_id, digest)
+            # A pack may move home while the other places are tried.
+            places = [home, *real.pack_paths_elsewhere(real_id, digest), home]
+            files = own.pack_paths(self.repository_id, digest)
+            for part, file in enumerate(files):
+                if digest in inline:
+                    file.write_bytes(inline[digest][part])
+                elif not _link([place[part] for place in places], file, real.copies):
+                    raise Unavailable(f"pack {digest.hex()} is no longer on this node")
+            for kind in DERIVED_KINDS:  # a reader derives what is missing
+                known = [derived_path(home[0], digest, kind), real.quarantine_derived(digest, kind)]
+                with contextlib.suppress(Unavailable):
+                    _link(known, derived_path(files[0], digest, kind), real.copies)
+        return list(packs.values())
+
+
+class PreviewReader:
+    """The holder of a preview's token; a `Voucher`. Its only right is on the preview's id."""
+
+    def __init__(self, preview: Preview, actor: str) -> None:
+        self.preview = preview
+        self.has_ended = False
+        self._actor = actor
+
+    def now(self) -> Identity:
+        """Raises Unauthenticated once the callback has answered."""
+        if self.has_ended:
+            raise Unauthenticated("this token ended with the callback's answer")
+        limit = Limit(ALLOWED["read"], repository_ids=frozenset({self.preview.repository_id}))
+        return Identity(self._actor, "read", limits=(limit,), is_replicated=True, voucher=self)
+
+    async def renewed(self, path: str = "") -> Identity:
+        """The same as `now`."""
+        return self.now()
+
+    async def view(self, path: str) -> RepositoryView:
+        """The preview, if the normalized path is its path."""
+        self.now()
+        if path != self.preview.path:
+            raise RepositoryNotFound(path)
+        return await self.preview.view()
+
+
+def _link(sources: list[Path], target: Path, copies: Path) -> bool:
+    """Links the first source that exists. A hard link outlasts a consolidation."""
+    for source in sources:
+        try:
+            share(source, target, copies)
+        except FileNotFoundError:
+            continue
+        except CopyFailed as error:
+            raise Unavailable(f"no preview can be made: {error.strerror}") from error
+        return True
+    return False

@@ -1,0 +1,111 @@
+"""Asks callbacks whether a change may be made, and words their refusal.
+
+The caller must make apply compare the old values that were asked about.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import uuid
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
+from typing import Literal
+
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.callbacks.callback_sender import Answer, CallbackFailed
+from quorepo.rpc.edge.callbacks.previews import Preview
+from quorepo.rpc.edge.callbacks.records import Callback
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.writes.origin import Origin
+
+_REASON_CHARACTERS_MAX = 300  # each refused ref repeats it
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RefQuestion:
+    """A change that waits for its callbacks."""
+
+    origin: Origin
+    repository_id: str | None
+    preview: Preview
+    refs: Sequence[tuple[bytes, str | None, str | None]]  # name, old, new
+    push_options: Sequence[str] = ()
+    source: str | None = None  # of a fork or a rename
+
+
+async def refusal_by(
+    edge: EdgeContext, callbacks: Sequence[Callback], question: RefQuestion
+) -> str:
+    """Asks all callbacks at once and closes the preview. Returns the first no; empty: all agree.
+
+    Raises:
+        Unavailable: no callback said no, and a callback could not tell.
+    """
+    with contextlib.closing(question.preview):
+        return await first_refusal(_ask(edge, callback, question) for callback in callbacks)
+
+
+async def first_refusal(verdicts: Iterable[Awaitable[str]]) -> str:
+    """Awaits all at once. A no counts before an error."""
+    results = await asyncio.gather(*verdicts, return_exceptions=True)
+    for result in results:
+        if result and isinstance(result, str):
+            return result
+    for result in results:
+        if isinstance(result, BaseException):
+            raise result
+    return ""
+
+
+async def _ask(edge: EdgeContext, callback: Callback, question: RefQuestion) -> str:
+    origin, preview = question.origin, question.preview
+    path = callback.path(preview.path)
+    # Hidden refs are for admins of `/`, and only these two kinds of callback must be theirs.
+    hidden = () if path == "/" or callback.authenticates else edge.config.git.hidden_prefixes
+    refs = [
+        {"name": name.decode("utf-8", "backslashreplace"), "old": old, "new": new}
+        for name, old, new in question.refs
+        if not is_hidden(name, hidden)
+    ]
+    if not refs:
+        return ""
+    with preview.token(f"callback of {path}") as token:
+        told = {
+            "repository_id": question.repository_id,
+            "creates": preview.creates or bool(question.source),
+            "source": question.source,
+            "refs": refs,
+            "push_options": list(question.push_options),
+            "token": token,
+            "endpoint": edge.config.advertise.grpc_address,
+        }
+        return await verdict_of(edge, callback, "push", origin, preview.path, told)
+
+
+async def verdict_of(
+    edge: EdgeContext,
+    callback: Callback,
+    kind: Literal["push", "rename"],
+    origin: Origin,
+    repository: str,
+    told: Mapping[str, object],
+) -> str:
+    """Asks one callback. Returns its no in words; empty: it agrees. Raises Unavailable."""
+    request_id = str(uuid.UUID(bytes=origin.asked_as or origin.request_id))
+    told = {**told, "user": origin.actor, "request_id": request_id}
+    try:
+        answer = await edge.callbacks.ask(callback, kind, repository, told, Answer)
+    except CallbackFailed as error:
+        if not callback.fail_open:
+            raise
+        answer = Answer(allow=True, message=f"warning: {error.message}; going on without it")
+    message, visit = answer.message or "", origin.visit
+    if message and visit is not None and message not in visit.messages:
+        visit.messages += (message,)
+    if answer.allow:
+        return ""
+    why = " ".join(message.split())[:_REASON_CHARACTERS_MAX]
+    return f"declined by the callback of {callback.path(repository)!r}" + (
+        f": {why}" if why else ""
+    )

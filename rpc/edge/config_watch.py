@@ -1,0 +1,91 @@
+"""What a running node takes from its configuration file when that changes: `[git.fsck]`.
+
+Owns noticing the change, and reporting what needs a restart. An invalid file is reported once, and
+the previous settings stay. Must not know what the settings mean.
+
+Everything else stays as it was at the start, because parts of it are remembered in many places:
+half of a change would be in force.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from pathlib import Path
+
+from pydantic import BaseModel
+
+from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, look_of
+from quorepo.rpc.config.node_config import load_config
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.storage.errors import ConfigError
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_TAKEN = "git.fsck"
+
+
+class ConfigWatch:
+    """Runs in the edge's event loop."""
+
+    def __init__(self, edge: EdgeContext, path: Path) -> None:
+        """`path`: what `edge.config` was read from."""
+        self._edge = edge
+        self._path = path
+        # The file's state at its first reading is unknown, so the first check reads it again.
+        self._look: tuple[object, ...] = ()
+        self._problem = ""
+        self._told: list[str] = []  # that needs a restart
+
+    async def watch(self, interval_s: float = CHECK_INTERVAL_S) -> None:
+        """Runs for ever."""
+        while True:
+            self.refresh()
+            await asyncio.sleep(interval_s)
+
+    def refresh(self) -> None:
+        """One look at the file."""
+        look = look_of([self._path])
+        if look == self._look:
+            if self._problem:  # counted at each look: the alert lasts as long as the mistake
+                self._edge.metrics.config_reloads.labels("failed").inc()
+            return
+        self._look = look  # before it is read: what changes meanwhile is read again
+        metrics = self._edge.metrics
+        try:
+            config = load_config(self._path)
+        except ConfigError as error:
+            metrics.config_reloads.labels("failed").inc()
+            if str(error) != self._problem:
+                self._problem = str(error)
+                log.error(
+                    "the changed configuration file is not usable, the previous settings stay; the "
+                    "node would not start with it",
+                    extra=fields(error=str(error)),
+                )
+            return
+        was_wrong, self._problem = bool(self._problem), ""
+        takes = config.git.fsck != self._edge.git.fsck
+        started = self._edge.config
+        needs_restart = [key for key in _differences(started, config) if key != _TAKEN]
+        if not (takes or was_wrong or needs_restart != self._told):
+            return
+        self._edge.git = self._edge.git.model_copy(update={"fsck": config.git.fsck})
+        self._told = needs_restart
+        metrics.config_reloads.labels("ok").inc()
+        log.info(
+            "configuration file changed",
+            extra=fields(taken=_TAKEN if takes else "", needs_restart=", ".join(needs_restart)),
+        )
+
+
+def _differences(before: BaseModel, after: BaseModel, prefix: str = "") -> Iterator[str]:
+    """The dotted keys whose values are not the same. No values: some are secret."""
+    for name in type(before).model_fields:
+        old, new = getattr(before, name), getattr(after, name)
+        if isinstance(old, BaseModel) and isinstance(new, BaseModel):
+            yield from _differences(old, new, f"{prefix}{name}.")
+        elif old != new:
+            yield f"{prefix}{name}"

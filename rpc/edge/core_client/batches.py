@@ -1,0 +1,113 @@
+"""Proposals that an edge makes in the same moment travel to the core in one call.
+
+Owns which commands may share a call, and the size of a call. Each command gets its own answer. If a
+call breaks, every proposer in it gets the error, as if it had called alone. Must not know what a
+proposer concludes from that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+
+import grpc
+
+from quorepo.cluster.core_calls import CoreCalls
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.config.proposals_config import ProposalsSection
+from quorepo.storage.errors import InvalidArgument
+
+_Answer = asyncio.Future[core_pb2.ProposeResponse]
+_Waiting = tuple[core_pb2.ProposeRequest, float, _Answer]
+
+
+def beside_the_log(packs: Sequence[log_pb2.PackAddition]) -> list[log_pb2.PackAddition]:
+    """The packs that have to be on a majority before the command that adds them is proposed."""
+    return [pack for pack in packs if pack.encoding != log_pb2.PACK_ENCODING_INLINE]
+
+
+class ProposalBatches:
+    """Collects proposals and sends them together; lives in one event loop."""
+
+    def __init__(self, calls: CoreCalls, limits: ProposalsSection) -> None:
+        self._calls = calls
+        self._limits = limits
+        self._waiting: list[_Waiting] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def may_share(self, command: log_pb2.Command, size_bytes: int) -> bool:
+        """Whether a command is small and waits only for the log. A command with separate packs may
+        wait for them, and would delay the other answers."""
+        return (
+            command.WhichOneof("kind") == "transaction"
+            and not beside_the_log(command.transaction.packs_added)
+            and size_bytes <= self._limits.shared_command_bytes_max
+        )
+
+    async def propose(
+        self, request: core_pb2.ProposeRequest, timeout_s: float
+    ) -> core_pb2.ProposeResponse:
+        """Sends a command that `may_share` a call, and returns its answer.
+
+        Raises:
+            InvalidArgument: it must not get into a log.
+            AioRpcError: the call that carried it broke.
+        """
+        loop = asyncio.get_running_loop()
+        answer: _Answer = loop.create_future()
+        if not self._waiting:
+            loop.call_soon(self._send)  # behind everything that is ready to run now
+        self._waiting.append((request, timeout_s, answer))
+        try:
+            async with asyncio.timeout(timeout_s):  # the shared call may have a later deadline
+                return await answer
+        except TimeoutError:
+            return core_pb2.ProposeResponse(outcome=core_pb2.OUTCOME_UNKNOWN, reason="timeout")
+
+    def _send(self) -> None:
+        waiting, self._waiting = self._waiting, []
+        batches: list[list[_Waiting]] = [[]]
+        size = 0
+        limits = self._limits
+        for one in waiting:
+            command_bytes = len(one[0].encoded_command)
+            size += command_bytes
+            full = len(batches[-1]) == limits.call_commands_max or size > limits.call_bytes_max
+            if batches[-1] and full:
+                batches.append([])
+                size = command_bytes
+            batches[-1].append(one)
+        for batch in batches:
+            task = asyncio.get_running_loop().create_task(self._call(batch), name="propose")
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+    async def _call(self, batch: list[_Waiting]) -> None:
+        try:
+            # The core ends each command at its own deadline; the call waits for the latest.
+            timeout_s = max(one[1] for one in batch)
+            if len(batch) == 1:
+                response = await self._calls.call(batch[0][0], timeout_s)
+                _tell(batch[0][2], response)
+                return
+            many = core_pb2.ProposeManyRequest(requests=[request for request, _, _ in batch])
+            answers = (await self._calls.call(many, timeout_s)).answers
+            for (_, _, answer), told in zip(batch, answers, strict=True):
+                _tell(answer, InvalidArgument(told.invalid) if told.invalid else told.response)
+        except grpc.aio.AioRpcError as error:
+            for _, _, answer in batch:
+                _tell(answer, error)
+        finally:
+            for _, _, answer in batch:
+                if not answer.done():
+                    answer.cancel()
+
+
+def _tell(answer: _Answer, told: core_pb2.ProposeResponse | Exception) -> None:
+    """Sets the answer, unless its caller has stopped waiting."""
+    if answer.done():
+        return
+    if isinstance(told, Exception):
+        answer.set_exception(told)
+    else:
+        answer.set_result(told)

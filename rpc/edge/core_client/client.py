@@ -1,0 +1,491 @@
+"""The edge's view of its core: propose, read index, replicate a pack, status, metrics.
+
+Owns the retries over the private socket and what a caller may conclude from a failure. Must not
+know HTTP, git or what a command means; of Raft only that a command is ordered once per request id.
+
+A verdict "not applied" speaks for one attempt only (cluster/DESIGN.md, invariant 8): when an
+earlier attempt of the same call broke midway, the call ends with a result or with
+`OutcomeUnknown`, never with "not applied".
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from pathlib import Path
+from typing import Any, Protocol, TypeVar
+
+import grpc
+import grpc.aio
+
+from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, NEXT_STEP_KEY, NO_MAJORITY_STEP, CoreCalls
+from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
+from quorepo.rpc.config.proposals_config import ProposalsSection
+from quorepo.rpc.edge.core_client.batches import ProposalBatches
+from quorepo.rpc.edge.core_client.rejections import (
+    MembersTooOld,
+    NeededAgain,
+    check_result,
+)
+from quorepo.rpc.edge.record import current_change
+from quorepo.storage.certainty import Certainty
+from quorepo.storage.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    NotFound,
+    OutcomeUnknown,
+    PermissionDenied,
+    QuorepoError,
+    Rejected,
+    Unavailable,
+)
+from quorepo.storage.failpoints import failpoint
+from quorepo.storage.logs import current_work
+
+PROPOSE_TIMEOUT_S = 10.0  # for a command to be applied, where the caller has no deadline
+_RETRY_PAUSE_S = 0.05
+_REPLACEMENT_PAUSE_S = 2.0
+_ANSWER_MARGIN_S = 0.5  # extra time for the core's answer after its deadline
+
+# These commands only keep the two groups in step; none of them is the change that a client wants.
+_MERE_STEPS = ("reserve_path", "release_path", "bury_repository")
+
+_Response = TypeVar("_Response")
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Position:
+    """How far this node's state of one group had been applied when a read index was confirmed."""
+
+    group: int
+    generation: int
+    index: int
+
+
+class Core(Protocol):
+    """What the edge needs from a core; `CoreClient` over a socket, or a fake in tests."""
+
+    async def propose(
+        self, group: int, command: log_pb2.Command, timeout_s: float
+    ) -> log_pb2.Result:
+        """Orders one command and gives apply's result; see `CoreClient.propose`."""
+
+    async def read_index(self, groups: Sequence[int], timeout_s: float) -> Mapping[int, Position]:
+        """Waits until this node's state is linearizable; see `CoreClient.read_index`."""
+
+    async def replicate_pack(
+        self,
+        group: int,
+        repository_id: str,
+        pack: log_pb2.PackAddition,
+        timeout_s: float,
+        replacement: log_pb2.Command | None = None,
+    ) -> Sequence[str]:
+        """Copies a pack to a majority; see `CoreClient.replicate_pack`."""
+
+    async def status(
+        self,
+        timeout_s: float = 5.0,
+        *,
+        this_node_only: bool = False,
+        file_user: str = "",
+        backup_wish: archiver_pb2.BackupWish | None = None,
+    ) -> core_pb2.CoreStatus:
+        """What the core says of itself and of every group, see `CoreClient.status`."""
+
+    async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
+        """Tells the core which users this edge lets in."""
+
+    async def create_join_token(
+        self, node: str, lifetime_s: float, actor: str, timeout_s: float, keep_learner: bool
+    ) -> core_pb2.CoreJoinTokenResponse:
+        """A token with which one node may join; see `CoreClient.create_join_token`."""
+
+    async def identify_node(
+        self, node: str, peer_address: str, timeout_s: float
+    ) -> core_pb2.IdentifyNodeResponse:
+        """Asks which node listens at a peer address; see `CoreClient.identify_node`."""
+
+    async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
+        """Every node's pass over its packs; see `CoreClient.verify`."""
+
+    async def transfer_leader(
+        self, group: int, to_node: str, timeout_s: float
+    ) -> core_pb2.CoreTransferResponse:
+        """Hands a leadership over; see `CoreClient.transfer_leader`."""
+
+    async def metrics(self, timeout_s: float = 2.0) -> bytes:
+        """Prometheus text of the core process."""
+
+
+class CoreClient:
+    """A `Core` reached over the node's private unix socket; survives restarts of the core."""
+
+    def __init__(self, socket_path: Path | str, proposals: ProposalsSection | None = None) -> None:
+        """Connects lazily. Linux limits `socket_path` to 107 bytes. `proposals` limits shared
+        calls; None means the defaults."""
+        self._socket_path = str(socket_path)
+        self._channel = grpc.aio.insecure_channel(
+            f"unix:{self._socket_path}",
+            options=[
+                ("grpc.initial_reconnect_backoff_ms", 50),
+                ("grpc.min_reconnect_backoff_ms", 50),
+                ("grpc.max_reconnect_backoff_ms", 250),
+                ("grpc.max_send_message_length", MESSAGE_BYTES_MAX),
+                ("grpc.max_receive_message_length", MESSAGE_BYTES_MAX),
+                ("grpc.use_local_subchannel_pool", 1),
+            ],
+        )
+        self._stub: Any = core_pb2_grpc.CoreStub(self._channel)
+        self._calls = CoreCalls(socket_path)
+        self._batches = ProposalBatches(self._calls, proposals or ProposalsSection())
+
+    async def close(self) -> None:
+        """Closes the connections; calls under way are cancelled."""
+        await self._calls.close()
+        await self._channel.close()
+
+    async def propose(
+        self, group: int, command: log_pb2.Command, timeout_s: float
+    ) -> log_pb2.Result:
+        """Orders one command; every attempt carries the command's own request id.
+
+        Returns:
+            What apply said; never a rejection.
+
+        Raises:
+            Unavailable: certainly not applied: no leader, queue full, no core.
+            OutcomeUnknown: it may have been applied, or may be later.
+            QuorepoError: the command was rejected, see `check_result`.
+        """
+        change = current_change()
+        if change is not None and command.WhichOneof("kind") not in _MERE_STEPS:
+            change.is_proposed = True
+        deadline = _Deadline(timeout_s)
+        payload = command.SerializeToString(deterministic=True)
+        shares = self._batches.may_share(command, len(payload))
+        send = self._batches.propose if shares else self._calls.call
+        certainty: Certainty[str] = Certainty()
+        while True:
+            response: core_pb2.ProposeResponse | None = None
+            if await self._connected(deadline):
+                request = core_pb2.ProposeRequest(
+                    group=group, encoded_command=payload, timeout_ms=deadline.left_ms()
+                )
+                try:
+                    failpoint("edge.propose.before_send")
+                    response = await send(request, deadline.left_s() + _ANSWER_MARGIN_S)
+                    failpoint("edge.propose.after_answer")
+                except InvalidArgument:
+                    if certainty.is_certain():
+                        raise
+                except grpc.aio.AioRpcError as error:
+                    refused = _refusal(error)
+                    if refused is not None and certainty.is_certain():
+                        raise refused from error
+                    certainty.note_unknown(error.details() or error.code().name.lower())
+            if response is not None:
+                if response.outcome == core_pb2.OUTCOME_APPLIED:
+                    return check_result(response.result)
+                if response.outcome != core_pb2.OUTCOME_NOT_APPLIED:
+                    certainty.note_unknown(response.reason or "the core does not know")
+                elif certainty.is_certain():
+                    raise _not_applied(response)
+            if deadline.left_s() <= _RETRY_PAUSE_S:
+                raise _no_core() if certainty.is_certain() else _unknown(certainty.doubt)
+            await asyncio.sleep(_RETRY_PAUSE_S)
+
+    async def read_index(self, groups: Sequence[int], timeout_s: float) -> Mapping[int, Position]:
+        """Confirms with the leaders how far this node has to be, and waits until it is.
+
+        Returns:
+            The position of each group; a reader that opens its snapshot now sees at least that.
+
+        Raises:
+            Unavailable: no leader, or this node did not catch up, within `timeout_s`.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.CoreReadIndexResponse:
+            answer: core_pb2.CoreReadIndexResponse = await self._calls.call(
+                core_pb2.CoreReadIndexRequest(groups=groups, timeout_ms=deadline.left_ms()),
+                deadline.left_s() + _ANSWER_MARGIN_S,
+            )
+            return answer
+
+        response = await self._until_answered(call, timeout_s)
+        return {
+            position.group: Position(position.group, position.generation, position.index)
+            for position in response.positions
+        }
+
+    async def replicate_pack(
+        self,
+        group: int,
+        repository_id: str,
+        pack: log_pb2.PackAddition,
+        timeout_s: float,
+        replacement: log_pb2.Command | None = None,
+    ) -> Sequence[str]:
+        """Copies a pack from this node's quarantine to a majority, the leader included.
+
+        `replacement` is the command by which the pack will replace other packs. With it, the pack
+        goes to every reachable replica, and each replica checks it against those packs.
+
+        Returns:
+            The names of the nodes that hold it durably.
+
+        Raises:
+            Unavailable: no majority has it within `timeout_s`. Harmless: nothing refers to it yet.
+            Rejected: a replica found the replacement wrong.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.ReplicatePackResponse:
+            answer: core_pb2.ReplicatePackResponse = await self._stub.ReplicatePack(
+                core_pb2.ReplicatePackRequest(
+                    group=group,
+                    repository_id=repository_id,
+                    pack=pack,
+                    timeout_ms=deadline.left_ms(),
+                    replacement=replacement,
+                    request_id=_asked_as(),
+                ),
+                timeout=deadline.left_s() + _ANSWER_MARGIN_S,
+            )
+            return answer
+
+        # Every replica reads the whole replacement, so retry it less often.
+        pause_s = _RETRY_PAUSE_S if replacement is None else _REPLACEMENT_PAUSE_S
+        response = await self._until_answered(call, timeout_s, pause_s)
+        return tuple(response.replicas)
+
+    async def status(
+        self,
+        timeout_s: float = 5.0,
+        *,
+        this_node_only: bool = False,
+        file_user: str = "",
+        backup_wish: archiver_pb2.BackupWish | None = None,
+    ) -> core_pb2.CoreStatus:
+        """Returns the status of the core and of every group.
+
+        The core also asks the other nodes for their views, unless `this_node_only` is set.
+        Each view says whether that node's file of users has the name `file_user`.
+        Each node passes `backup_wish` on to its archiver.
+
+        Raises:
+            Unavailable: no core within `timeout_s`.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.CoreStatus:
+            answer: core_pb2.CoreStatus = await self._stub.GetStatus(
+                core_pb2.CoreStatusRequest(
+                    this_node_only=this_node_only, file_user=file_user, backup_wish=backup_wish
+                ),
+                timeout=deadline.left_s(),
+            )
+            return answer
+
+        return await self._until_answered(call, timeout_s)
+
+    async def report_access(self, request: core_pb2.ReportAccessRequest, timeout_s: float) -> None:
+        """Tells the core which users this edge lets in. Raises Unavailable."""
+
+        async def call(deadline: _Deadline) -> None:
+            await self._stub.ReportAccess(request, timeout=deadline.left_s())
+
+        await self._until_answered(call, timeout_s)
+
+    async def create_join_token(
+        self, node: str, lifetime_s: float, actor: str, timeout_s: float, keep_learner: bool
+    ) -> core_pb2.CoreJoinTokenResponse:
+        """Creates a token for one node to join. A retry is harmless: a lost token is never used.
+
+        Raises:
+            InvalidArgument, Rejected: not with this name or time, or not on this node.
+            Unavailable: no core, or no leader, within `timeout_s`.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.CoreJoinTokenResponse:
+            request = core_pb2.CoreJoinTokenRequest(
+                node=node,
+                lifetime_ms=int(lifetime_s * 1000),
+                actor=actor,
+                request_id=_asked_as(),
+                keep_learner=keep_learner,
+            )
+            answer: core_pb2.CoreJoinTokenResponse = await self._stub.CreateJoinToken(
+                request, timeout=deadline.left_s()
+            )
+            return answer
+
+        return await self._until_answered(call, timeout_s)
+
+    async def metrics(self, timeout_s: float = 2.0) -> bytes:
+        """Prometheus text of the core process.
+
+        Raises:
+            Unavailable: no core within `timeout_s`.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.CoreMetrics:
+            answer: core_pb2.CoreMetrics = await self._stub.GetMetrics(
+                core_pb2.CoreMetricsRequest(), timeout=deadline.left_s()
+            )
+            return answer
+
+        response = await self._until_answered(call, timeout_s)
+        return response.text
+
+    async def identify_node(
+        self, node: str, peer_address: str, timeout_s: float
+    ) -> core_pb2.IdentifyNodeResponse:
+        """Asks which node listens at a peer address; `problem` is set if no node answers.
+
+        Raises:
+            Unavailable: no core within `timeout_s`.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.IdentifyNodeResponse:
+            answer: core_pb2.IdentifyNodeResponse = await self._stub.IdentifyNode(
+                core_pb2.IdentifyNodeRequest(
+                    node=node, peer_address=peer_address, timeout_ms=deadline.left_ms()
+                ),
+                timeout=deadline.left_s() + _ANSWER_MARGIN_S,
+            )
+            return answer
+
+        return await self._until_answered(call, timeout_s)
+
+    async def verify(self, start: bool, timeout_s: float) -> core_pb2.CoreVerifyResponse:
+        """Starts or reports every node's pass over its packs. Raises Unavailable."""
+
+        async def call(deadline: _Deadline) -> core_pb2.CoreVerifyResponse:
+            answer: core_pb2.CoreVerifyResponse = await self._stub.Verify(
+                core_pb2.CoreVerifyRequest(start=start),
+                timeout=deadline.left_s() + _ANSWER_MARGIN_S,
+            )
+            return answer
+
+        return await self._until_answered(call, timeout_s)
+
+    async def transfer_leader(
+        self, group: int, to_node: str, timeout_s: float
+    ) -> core_pb2.CoreTransferResponse:
+        """Hands a leadership over, through whichever node leads; `problem` says when it did not
+        work.
+
+        Raises:
+            Unavailable: no core within `timeout_s`.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.CoreTransferResponse:
+            answer: core_pb2.CoreTransferResponse = await self._stub.TransferLeader(
+                core_pb2.CoreTransferRequest(
+                    group=group, to_node=to_node, timeout_ms=deadline.left_ms()
+                ),
+                timeout=deadline.left_s() + _ANSWER_MARGIN_S,
+            )
+            return answer
+
+        return await self._until_answered(call, timeout_s)
+
+    async def _connected(self, deadline: _Deadline) -> bool:
+        """Waits for the core. Returns False at the deadline; nothing was sent then."""
+        if self._calls.is_connected:
+            return True
+        try:
+            await asyncio.wait_for(self._calls.connected(), max(deadline.left_s(), 0.001))
+        except TimeoutError:
+            return False
+        return True
+
+    async def _until_answered(
+        self,
+        call: Callable[[_Deadline], Awaitable[_Response]],
+        timeout_s: float,
+        pause_s: float = _RETRY_PAUSE_S,
+    ) -> _Response:
+        """Repeats a harmless call until it is answered or the deadline is over."""
+        deadline = _Deadline(timeout_s)
+        while True:
+            if not await self._connected(deadline):
+                raise _no_core()
+            try:
+                return await call(deadline)
+            except grpc.aio.AioRpcError as error:
+                refused = _refusal(error)
+                if refused is not None:
+                    raise refused from error
+                if deadline.left_s() <= pause_s:
+                    message = error.details() or error.code().name.lower()
+                    raise Unavailable(message, next_step=NO_MAJORITY_STEP) from error
+            await asyncio.sleep(pause_s)
+
+
+def _asked_as() -> bytes:
+    """The id of this task's request, for the log lines of other processes and nodes."""
+    work = current_work()
+    return b"" if work is None else work.request_id
+
+
+class _Deadline:
+    """A moment on the loop's clock."""
+
+    def __init__(self, timeout_s: float) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._at = self._loop.time() + timeout_s
+
+    def left_s(self) -> float:
+        return max(0.0, self._at - self._loop.time())
+
+    def left_ms(self) -> int:
+        return max(1, int(self.left_s() * 1000))
+
+
+def _unknown(doubt: str) -> OutcomeUnknown:
+    return OutcomeUnknown(
+        f"the outcome is not known: {doubt}", next_step="look at the refs, or repeat it"
+    )
+
+
+def _no_core() -> Unavailable:
+    return Unavailable("this node's core is not running", next_step="try again")
+
+
+def _not_applied(response: core_pb2.ProposeResponse) -> QuorepoError:
+    if response.obstacle == core_pb2.OBSTACLE_TOO_LARGE:
+        return LimitExceeded(response.reason, limit="raft.command_bytes_max")
+    kind = _OBSTACLES.get(response.obstacle, Unavailable)
+    return kind(response.reason, next_step=response.next_step)
+
+
+def _refusal(error: grpc.aio.AioRpcError) -> QuorepoError | None:
+    """The error that the core answered with on purpose; None when the call itself broke."""
+    details: Any = error.details() or ""
+    code = error.code()
+    if code == grpc.StatusCode.RESOURCE_EXHAUSTED:
+        return LimitExceeded(details, limit="raft.command_bytes_max")
+    kind = _REFUSALS.get(code)
+    if kind is None:
+        return None
+    told = (error.trailing_metadata() or {}).get(NEXT_STEP_KEY)
+    next_step = told.decode() if isinstance(told, bytes) else ""
+    return kind(details.removesuffix(f"; {next_step}"), next_step=next_step)
+
+
+class BehindFullDisk(Unavailable):
+    """The cluster has leaders, but this node cannot store what they send."""
+
+
+_OBSTACLES: dict[int, type[QuorepoError]] = {
+    core_pb2.OBSTACLE_MEMBERS_TOO_OLD: MembersTooOld,
+    core_pb2.OBSTACLE_NEEDED_AGAIN: NeededAgain,
+}
+_REFUSALS: dict[grpc.StatusCode, type[QuorepoError]] = {
+    grpc.StatusCode.INVALID_ARGUMENT: InvalidArgument,
+    grpc.StatusCode.NOT_FOUND: NotFound,
+    grpc.StatusCode.OUT_OF_RANGE: BehindFullDisk,
+    grpc.StatusCode.PERMISSION_DENIED: PermissionDenied,
+    grpc.StatusCode.FAILED_PRECONDITION: Rejected,
+}

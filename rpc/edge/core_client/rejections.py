@@ -1,0 +1,139 @@
+"""Maps each reason for which apply rejects a command to the error that a client gets."""
+
+from __future__ import annotations
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    QuorepoError,
+    Rejected,
+    StaleReference,
+)
+
+
+class Reverify(Rejected):
+    """Objects were pruned since they were checked: check again, propose under a new request id."""
+
+    reason = "REVERIFY"
+
+
+class RequestExpired(OutcomeUnknown):
+    """The time in the request's id is outside the window in which requests are remembered.
+
+    Either the request repeats an old request, or a clock is off. Only the client knows which.
+    """
+
+    def __init__(self, message: str) -> None:
+        super().__init__(
+            message,
+            next_step="look at the refs; if the request is new, a clock is off by hours: quorepo "
+            "cluster health, and look at the client's",
+        )
+
+
+class MembershipBusy(Rejected):
+    """Another change of the members is under way; one runs at a time."""
+
+    reason = "MEMBERSHIP_BUSY"
+
+
+class PacksChanged(Rejected):
+    """The packs are not those that a replacement was computed from: look again, build again."""
+
+    reason = "PACKS_CHANGED"
+
+
+class NeededAgain(Rejected):
+    """A later push needs objects that the prune would drop: compute the prune again."""
+
+    reason = "NEEDED_AGAIN"
+
+
+class HeadStale(StaleReference):
+    """HEAD is not what it was expected to be."""
+
+    reason = "HEAD_MISMATCH"
+
+
+class ReadOnlyRepository(Rejected):
+    """The repository's refs can't be changed until it is made writable again."""
+
+    reason = "REPOSITORY_READ_ONLY"
+
+
+class NotDeleted(Rejected):
+    """There is nothing to take back."""
+
+    reason = "REPOSITORY_NOT_DELETED"
+
+
+class RetentionOver(Rejected):
+    """Too late: the repository can't be taken back any more."""
+
+    reason = "RETENTION_OVER"
+
+
+class Overtaken(Rejected):
+    """Another request has buried the repository since: read its state again."""
+
+
+class MembersTooOld(Rejected):
+    """Some members run a quorepo that does not know this yet; nothing was changed."""
+
+
+class RepositoryDeleted(NotFound):
+    """The repository id is a tombstone; its path may be reserved again for a new id."""
+
+    reason = "REPOSITORY_DELETED"
+
+
+def foreign_request() -> Rejected:
+    """The answer to a caller that uses the request id of another caller."""
+    return Rejected(
+        "the request id is that of another caller's request; nothing was changed",
+        next_step="use a new request id",
+    )
+
+
+def check_result(result: log_pb2.Result) -> log_pb2.Result:
+    """Gives a result back, or raises the error that its rejection stands for.
+
+    Raises:
+        NotFound, AlreadyExists, InvalidArgument, RepositoryDeleted, Reverify: certain, by reason.
+        RequestExpired: the request is older than the window in which requests are remembered.
+    """
+    if result.WhichOneof("kind") != "rejection":
+        return result
+    rejection = result.rejection
+    if rejection.reason == log_pb2.REJECTION_REASON_FOREIGN_REQUEST:
+        raise foreign_request()
+    message = rejection.message or log_pb2.RejectionReason.Name(rejection.reason).lower()
+    raise _REJECTIONS.get(rejection.reason, Rejected)(message)
+
+
+_REJECTIONS: dict[int, type[QuorepoError]] = {
+    log_pb2.REJECTION_REASON_REPOSITORY_NOT_FOUND: NotFound,
+    log_pb2.REJECTION_REASON_REPOSITORY_EXISTS: AlreadyExists,
+    log_pb2.REJECTION_REASON_REPOSITORY_DELETED: RepositoryDeleted,
+    log_pb2.REJECTION_REASON_INVALID: InvalidArgument,
+    log_pb2.REJECTION_REASON_REVERIFY: Reverify,
+    log_pb2.REJECTION_REASON_REQUEST_EXPIRED: RequestExpired,
+    log_pb2.REJECTION_REASON_PATH_NOT_FOUND: NotFound,
+    log_pb2.REJECTION_REASON_OBJECT_FORMAT: InvalidArgument,
+    log_pb2.REJECTION_REASON_PACKS_CHANGED: PacksChanged,
+    log_pb2.REJECTION_REASON_MEMBERSHIP_BUSY: MembershipBusy,
+    log_pb2.REJECTION_REASON_NODE_NOT_FOUND: NotFound,
+    log_pb2.REJECTION_REASON_JOIN_TOKEN_UNKNOWN: NotFound,
+    log_pb2.REJECTION_REASON_CHANGE_NOT_FOUND: NotFound,
+    log_pb2.REJECTION_REASON_HEAD_STALE: HeadStale,
+    log_pb2.REJECTION_REASON_READ_ONLY: ReadOnlyRepository,
+    log_pb2.REJECTION_REASON_NOT_DELETED: NotDeleted,
+    log_pb2.REJECTION_REASON_RETENTION_OVER: RetentionOver,
+    log_pb2.REJECTION_REASON_PATH_EXISTS: AlreadyExists,
+    log_pb2.REJECTION_REASON_TOMBSTONE: Overtaken,
+    log_pb2.REJECTION_REASON_ACCESS_NOT_FOUND: NotFound,
+    log_pb2.REJECTION_REASON_ACCESS_EXISTS: AlreadyExists,
+}

@@ -1,0 +1,480 @@
+"""One request of a `git fetch` or `git clone`: the read path of rpc/DESIGN.md.
+
+    parse -> ls-refs: read index, answer from the view
+          -> fetch:   local view -> negotiate -> finished answer -> send it
+                                    (worker)     (worker, or one that was finished before)
+
+Owns that order and how failures are reported. Must not know HTTP: bytes come from an `Incoming` and
+go to a `Reply`.
+
+`ls-refs` is linearizable. A fetch after it names exact objects, so it is answered from what this
+node has; only what is not known here waits for the read index before it is refused (the requests of
+one fetch may reach different nodes).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import logging
+import time
+from collections.abc import Callable, Sequence
+from pathlib import Path
+from typing import TypeVar
+
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.fetch.bundles import bundle_uri
+from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.fetch.fetch_keys import (
+    answer_key,
+    has_digest,
+    is_at_hand,
+    negotiation_key,
+    view_digest,
+)
+from quorepo.rpc.edge.fetch.old_reads import OldReads
+from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
+from quorepo.rpc.edge.fetch.small_replies import SmallReply
+from quorepo.rpc.edge.reads.forks import unreached
+from quorepo.rpc.edge.reads.opened import are_open
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reply import Liveness, Reply
+from quorepo.rpc.edge.shared_calls import Tell
+from quorepo.rpc.edge.writes.uploads import Incoming
+from quorepo.storage.errors import (
+    DamagedPack,
+    InvalidArgument,
+    NotFound,
+    QuorepoError,
+    Unavailable,
+)
+from quorepo.storage.git.base_bundle import bundle_uri_answer
+from quorepo.storage.git.fetch_answer import (
+    KEEPALIVE,
+    error_frames,
+    fetch_epilogue,
+    fetch_preamble,
+    pack_frames,
+    progress_frames,
+    request_error,
+    sends_pack,
+    warning_frames,
+)
+from quorepo.storage.git.fetch_jobs import (
+    BuildPack,
+    BuiltPack,
+    Negotiate,
+    ObjectSizes,
+)
+from quorepo.storage.git.fetch_parser import parse_v0_request, parse_v2_request
+from quorepo.storage.git.fetch_request import (
+    BundleUriRequest,
+    FetchRequest,
+    LsRefsRequest,
+    Negotiation,
+    ObjectInfoRequest,
+    V2Request,
+)
+from quorepo.storage.git.negotiation import negotiate_at_once
+from quorepo.storage.git.object_info import object_info_answer
+from quorepo.storage.git.pktline import error_packet
+from quorepo.storage.git.small_fetch import small_pack
+from quorepo.storage.git.upload_pack import (
+    excluded_tips,
+    included_tags,
+    ls_refs,
+    resolve_wanted_refs,
+)
+from quorepo.storage.logs import fields
+from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.workers.jobs import Job
+
+log = logging.getLogger(__name__)
+
+# A request of that size is parsed in less time than a thread takes to begin.
+_PARSED_AT_ONCE_BYTES = 8 * 1024
+_FORMER_WANTS_MAX = 1000  # searched for in history; a request with more is refused
+_T = TypeVar("_T")
+
+
+async def upload_pack(
+    edge: EdgeContext,
+    path: str,
+    version: int,
+    incoming: Incoming,
+    reply: Reply,
+    *,
+    has_url: bool = False,
+    may_be_old: bool = False,
+    warning: str = "",
+) -> RepositoryView:
+    """Serves the body of one upload-pack request; what goes wrong is part of the answer.
+
+    Args:
+        path: normalized.
+        version: of the protocol: 0, 1 or 2.
+        has_url: the client came over HTTP, where it finds bundles, too.
+        may_be_old: it is served without a majority, too (`OldReads`).
+        warning: a line for its terminal, before the pack.
+
+    Returns:
+        The repository as the answer shows it.
+
+    Raises:
+        NotFound: no such repository. Nothing was written to `reply`.
+        Unavailable: that can't be told now. Nothing was written to `reply`.
+        ConnectionError, CancelledError: the client is gone.
+    """
+    incoming.expect(edge.config.limits.request_bytes_per_s_min)
+    view = await edge.reads.find(path, consistency="local")
+    reads = edge.old_reads if may_be_old else edge.reads
+    if view is None:
+        view = await reads.open(path)
+    known: SmallReply | None = None
+    try:
+        limits = edge.config.limits
+        body = await incoming.read_all(
+            limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
+        )
+        # A cached reply, which other clients share, contains no warning.
+        asked: tuple[int, bytes] | None = None if warning else (version, body)
+        if asked and has_digest(view):
+            known = edge.small_replies.get((view_digest(view), version, body))
+        request = known.request if known else await _parse(edge, view, version, body)
+        if isinstance(request, LsRefsRequest):
+            view = await reads.open(path)
+            await reply.write_last(await _ls_refs(edge, request, view))
+            return view
+        if isinstance(request, ObjectInfoRequest):
+            await reply.write(await _object_info(edge, request, view))
+            return view
+        if isinstance(request, BundleUriRequest):
+            if not edge.config.git.bundle_uri:
+                raise InvalidArgument("invalid command 'bundle-uri'")
+            uri = await bundle_uri(edge, view) if has_url else None
+            await reply.write(bundle_uri_answer(uri))
+            return view
+        if request.want_refs:
+            # The client takes the answer for the refs' values: it must be as new as ls-refs.
+            view = await reads.open(path)
+            request = resolve_wanted_refs(request, view.resolve)
+            asked = None
+    except QuorepoError as error:
+        edge.metrics.errors.labels(error.reason).inc()
+        if not await incoming.drain(edge.config.limits.fetch_request_bytes_max):
+            reply.close_after()
+        await reply.write(error_packet(str(error)))
+        return view
+    return await _Fetch(edge, reads, view, request, reply, asked, warning).run(known)
+
+
+async def _parse(edge: EdgeContext, view: RepositoryView, version: int, body: bytes) -> V2Request:
+    limits = edge.config.limits
+    bounds = {
+        "lines_max": limits.negotiation_lines_max,
+        "filters_max": limits.filters_combined_max,
+    }
+
+    def parse() -> V2Request:
+        if version == 2:
+            return parse_v2_request(body, view.object_format, **bounds)
+        return parse_v0_request(body, view.object_format, version=version, **bounds)
+
+    if len(body) <= _PARSED_AT_ONCE_BYTES:
+        return parse()
+    return await edge.reads.in_thread(parse)
+
+
+async def _ls_refs(edge: EdgeContext, request: LsRefsRequest, view: RepositoryView) -> bytes:
+    edge.metrics.advertisements.labels("ls-refs").inc()
+
+    return await edge.reads.in_thread(lambda: ls_refs(request, view.git_view()))
+
+
+async def _object_info(
+    edge: EdgeContext, request: ObjectInfoRequest, view: RepositoryView
+) -> bytes:
+    with edge.fetch_slots.take():
+        tips = await edge.reads.in_thread(lambda: view.git_view().tips())
+        sizes = await edge.workers.run(
+            ObjectSizes(request.oids, tips), view.describe(), edge.config.limits.worker_timeout_s
+        )
+    return object_info_answer(request, sizes)
+
+
+async def _without_unreached(
+    edge: EdgeContext, view: RepositoryView, request: FetchRequest
+) -> FetchRequest:
+    """Leaves out the client's commits that only a fork's source had. An acknowledgement would
+    confirm such a commit, and a thin pack would name its files as the bases of deltas."""
+    withheld = await unreached(edge, view, request.haves)
+    if not withheld:
+        return request
+    haves = tuple(oid for oid in request.haves if oid not in withheld)
+    return dataclasses.replace(request, haves=haves)
+
+
+def _silence(_text: str) -> None:
+    """Discards the progress of a negotiation."""
+
+
+class _Fetch:
+    def __init__(
+        self,
+        edge: EdgeContext,
+        reads: Reads | OldReads,
+        view: RepositoryView,
+        request: FetchRequest,
+        reply: Reply,
+        asked: tuple[int, bytes] | None,
+        warning: str,
+    ) -> None:
+        """`asked`: version and bytes of the request, if they say all of it."""
+        self._asked = asked
+        self._edge = edge
+        self._reads = reads
+        self._warning = warning
+        self._view = view
+        self._request = request
+        self._reply = reply
+        self._preamble = b""  # what has to be written before the pack, as long as it is not
+        self._answering = False  # with a pack: an ERR packet would come too late
+
+    async def run(self, known: SmallReply | None) -> RepositoryView:
+        """Answers, and counts how it ended; gives the repository as the answer shows it. `known`:
+        what was sent for the same request before."""
+        started = time.monotonic()
+        kind = "fetch" if self._request.haves else "clone"
+        result, sent_bytes = "cancelled", 0
+        try:
+            sent_bytes = await (self._send_small(known, "hit") if known else self._answer())
+            result = "ok"
+        except ConnectionError:
+            raise
+        except QuorepoError as error:
+            result = "failed"
+            self._edge.metrics.errors.labels(error.reason).inc()
+            await self._tell(str(error))
+        except Exception as error:  # the client gets an answer  # noqa: BLE001
+            result = "failed"
+            await self._tell(self._edge.failed(log, "fetch failed", self._view.path, error))
+        finally:
+            if self._answering:
+                seconds = time.monotonic() - started
+                self._edge.metrics.fetches.labels(kind, result).inc()
+                self._edge.metrics.fetch_seconds.observe(seconds)
+                log.info(
+                    kind,
+                    extra=fields(
+                        path=self._view.path,
+                        version=self._request.version,
+                        result=result,
+                        wants=len(self._request.wants),
+                        haves=len(self._request.haves),
+                        bytes=sent_bytes,
+                        seconds=round(seconds, 4),
+                    ),
+                )
+        return self._view
+
+    async def _send_small(self, reply: SmallReply, source: str) -> int:
+        self._answering = True
+        await self._reply.write_last(reply.data)
+        self._edge.metrics.answers.labels(source).inc()
+        self._edge.metrics.answer_bytes.labels(source).inc(reply.pack_bytes)
+        return reply.pack_bytes
+
+    async def _answer(self) -> int:
+        """Returns the bytes of the pack that was sent."""
+        request = self._request
+        if not request.wants and not request.haves:
+            await self._reply.write(fetch_preamble(request, Negotiation()))
+            return 0
+        seen, negotiation = await self._negotiate()
+        preamble = await self._off_loop(lambda: fetch_preamble(request, negotiation))
+        if not sends_pack(request, negotiation):
+            await self._reply.write_last(preamble)
+            return 0
+        self._preamble = preamble + warning_frames(request, self._warning)
+        try:
+            return await self._send(seen, negotiation)
+        except DamagedPack:
+            # Packs are replaced now and then; what was negotiated holds for their successors. If
+            # the packs are unchanged, the cached answer itself may be damaged.
+            view = await self._edge.reads.open(self._view.path, consistency="local")
+            self._view = view
+            seen = await self._edge.reads.in_thread(lambda: view_digest(view))
+            return await self._send(seen, negotiation)
+
+    async def _send(self, seen: bytes, negotiation: Negotiation) -> int:
+        """Raises DamagedPack when nothing but the preamble was written yet, if that."""
+        request, cache = self._request, self._edge.fetch_cache
+        key = await self._off_loop(lambda: answer_key(seen, request, negotiation))
+        answer = cache.get(key)
+        source = "hit" if answer else "shared" if cache.is_building(key) else "built"
+        if source == "built" and (pack := self._pack_at_once(negotiation)) is not None:
+            preamble = self._take_preamble()
+            data = preamble + pack_frames(request, pack) + fetch_epilogue(request)
+            reply = self._small_reply(seen, data, len(pack), is_whole=bool(preamble))
+            return await self._send_small(reply, source)
+        if source == "built" and not self._answering:
+            # A node that is busy says so in an ERR packet, as long as that can be.
+            with self._edge.fetch_slots.take():
+                pass
+        self._answering = True
+        if answer is None:
+            answer = await self._build(key, negotiation)
+        preamble = self._take_preamble()
+        with cache.using(answer):
+            try:
+                small = small_reply(request, answer, preamble)
+                if small is not None:
+                    reply = self._small_reply(
+                        seen, small, answer.pack_bytes, is_whole=bool(preamble)
+                    )
+                    return await self._send_small(reply, source)
+                self._edge.metrics.answers.labels(source).inc()
+                await send_pack(self._reply, request, answer, preamble)
+                self._edge.metrics.answer_bytes.labels(source).inc(answer.pack_bytes)
+            except DamagedPack:
+                self._preamble = preamble
+                cache.drop(key)
+                raise
+            except Unavailable:
+                cache.drop(key)
+                raise
+        return answer.pack_bytes
+
+    def _small_reply(
+        self, seen: bytes, data: bytes, pack_bytes: int, *, is_whole: bool
+    ) -> SmallReply:
+        """This client's reply. It is cached for identical requests only if it is complete: it lacks
+        a preamble that was sent earlier to report progress."""
+        reply = SmallReply(self._request, data, pack_bytes)
+        if is_whole and self._asked is not None:
+            self._edge.small_replies.put((seen, *self._asked), reply)
+        return reply
+
+    def _pack_at_once(self, negotiation: Negotiation) -> bytes | None:
+        """The pack of a fetch that brings little; None: it takes longer, and a worker."""
+        request, view = self._request, self._view
+        is_plain = not (request.filter or request.deepens or request.client_shallow)
+        if not (is_plain and negotiation.common and is_at_hand(view, request)):
+            return None
+        if not are_open(self._edge, view, with_graph=True):
+            return None
+
+        def make() -> bytes:
+            tags = included_tags(request, view.git_view())
+            return small_pack(view.packs, request, negotiation, tags)
+
+        with contextlib.suppress(TooMuchWork):
+            return at_once(make, Patience())
+        return None
+
+    def _take_preamble(self) -> bytes:
+        preamble, self._preamble = self._preamble, b""
+        return preamble
+
+    async def _negotiate(self) -> tuple[bytes, Negotiation]:
+        """Refuses a want that this node does not know only after the read index, and looks again
+        when packs have just been replaced.
+
+        Returns what the client may see, as a digest, and the outcome.
+        """
+        try:
+            return await self._negotiate_with(self._view)
+        except (NotFound, DamagedPack):
+            self._view = await self._reads.open(self._view.path)
+        try:
+            return await self._negotiate_with(self._view)
+        except NotFound:
+            if not (former := await self._former_tips()):
+                if self._edge.old_reads.age_ms is not None:
+                    # others may have it, and this node cannot tell
+                    await self._edge.reads.confirm()
+                raise
+            return await self._negotiate_with(self._view, former)
+
+    async def _former_tips(self) -> list[bytes]:
+        """Wants that were branch tips before a forced push. A client may have seen them earlier, or
+        a job was queued for them. They exist until a prune removes them."""
+        grace_s = self._edge.config.storage.prune_grace_s
+        others = set(self._request.wants[:_FORMER_WANTS_MAX])
+        return await self._edge.reads.named_before(self._view, others, grace_s)
+
+    async def _negotiate_with(
+        self, view: RepositoryView, former: Sequence[bytes] = ()
+    ) -> tuple[bytes, Negotiation]:
+        """`former`: former branch tips, which are still served."""
+        request = self._request
+
+        def keys() -> tuple[bytes, bytes]:
+            seen = view_digest(view)
+            return seen, negotiation_key(seen, request)
+
+        def find(request: FetchRequest) -> Negotiation | Negotiate:
+            refs = view.git_view()
+            tips = [*refs.tips(), *former]
+            found = negotiate_at_once(view.packs, request, tips)
+            return found or Negotiate(request, tips, excluded_tips(request, refs))
+
+        async def ask() -> Negotiation:
+            own = await _without_unreached(self._edge, view, request)
+            found = await self._off_loop(lambda: find(own))
+            if isinstance(found, Negotiation):
+                return found
+            return await self._run(found, view, _silence)
+
+        seen, key = await self._off_loop(keys)
+        return seen, await self._edge.fetch_cache.negotiation(key, ask)
+
+    async def _off_loop(self, function: Callable[[], _T]) -> _T:
+        """The result of work on the view and the request; in a thread unless it is quick."""
+        if is_at_hand(self._view, self._request):
+            with contextlib.suppress(TooMuchWork):
+                return at_once(function, Patience())
+        return await self._edge.reads.in_thread(function)
+
+    async def _build(self, key: bytes, negotiation: Negotiation) -> Answer:
+        """Builds the answer, and reports the progress to the client."""
+        request, view = self._request, self._view
+
+        def prepare(out: Path) -> BuildPack:
+            refs = view.git_view()
+            tags = included_tags(request, refs)
+            return BuildPack(request, negotiation, refs.tips(), tags, out, by_reference=True)
+
+        async def build(out: Path, tell: Tell) -> BuiltPack:
+            job = await self._off_loop(lambda: prepare(out))
+            with self._edge.metrics.build_seconds.time():
+                work = self._run(job, view, tell)
+                return await self._edge.fetch_cache.within_reserve(self._edge.disk, out, work)
+
+        keepalive = KEEPALIVE if request.side_band else b""
+        # The preamble is sent with the pack, unless that takes long: one packet, not three.
+        async with Liveness(self._reply, keepalive, before=self._take_preamble) as alive:
+            # A worker may wait in the queue, or derive a missing file, before it counts anything.
+            alive.say(progress_frames(request, "Enumerating objects: 0\r"))
+            return await self._edge.fetch_cache.build(
+                key,
+                view.object_format,
+                build,
+                lambda text: alive.say(progress_frames(request, text)),
+            )
+
+    async def _run(self, job: Job[_T], view: RepositoryView, tell: Tell) -> _T:
+        # Only requests that need a worker take a slot: a hundred clients may wait for one build.
+        with self._edge.fetch_slots.take():
+            return await self._edge.workers.run(
+                job, view.describe(), self._edge.config.limits.worker_timeout_s, tell
+            )
+
+    async def _tell(self, message: str) -> None:
+        if not self._answering:
+            await self._reply.write(request_error(self._request, message))
+        elif frames := error_frames(self._request, message):
+            await self._reply.write(self._take_preamble() + frames)
+        else:
+            self._reply.abort()

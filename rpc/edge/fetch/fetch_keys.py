@@ -1,0 +1,88 @@
+"""What the answer to a fetch depends on, as keys of the cache of finished answers.
+
+Owns the completeness of the keys: two requests with the same key may be sent the same bytes. What
+a client may see is part of every key, so nothing is shown to a client that may see less.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
+from quorepo.storage.workers.jobs import encode
+
+# Above that, what concerns every ref or line of a request takes long enough for a thread.
+_REFS_AT_HAND_MAX = 1000
+_LINES_AT_HAND_MAX = 1000
+_NAME_LINES = 100  # a name to look up costs as much as so many ids
+_DIGEST = "digest"
+
+# What changes only how an answer is framed or spoken of.
+_FORM = ("agent", "no_progress", "side_band", "thin_pack", "ofs_delta", "include_tag")
+_UNREAD_BY_WORKERS = ("session_id", "sideband_all", "want_refs", "wanted_refs")
+
+
+def view_digest(view: RepositoryView) -> bytes:
+    """The digest of all that a client may see, and of the packs it lies in. Reads packs: call it
+    off the event loop.
+    """
+
+    def digest() -> bytes:
+        refs = view.git_view()
+        head = (refs.head or b"", refs.detached_head or b"")
+        packs = view.pack_digests
+        return _digest([view.repository_id.encode(), *packs, b"refs", *head, refs.table.digest])
+
+    return view.encoded(_DIGEST, lambda _refs: digest())
+
+
+def has_digest(view: RepositoryView) -> bool:
+    """Whether `view_digest` is known already: then it reads nothing."""
+    return view.has_encoded(_DIGEST)
+
+
+def is_at_hand(view: RepositoryView, request: FetchRequest) -> bool:
+    """Whether keys and job arguments of this request are a matter of microseconds, so that a thread
+    would cost more than it saves.
+    """
+    lines = len(request.wants) + len(request.haves) + len(request.client_shallow)
+    lines += _NAME_LINES * (len(request.deepen_not) + len(request.wanted_refs))
+    return has_digest(view) and len(view.refs) <= _REFS_AT_HAND_MAX and lines <= _LINES_AT_HAND_MAX
+
+
+def negotiation_key(view: bytes, request: FetchRequest) -> bytes:
+    """`view` is a `view_digest`."""
+    ignored = _FORM + _UNREAD_BY_WORKERS
+    fields = {name: value for name, value in vars(request).items() if name not in ignored}
+    return _digest([b"negotiation", view, encode(fields)])
+
+
+def answer_key(view: bytes, request: FetchRequest, negotiation: Negotiation) -> bytes:
+    """The pack's cache key. The haves count only as far as they are common."""
+    form = [request.ofs_delta, request.thin_pack, request.include_tag, request.filter]
+    return _digest(
+        [
+            b"answer",
+            view,
+            encode(form),
+            *_sorted(request.wants),
+            *_sorted(request.client_shallow),
+            *_sorted(negotiation.common),
+            *_sorted(negotiation.shallow),
+            *_sorted(negotiation.unshallow),
+        ]
+    )
+
+
+def _sorted(oids: Iterable[bytes]) -> list[bytes]:
+    """In order and without repetition, with an end that is no object id."""
+    return [*sorted(set(oids)), b""]
+
+
+def _digest(pieces: Iterable[bytes]) -> bytes:
+    digest = hashlib.sha256()
+    for piece in pieces:
+        digest.update(len(piece).to_bytes(8, "big") + piece)
+    return digest.digest()

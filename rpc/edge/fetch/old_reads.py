@@ -1,0 +1,176 @@
+"""Clones and fetches without a majority, where `git.serve_without_majority` allows them.
+
+Owns when a git client is given what this node has, and what it is told of its age. The core decides
+whether this replica is fit for that. Must not know how anything is sent to a client.
+
+Pushes and the API use `Reads`, which refuses possibly stale data. Callers of the API choose their
+consistency themselves.
+
+A learner asks for a read index every second, and its age counts from the last one that it applied.
+The time of its last entry would make an idle cluster look old.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from typing import TYPE_CHECKING
+
+from quorepo.rpc.edge.health.picture import CORE_TIMEOUT_S
+from quorepo.rpc.edge.reads.noted_time import MAJORITY_SEEN, NotedTime
+from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.logs import fields
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+log = logging.getLogger(__name__)
+
+# An election takes less than a second, a leader that lost its majority 1.5 s to notice.
+_PATIENCE_S = 3.0
+_PATIENCE_AGAIN_S = 0.5  # while the majority is missing; a live majority answers in 0.01 s
+_INTERVAL_S = 5.0
+_LEARNER_INTERVAL_S = 1.0
+
+
+class OldReads:
+    """The stale reads of one edge; lives in its event loop."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._noted = NotedTime(edge.config.node.data_dir / MAJORITY_SEEN)
+        self._is_allowed = edge.config.git.serve_without_majority
+        # Everything that was acknowledged before is in this node's state. Unix ms; 0: not known.
+        self._seen_ms = 0
+        self._is_old = False
+        self.is_learner = False  # and kept so, as the core last said
+        self.is_superseded = False  # likewise
+
+    async def open(self, path: str) -> RepositoryView:
+        """The repository at a normalized path: as new as every write so far, or what is here.
+
+        Raises:
+            NotFound: certainly.
+            Unavailable: neither can be had.
+        """
+        if await self._confirm():
+            return await self._edge.reads.open(path, consistency="local")
+        view = await self._edge.reads.find(path, consistency="local")
+        if view is not None:
+            self._edge.metrics.old_reads.inc()
+            return view
+        raise Unavailable(
+            f"this node has no repository {path!r}, and no majority is there to tell whether it "
+            "was created since",
+            next_step="try again later",
+        )
+
+    def warning(self) -> str:
+        """The warning for a client that is served now; empty if it gets the latest writes."""
+        if self.is_superseded:
+            return (
+                "warning: this cluster was superseded: what you get lacks all that was pushed to "
+                "the new cluster\n"
+            )
+        age_ms = self.age_ms
+        if age_ms is None:
+            return ""
+        return (
+            "warning: no majority of this cluster answers: what you get may be "
+            f"{age_text(age_ms)} old\n"
+        )
+
+    @property
+    def age_ms(self) -> int | None:
+        """How old what is served may be; None: it is as new as can be."""
+        return max(0, self._edge.clock_ms() - self._seen_ms) if self._is_old else None
+
+    @property
+    def learner_fresh_ms(self) -> int:
+        """Unix ms before which this learner has every write; 0 on other nodes, or if unknown."""
+        return self._seen_ms if self.is_learner else 0
+
+    @property
+    def behind_ms(self) -> int | None:
+        """How old this learner's state may be; None on other nodes, or if unknown."""
+        return max(0, self._edge.clock_ms() - self._seen_ms) if self.learner_fresh_ms else None
+
+    async def watch(self, interval_s: float = _INTERVAL_S) -> None:
+        """Runs for ever: when a majority was last there has to be known once it is lost, also to
+        the process after this one."""
+        while True:
+            try:
+                if self.is_learner:
+                    await self._measure()
+                elif self._is_allowed and await self._confirm():
+                    await self._noted.write(self._seen_ms)
+            except Unavailable as error:
+                log.debug("no majority", extra=fields(error=str(error)))
+            await asyncio.sleep(_LEARNER_INTERVAL_S if self.is_learner else interval_s)
+
+    async def _measure(self) -> None:
+        """Waits longer than a client would, so that a slow link gives a true age too."""
+        reads = self._edge.reads
+        if not self._seen_ms:
+            known_ms = await reads.in_thread(self._read)
+            self._seen_ms = max(self._seen_ms, known_ms)
+        asked_ms = self._edge.clock_ms()
+        await reads.confirm()
+        self._note_confirmed(asked_ms)
+        await self._noted.write(self._seen_ms)
+
+    async def _confirm(self) -> bool:
+        """Whether this node's state is as new as every write so far; False: it may be served all
+        the same. Raises Unavailable when it may not."""
+        reads, asked_ms = self._edge.reads, self._edge.clock_ms()
+        patience_s = READ_INDEX_TIMEOUT_S
+        if self._is_allowed:
+            patience_s = _PATIENCE_AGAIN_S if self._is_old else _PATIENCE_S
+        try:
+            await reads.confirm(patience_s)
+        except Unavailable:
+            if not self._is_allowed:
+                raise
+            if await self._is_fit():
+                return False
+            # There may be a leader that this node has yet to catch up with.
+            await reads.confirm(READ_INDEX_TIMEOUT_S - patience_s)
+        self._note_confirmed(asked_ms)
+        return True
+
+    def _note_confirmed(self, asked_ms: int) -> None:
+        self._seen_ms = max(self._seen_ms, asked_ms)
+        if self._is_old:
+            self._is_old = False
+            log.info("a majority is there again: clones are up to date")
+
+    async def _is_fit(self) -> bool:
+        """Whether git clients may have this node's state, though no majority is there."""
+        status = await self._edge.core.status(CORE_TIMEOUT_S, this_node_only=True)
+        if not status.serves_without_majority:
+            return False
+        if not self._seen_ms:  # this process has seen none
+            self._seen_ms = await self._edge.reads.in_thread(self._read)
+        if not self._is_old:
+            self._is_old = True
+            log.warning(
+                "no majority: clones are served from what this node has",
+                extra=fields(age_s=round((self.age_ms or 0) / 1000)),
+            )
+        return True
+
+    def _read(self) -> int:
+        """What is known from before this process: when a majority was seen, or what the newest
+        entries say that it gave this node."""
+        return max(self._noted.read(), self._edge.reads.log_time_ms())
+
+
+def age_text(age_ms: int) -> str:
+    """For people, rounded up: it may be as old as that."""
+    for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
+        if age_ms >= 2 * unit_ms:
+            return f"{-(-age_ms // unit_ms)} {unit}"
+    return f"{max(1, -(-age_ms // 1000))} seconds"

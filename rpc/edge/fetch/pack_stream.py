@@ -1,0 +1,139 @@
+"""A finished answer on its way to a client: file parts in, frames out.
+
+Owns the cutting into side-band frames at little CPU per byte: the headers of full frames stand in a
+template, and the file is read between them (`os.preadv`), so no byte is copied in Python. Writes
+are of 256 KiB, so that none delays others for long, and of a MiB to a client that takes them at
+once.
+"""
+
+from __future__ import annotations
+
+import os
+
+from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.rpc.edge.reply import Bytes, Reply
+from quorepo.storage.errors import DamagedPack, Unavailable
+from quorepo.storage.git.fetch_answer import BAND_PACK, fetch_epilogue, pack_frames
+from quorepo.storage.git.fetch_request import FetchRequest
+from quorepo.storage.git.pktline import PACKET_BYTES_MAX
+
+_HEADER_BYTES = 5
+_PAYLOAD_BYTES = PACKET_BYTES_MAX - _HEADER_BYTES
+_FRAMES, _QUICK_FRAMES = 4, 16  # of one write; to a client that takes them at once
+_BATCH_BYTES = _FRAMES * _PAYLOAD_BYTES
+# Less than that leaves with what comes next, and the end with what comes before it: each write
+# wakes the client.
+_HELD_BYTES_MAX = 64 * 1024
+_JOINED_BYTES_MAX = _FRAMES * PACKET_BYTES_MAX  # copying more costs more than waking the client
+_FRAME = b"%04x%c" % (PACKET_BYTES_MAX, BAND_PACK) + bytes(_PAYLOAD_BYTES)
+_SPARE_MAX = 4
+_spare: list[bytearray] = []  # quick writes that have left; of the event loop alone
+
+
+def small_reply(request: FetchRequest, answer: Answer, before: bytes) -> bytes | None:
+    """All that `send_pack` would write, if that is little: one write saves more than the copies of
+    its bytes cost. None when it is not.
+
+    Raises DamagedPack: a file is not there any more, or too short.
+    """
+    if not answer.is_sealed or answer.pack_bytes > _BATCH_BYTES:
+        return None
+    try:
+        with answer.open() as files:
+            parts = [_read(file.fileno(), end - start, start) for file, start, end in files]
+    except Unavailable as error:
+        raise DamagedPack(error.message, next_step="try again") from error
+    return before + pack_frames(request, b"".join(parts)) + fetch_epilogue(request)
+
+
+async def send_pack(reply: Reply, request: FetchRequest, answer: Answer, before: bytes) -> None:
+    """Writes `before`, the answer's pack in frames as this client reads them, and what ends it.
+
+    Raises:
+        DamagedPack: a file is not there any more; nothing was written.
+        Unavailable: a file turned out to be too short in the middle of the answer.
+        ConnectionError: the client is gone.
+    """
+    with answer.open() as files:
+        answer.start_trailer()
+        reply.announce(len(before) + _framed_bytes(request, answer))
+        held: Bytes = before
+        is_quick = False
+        for file, start, end in files:
+            while start < end:
+                if request.side_band == PACKET_BYTES_MAX:
+                    frames = _QUICK_FRAMES if is_quick else _FRAMES
+                    size = min(end - start, frames * _PAYLOAD_BYTES)
+                    data: Bytes = _read_framed(file.fileno(), size, start)
+                else:
+                    size = min(end - start, _BATCH_BYTES)
+                    data = pack_frames(request, _read(file.fileno(), size, start))
+                start += size
+                if len(held) < _HELD_BYTES_MAX:
+                    held = b"".join((held, data)) if held else data
+                else:
+                    is_quick = await _write(reply, held)
+                    held = data
+        trailer = await answer.trailer()
+        last = (pack_frames(request, trailer) if trailer else b"") + fetch_epilogue(request)
+        if len(held) > _JOINED_BYTES_MAX:
+            await _write(reply, held)
+        else:
+            last = b"".join((held, last))
+        if last:
+            await reply.write_last(last)
+
+
+async def _write(reply: Reply, data: Bytes) -> bool:
+    """Whether all of it has left."""
+    has_left = await reply.write(data)
+    if has_left and isinstance(data, bytearray) and len(data) == _QUICK_FRAMES * PACKET_BYTES_MAX:
+        _spare.append(data)
+        del _spare[_SPARE_MAX:]
+    return has_left
+
+
+def _framed_bytes(request: FetchRequest, answer: Answer) -> int:
+    """The size of what `send_pack` writes after `before`."""
+    pieces = []
+    for _, start, end in answer.parts:
+        full, rest = divmod(end - start, _BATCH_BYTES)
+        pieces += [_BATCH_BYTES] * full + ([rest] if rest else [])
+    if not answer.is_sealed:
+        pieces.append(answer.object_format.hash_bytes)
+    frames = 0
+    if payload := request.side_band and request.side_band - _HEADER_BYTES:
+        frames = sum(-(-size // payload) for size in pieces)
+    return sum(pieces) + frames * _HEADER_BYTES + len(fetch_epilogue(request))
+
+
+def _read(descriptor: int, size: int, offset: int) -> bytes:
+    data = os.pread(descriptor, size, offset)
+    if len(data) < size:
+        raise _too_short()
+    return data
+
+
+def _read_framed(descriptor: int, size: int, offset: int) -> Bytes:
+    """`size` bytes of the file in frames."""
+    count, rest = divmod(size, _PAYLOAD_BYTES)
+    if count == _QUICK_FRAMES and _spare:
+        buffer = _spare.pop()  # it is still in the processor's cache, and its headers are there
+    else:
+        buffer = bytearray(_FRAME) * (count + bool(rest))
+    view = memoryview(buffer)
+    payloads = [
+        view[start + _HEADER_BYTES : start + PACKET_BYTES_MAX]
+        for start in range(0, len(buffer), PACKET_BYTES_MAX)
+    ]
+    if rest:
+        start = count * PACKET_BYTES_MAX
+        view[start : start + 4] = b"%04x" % (rest + _HEADER_BYTES)
+        payloads[-1] = payloads[-1][:rest]
+    if os.preadv(descriptor, payloads, offset) < size:
+        raise _too_short()
+    return view[: start + _HEADER_BYTES + rest] if rest else buffer
+
+
+def _too_short() -> Unavailable:
+    return Unavailable("a file is shorter than it was", next_step="try again")

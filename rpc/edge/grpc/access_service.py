@@ -1,0 +1,316 @@
+"""AccessService of quorepo.v1: grants, issuers, and tokens that the cluster signs."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from sqlite3 import Connection
+from typing import Protocol
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.internal.v1 import access_pb2 as entries
+from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
+from quorepo.rpc.edge.access.access_changes import new_key, nodes_behind, propose
+from quorepo.rpc.edge.access.minting import Minting, checked_ttl_s
+from quorepo.rpc.edge.access.remaining_grants import reaching
+from quorepo.rpc.edge.access.rights import (
+    ANYONE,
+    ROLES,
+    Place,
+    Role,
+    checked_name,
+    highest,
+    normalize_scope,
+)
+from quorepo.rpc.edge.access.signed_tokens import OPERATIONS, OWN_ISSUER, public_key
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, telling_request_id
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.health.picture import CORE_TIMEOUT_S
+from quorepo.storage.errors import (
+    AlreadyExists,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    Unavailable,
+)
+from quorepo.v1 import access_pb2, access_pb2_grpc
+
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
+_ISSUED_LIFE_S = 86_400
+_REMAINING_MAX = 100
+
+
+class _Request(Protocol):
+    request_id: str
+
+
+async def commit(
+    edge: EdgeContext, request: _Request, context: Context, change: ChangeAccess
+) -> tuple[access_pb2.AccessChange, AccessResult]:
+    """Makes the caller's change, and waits until every node that answers has it."""
+    request_id = request_uuid(request.request_id)
+    with telling_request_id(request_id):
+        origin = edge.origin(caller().user, request_id.bytes)
+        result = await propose(edge, change, origin, time_left_s(context, PROPOSE_TIMEOUT_S))
+        behind = await nodes_behind(edge, result.log_index)
+    return access_pb2.AccessChange(nodes_behind=behind), result
+
+
+async def commit_removal(
+    edge: EdgeContext,
+    request: _Request,
+    context: Context,
+    change: ChangeAccess,
+    subject: str,
+    remaining: Callable[[Connection], list[tuple[GrantRow, str]]],
+) -> access_pb2.AccessChange:
+    """`commit` for a change that takes a right away. The answer names what the subject keeps."""
+    request.request_id = str(request_id := request_uuid(request.request_id))
+    answer, result = await commit(edge, request, context, change)
+    with telling_request_id(request_id):
+        try:
+            rows = await edge.guard.directory.many_rows(remaining)
+        except Unavailable as error:  # as it is, this would say that nothing happened
+            raise OutcomeUnknown(
+                f"the change is made, but what {subject!r} keeps is not known ({error.message})",
+                next_step="repeat it with the same request id",
+            ) from error
+    for grant, path in rows[:_REMAINING_MAX]:
+        answer.remaining.add(subject=grant.subject, role=role_message(grant.role), path=path)
+    answer.remaining_count, answer.revoked_count = len(rows), result.revoked
+    answer.in_users_file = subject in edge.file_users.roles
+    return answer
+
+
+class AccessService(access_pb2_grpc.AccessServiceServicer):
+    """See protos/quorepo/v1/access.proto."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._guard = edge.guard
+
+    async def SetGrant(
+        self, request: access_pb2.SetGrantRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Replaces the subject's grant on the same path."""
+        place = await self._guard.administered(caller(), request.path)
+        grant = self._grant(request.subject, place, role_of(request.role))
+        warning = unknown_subject(self._edge, grant.subject)
+        answer = await self._commit(request, context, ChangeAccess(set_grant=grant))
+        answer.warnings.extend(filter(None, [warning]))
+        return answer
+
+    async def RevokeGrant(
+        self, request: access_pb2.RevokeGrantRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Fails if there is no such grant, so that a mistyped path is noticed."""
+        place = await self._guard.administered(caller(), request.path)
+        change = ChangeAccess(set_grant=self._grant(request.subject, place, ""))
+        return await self._revoke(request, context, change, place)
+
+    async def RevokeGrantsBelow(
+        self, request: access_pb2.RevokeGrantsBelowRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """A call of its own, because an older node would ignore a flag and revoke one grant."""
+        place = await self._guard.administered(caller(), request.path)
+        subject, folder = checked_subject(request.subject), f"{place.path}/"
+        if place.repository_id and await self._guard.directory.many_rows(
+            access_lookups.grants_below, folder, subject, ("", ""), 1
+        ):
+            raise InvalidArgument(
+                f"{place.path!r} is one repository, and {subject!r} also has grants below "
+                f"{folder!r}; nothing was changed",
+                next_step=f"write {folder} with its slash for those",
+            )
+        removal = entries.RevokeBelow(subject=subject, scope=place.scopes[0])
+        return await self._revoke(request, context, ChangeAccess(revoke_below=removal), place)
+
+    async def _revoke(
+        self,
+        request: access_pb2.RevokeGrantRequest | access_pb2.RevokeGrantsBelowRequest,
+        context: Context,
+        change: ChangeAccess,
+        place: Place,
+    ) -> access_pb2.AccessChange:
+        left = partial(reaching, subject=request.subject, places=[place])
+        return await commit_removal(self._edge, request, context, change, request.subject, left)
+
+    def _grant(self, subject: str, place: Place, role: str) -> entries.SetGrant:
+        """An empty role removes the grant."""
+        if checked_subject(subject) == ANYONE:
+            self._check_public(place, role)
+        return entries.SetGrant(subject=subject, scope=place.scopes[0], role=role)
+
+    def _check_public(self, place: Place, role: str) -> None:
+        guard, (scope, *above) = self._guard, place.scopes
+        old = guard.role("", place)
+        new = role or (guard.role("", Place(above[0])) if above else "none")
+        if role == old and all(grant.scope != scope for grant in guard.grants("", place)):
+            old = "none"  # a copy of the grant above would outlast that grant
+        what = f"{'set' if role else 'revoke'} this grant on {place.path!r}"
+        guard.require_no_more_public(caller(), old, new, what)
+
+    async def ListGrants(
+        self, request: access_pb2.ListGrantsRequest, context: Context
+    ) -> access_pb2.ListGrantsResponse:
+        """A page in the order of the subjects."""
+        place = await self._guard.administered(caller(), request.path or "/")
+        key = PageKey("grants", place.path, request.subject)
+        subject, _, scope = key.key(request.page_token).decode(errors="replace").partition(" ")
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        rows = await self._guard.directory.many_rows(
+            access_lookups.grants_below, place.path, request.subject, (subject, scope), size + 1
+        )
+        answer = access_pb2.ListGrantsResponse()
+        for grant, path in rows[:size]:
+            answer.grants.add(subject=grant.subject, role=role_message(grant.role), path=path)
+        if len(rows) > size:
+            last, _path = rows[size - 1]
+            answer.next_page_token = key.token(f"{last.subject} {last.scope}".encode())
+        return answer
+
+    async def CheckAccess(
+        self, request: access_pb2.CheckAccessRequest, context: Context
+    ) -> access_pb2.CheckAccessResponse:
+        """Also for a path that names no repository yet."""
+        identity, name = caller(), checked_subject(request.user)
+        place = await self._guard.named(request.path)
+        if not self._guard.administers(identity, place):
+            place = self._guard.as_seen(identity, place)
+            is_self = name == identity.account and not identity.limits
+            self._guard.require(identity, "read" if is_self else "admin", place)
+        users = self._guard.directory.rows(access_lookups.user, name)
+        file_role = self._edge.file_users.roles.get(name)
+        if not (users or file_role or name.startswith("@")):
+            raise NotFound(f"user {name!r} does not exist", next_step="see quorepo user list")
+        answer = access_pb2.CheckAccessResponse(disabled=any(user.disabled for user in users))
+        for grant in sorted(self._guard.grants(name, place)):
+            path = grant.scope if grant.scope.endswith("/") else place.path
+            answer.grants.add(subject=grant.subject, role=role_message(grant.role), path=path)
+        granted = "none" if answer.disabled else self._guard.role(name, place)
+        answer.role = role_message(highest((granted, file_role or "none")))
+        if file_role:
+            answer.file_role = role_message(file_role)
+        return answer
+
+    async def MintToken(
+        self, request: access_pb2.MintTokenRequest, context: Context
+    ) -> access_pb2.MintedToken:
+        """A token for one repository goes by its id, as a grant does."""
+        place = self._guard.as_seen(caller(), await self._guard.named(request.path))
+        minting = await Minting.prepare(self._edge, caller(), place, request.options)
+        self._guard.require_existing(place)
+        return minting.token(place)
+
+    async def AddIssuer(
+        self, request: access_pb2.AddIssuerRequest, context: Context
+    ) -> access_pb2.AddIssuerResponse:
+        """Stores the issuer with its defaults filled in."""
+        await self._guard.authorize("admin")
+        issuer = _checked_issuer(request.issuer)
+        if issuer.name in (OWN_ISSUER, "node") or issuer.name in self._edge.file_users.roles:
+            raise AlreadyExists(f"the name {issuer.name!r} is taken", next_step="use another name")
+        if not issuer.audience:
+            await self._edge.reads.confirm()  # a node that is still joining has no cluster id
+            status = await self._edge.core.status(CORE_TIMEOUT_S, this_node_only=True)
+            issuer.audience = f"{OWN_ISSUER}:{status.cluster_id}"
+        stored = entries.SetIssuer(
+            name=issuer.name,
+            record=issuer.SerializeToString(),
+            replace=request.replace,
+            summary=f"{', '.join(issuer.operations)} below {', '.join(issuer.below)}",
+        )
+        change = await self._commit(request, context, ChangeAccess(set_issuer=stored))
+        return access_pb2.AddIssuerResponse(issuer=issuer, change=change)
+
+    async def ListIssuers(
+        self, request: access_pb2.ListIssuersRequest, context: Context
+    ) -> access_pb2.ListIssuersResponse:
+        """All in one answer."""
+        await self._guard.authorize("admin")
+        await self._edge.reads.confirm()
+        records = await self._guard.directory.many_rows(access_lookups.issuers)
+        return access_pb2.ListIssuersResponse(issuers=map(access_pb2.Issuer.FromString, records))
+
+    async def RevokeIssued(
+        self, request: access_pb2.RevokeIssuedRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Tokens with a later `iat` stay good."""
+        await self._guard.authorize("admin")
+        name = checked_name(request.issuer_name, "an issuer")
+        change = ChangeAccess(revoke_issued=entries.RevokeIssued(issuer=name, sub=request.sub))
+        return await self._commit(request, context, change)
+
+    async def RemoveIssuer(
+        self, request: access_pb2.RemoveIssuerRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Its revocations stay."""
+        await self._guard.authorize("admin")
+        name = checked_name(request.issuer_name, "an issuer")
+        change = ChangeAccess(set_issuer=entries.SetIssuer(name=name))
+        return await self._commit(request, context, change)
+
+    async def RotateSigningKey(
+        self, request: access_pb2.RotateSigningKeyRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """For the day on which a disk or a copy of the state was stolen."""
+        await self._guard.authorize("admin")
+        return await self._commit(request, context, new_key(replace=True))
+
+    async def _commit(
+        self, request: _Request, context: Context, change: ChangeAccess
+    ) -> access_pb2.AccessChange:
+        return (await commit(self._edge, request, context, change))[0]
+
+
+def checked_subject(subject: str) -> str:
+    """A user, `@group` or `@anyone`. Raises InvalidArgument."""
+    checked_name(subject.removeprefix("@"), "a user or a group")
+    return subject
+
+
+def unknown_subject(edge: EdgeContext, subject: str) -> str:
+    """A warning if there is no such user or group; else empty."""
+    directory = edge.guard.directory
+    if subject.startswith("@"):
+        exists = subject == ANYONE or directory.rows(access_lookups.users, subject, "", 1)
+        return "" if exists else f"group {subject!r} does not exist, because it has no member"
+    if subject in edge.file_users.roles or directory.rows(access_lookups.user, subject):
+        return ""
+    is_group = directory.rows(access_lookups.users, f"@{subject}", "", 1)
+    return f"user {subject!r} does not exist" + (f"; the group is '@{subject}'" if is_group else "")
+
+
+def role_message(role: str) -> access_pb2.Role.ValueType:
+    """A role in the words of the API."""
+    return access_pb2.Role.Value(f"ROLE_{role.upper()}")
+
+
+def role_of(value: int) -> Role:
+    """The role that a request names. Raises InvalidArgument."""
+    for role in ROLES:
+        if role_message(role) == value:
+            return role
+    raise InvalidArgument(f"role must be one of {', '.join(ROLES)}")
+
+
+def _checked_issuer(given: access_pb2.Issuer) -> access_pb2.Issuer:
+    if not given.public_keys or not given.below:
+        raise InvalidArgument("an issuer needs a public key, and a path that its tokens stay below")
+    for pem in given.public_keys:
+        public_key(pem)
+    if unknown := sorted(set(given.operations) - set(OPERATIONS)):
+        raise InvalidArgument(f"operation {unknown[0][:80]!r} is none of {', '.join(OPERATIONS)}")
+    return access_pb2.Issuer(
+        name=checked_name(given.name, "an issuer"),
+        public_keys=given.public_keys,
+        below=[normalize_scope(path).removesuffix("/") + "/" for path in given.below],
+        operations=given.operations or OPERATIONS,
+        audience=given.audience,
+        life_max_s=checked_ttl_s(given.life_max_s, _ISSUED_LIFE_S),
+    )

@@ -1,0 +1,109 @@
+"""AuditService of quorepo.v1. The node that is asked reads the history and its own files, and
+passes the call on to the other nodes, which answer from their files alone."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.cluster.state.rows import NodeRow
+from quorepo.rpc.edge.access.visible_refs import hidden_from
+from quorepo.rpc.edge.access.visits import user_served
+from quorepo.rpc.edge.audit.audit_entries import Query
+from quorepo.rpc.edge.audit.history_entries import scan_changes
+from quorepo.rpc.edge.audit.pages import Page
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.conversions import page_size
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.peer_channels import PeerChannels, was_passed_on
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.storage.workers.shares import Places
+from quorepo.v1 import audit_pb2_grpc
+from quorepo.v1.audit_pb2 import AuditNode, ListAuditRecordsRequest, ListAuditRecordsResponse
+
+_METHOD = "/quorepo.v1.AuditService/ListAuditRecords"
+_PAGE_SIZE = 1000
+_PEER_TIMEOUT_S = 10.0
+_WAITING_MAX = 64
+
+
+class AuditService(audit_pb2_grpc.AuditServiceServicer):
+    """See protos/quorepo/v1/audit.proto."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._peers = PeerChannels(edge.config)
+        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
+        self._groups = {GROUP_STORAGE: StateReader(edge.reads.layout(GROUP_STORAGE))}
+        # A scan competes with the event loop for the interpreter.
+        self._scans = Places(1, _WAITING_MAX, "audits wait", extra=0, patience_s=0)
+
+    async def close(self) -> None:
+        """Closes the state files and the channels to the other nodes."""
+        await self._peers.close()
+        for reader in (self._directory, *self._groups.values()):
+            reader.close()
+
+    async def ListAuditRecords(
+        self, request: ListAuditRecordsRequest, context: Context
+    ) -> ListAuditRecordsResponse:
+        """Also for a path whose repository is gone."""
+        edge, identity = self._edge, caller()
+        place = await edge.guard.named(request.path or "/")
+        administers = functools.cache(functools.partial(edge.guard.administers, identity))
+        if not administers(place):
+            edge.guard.require(identity, "admin", place)
+        hidden = hidden_from(edge, identity)
+        page = Page(request, administers, hidden)
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE)
+        query = Query(page.after, size, place.path, place.repository_id, request.user, hidden)
+        is_first, wants_files = not was_passed_on(context), page.kinds != {"change"}
+        async with self._scans.place(user_served()):
+            if is_first and "change" in page.kinds:
+                scans = await asyncio.to_thread(scan_changes, self._directory, self._groups, query)
+                for scan in scans:
+                    page.add(scan, "change")
+            if wants_files:
+                await self._add_files(page, query)
+        if is_first and wants_files:
+            nodes = await edge.reads.in_thread(self._directory.nodes)
+            others = [node for node in nodes if node.name != edge.config.node.name]
+            await asyncio.gather(*(self._ask(node, page, request, context) for node in others))
+        answer = page.answer(size)
+        if is_first and "change" in page.kinds:
+            cut_ms = max(await edge.reads.in_every_group(lambda state: [group_cut(state)[1]]))
+            if cut_ms and cut_ms // 1000 >= request.since.seconds:
+                answer.cut_time.FromMilliseconds(cut_ms)
+        return answer
+
+    async def _add_files(self, page: Page, query: Query) -> None:
+        trail = self._edge.trail
+        await trail.write()
+        node = AuditNode(name=self._edge.config.node.name, problem=trail.problem)
+        node.answered = node.name not in page.silent
+        for name, tally in trail.tallies.items():
+            if tally.kind in page.kinds:
+                try:
+                    scan, oldest_ms = await asyncio.to_thread(tally.files.scan, node.name, query)
+                except OSError as error:
+                    node.problem = f"its {name} cannot be read: {error.strerror}"
+                    continue
+                page.add(scan, tally.kind, node.name)
+                if oldest_ms is not None:
+                    node.kept_since[name].FromMilliseconds(oldest_ms)
+        page.nodes.append(node)
+
+    async def _ask(
+        self, node: NodeRow, page: Page, request: ListAuditRecordsRequest, context: Context
+    ) -> None:
+        answer = None
+        if node.name not in page.silent:
+            timeout_s = time_left_s(context, 2 * _PEER_TIMEOUT_S) / 2  # leaves time to answer
+            answer = await self._peers.pass_on(
+                node.grpc_address, _METHOD, request, ListAuditRecordsResponse, context, timeout_s
+            )
+        page.add_answer(node.name, answer)

@@ -1,0 +1,185 @@
+"""Describes a call of the public API for the record of changes (`rpc/edge/record.py`).
+
+Owns which fields of a request and of an answer are told there, and which methods change something
+at all. Must not know how a change is made.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Mapping
+from typing import Any
+from urllib.parse import unquote
+
+from quorepo.rpc.edge.record import REFS_MAX, Change
+from quorepo.rpc.edge.writes.push_checks import Change as RefChange
+from quorepo.storage.logs import request_text
+from quorepo.v1 import (
+    access_pb2,
+    callback_pb2,
+    cluster_pb2,
+    import_pb2,
+    operation_pb2,
+    ref_pb2,
+    repository_pb2,
+    rule_pb2,
+    user_pb2,
+)
+
+
+def _writing_methods() -> frozenset[str]:
+    """Full names of the methods that change repositories: those whose request, its header, or the
+    requests in it have a request id. Changes of the cluster itself are not among them: they take a
+    node's drain back.
+    """
+    found = set()
+    for file in (import_pb2, operation_pb2, ref_pb2, repository_pb2):
+        for service in file.DESCRIPTOR.services_by_name.values():
+            for method in service.methods:
+                fields = method.input_type.fields_by_name
+                inner = [fields[n].message_type for n in ("header", "requests") if n in fields]
+                if any("request_id" in m.fields_by_name for m in (method.input_type, *inner)):
+                    found.add(f"/{service.full_name}/{method.name}")
+    return frozenset(found)
+
+
+WRITING_METHODS = _writing_methods()
+
+# Full names of the methods that are recorded, and what the record calls them.
+CHANGES: Mapping[str, str] = {
+    **{method: method.rpartition("/")[2] for method in WRITING_METHODS},
+    "/quorepo.v1.TransferService/ReceivePack": "push",
+    "/quorepo.v1.ImportService/CancelOperation": "CancelOperation",
+    "/quorepo.v1.AccessService/MintToken": "MintToken",
+    **{
+        f"/{service.full_name}/{method.name}": method.name
+        for file in (access_pb2, callback_pb2, rule_pb2, user_pb2)
+        for service in file.DESCRIPTOR.services_by_name.values()
+        for method in service.methods
+        if "request_id" in method.input_type.fields_by_name
+    },
+    **{
+        f"/quorepo.v1.ClusterService/{name}": name
+        for name in (
+            *("CreateJoinToken", "RevokeJoinToken", "AddNode", "PromoteNode", "RemoveNode"),
+            *("DemoteNode", "ReplaceNode", "CancelMembershipChange", "DrainNode", "UndrainNode"),
+            *("TransferLeader", "CutHistory"),
+        )
+    },
+}
+
+# The request fields that name a call's subject, and their names in the record. In the record,
+# `node` means the node that writes the line.
+_TOLD = {
+    **{name: name for name in ("new_path", "repository_id", "group", "change_id", "read_only")},
+    **dict.fromkeys(("user", "subject", "issuer_name", "ref_pattern"), "subject"),
+    "node": "member",
+    "to_node": "to_member",
+}
+_PREFIXES = {"branch": b"refs/heads/", "tag": b"refs/tags/"}
+_TEXT_CHARACTERS_MAX = 300
+TOKEN_ID_CHARACTERS = 16  # as the lines of a node that joins have it
+
+
+def describe(change: Change, message: Any) -> None:
+    """Adds what a request, or the header of a stream, says of itself."""
+    if isinstance(message, rule_pb2.SetRuleRequest):
+        describe(change, message.rule)
+    has = message.DESCRIPTOR.fields_by_name
+    if not change.path:
+        change.path = message.repository if "repository" in has else getattr(message, "path", "")
+    for name, told in _TOLD.items():
+        if name in has and (value := getattr(message, name)) not in ("", b"", 0):
+            change.details[told] = value if isinstance(value, int) else _text(value)
+    if isinstance(message, callback_pb2.SetCallbackRequest):
+        change.path = message.callback.path
+    if isinstance(message, import_pb2.CancelOperationRequest):
+        change.details["operation"] = _text(message.name)
+        change.details["request"] = _text(message.name.rpartition("/")[2])  # that it cancels
+    if "force" in has and message.force:
+        change.forced = True
+    if any(key in has and getattr(message, key) for key in ("dry_run", "advertise")):
+        change.is_read = True
+    if not change.request_id and "request_id" in has and "request" not in change.details:
+        change.details["request"] = _text(message.request_id)
+    if not change.knows_refs:
+        _add_refs(change, message, has)
+
+
+def _add_refs(change: Change, message: Any, has: Any) -> None:
+    """Records what a request asked for if it did not reach its transaction."""
+    if isinstance(message, ref_pb2.UpdateRefsRequest):
+        change.asked([_ref_change(update) for update in message.updates[:REFS_MAX]])
+        change.refs_count = len(message.updates)
+        return
+    if isinstance(message, ref_pb2.SetHeadRequest | ref_pb2.SetDefaultBranchRequest):
+        oid = message.oid if isinstance(message, ref_pb2.SetHeadRequest) else ""
+        branch = _name(message.branch, "branch").decode("utf-8", "backslashreplace")
+        change.details["head"] = (oid or branch)[:_TEXT_CHARACTERS_MAX]
+        return
+    names = message.names if "names" in has else ()
+    change.names = names or [_name(getattr(message, key), key) for key in _PREFIXES if key in has]
+    change.refs_count = len(change.names)
+
+
+def _ref_change(update: ref_pb2.RefUpdate) -> RefChange:
+    new, old = _raw(update.new_oid), _raw(update.expected_old_oid)
+    return RefChange(update.name, new, old, any_old=update.any_old)
+
+
+def _name(name: bytes, kind: str) -> bytes:
+    """The full name, from a full or a short one."""
+    return name if name.startswith(b"refs/") else _PREFIXES[kind] + name
+
+
+def answered(change: Change, response: Any) -> None:
+    """Adds what only the answer tells: that nothing had to be done, or could not be."""
+    if isinstance(response, operation_pb2.MergeResponse):
+        if response.outcome == operation_pb2.MergeResponse.OUTCOME_UP_TO_DATE:
+            change.settle("unchanged")
+    elif isinstance(response, ref_pb2.RestoreRefsResponse):
+        if not response.changes:
+            change.settle("unchanged")
+        change.forced = any(ref.old_oid for ref in response.changes)
+    elif isinstance(response, operation_pb2.RebaseResponse):
+        change.forced = response.commits_replayed > 0  # the commits before went
+    elif isinstance(
+        response,
+        repository_pb2.OptimizeRepositoryResponse | repository_pb2.PruneRepositoryResponse,
+    ):
+        if not response.change.packs_removed:
+            change.settle("unchanged")
+        change.details["packs_removed"] = response.change.packs_removed
+    elif isinstance(
+        response, repository_pb2.UndeleteRepositoryResponse | repository_pb2.PurgeRepositoryResponse
+    ):
+        change.path = response.path  # a request may leave it to the tombstone
+    elif isinstance(response, cluster_pb2.RevokeJoinTokenResponse):
+        change.details["token"] = response.token.id[:TOKEN_ID_CHARACTERS]
+    elif isinstance(response, cluster_pb2.TransferLeaderResponse):
+        problems = [transfer.problem for transfer in response.transfers if transfer.problem]
+        if problems:
+            change.settle("not_applied", why="; ".join(problems))
+
+
+@functools.lru_cache(maxsize=4096)
+def address_of(peer: str) -> str:
+    """The client's address in what gRPC calls a peer: `ipv4:127.0.0.1:4711`, `ipv6:%5B::1%5D:1`."""
+    kind, _, place = peer.partition(":")
+    if kind not in ("ipv4", "ipv6"):
+        return peer
+    return unquote(place).rpartition(":")[0].strip("[]")
+
+
+def _raw(text: str) -> bytes | None:
+    """An object id as the log has it; None if it is not a valid id."""
+    try:
+        return bytes.fromhex(text)
+    except ValueError:
+        return None
+
+
+def _text(value: str | bytes) -> str:
+    if isinstance(value, bytes):
+        return request_text(value)
+    return value[:_TEXT_CHARACTERS_MAX]

@@ -1,0 +1,111 @@
+"""CallbackService of quorepo.v1: sets, removes and lists the callbacks of paths."""
+
+from __future__ import annotations
+
+from urllib.parse import urlsplit
+
+from quorepo.cluster.state import access_lookups
+from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
+from quorepo.rpc.config.callbacks_config import CallbacksSection
+from quorepo.rpc.edge.callbacks.records import KIND, callbacks_on, record_of
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.grpc.access_service import commit
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.imports.fetching import check_url
+from quorepo.storage.errors import InvalidArgument, PermissionDenied
+from quorepo.v1 import access_pb2, callback_pb2, callback_pb2_grpc
+
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
+_SECONDS, _SECONDS_MAX = 5.0, 60.0
+_SECRET_CHARACTERS_MIN, _SECRET_CHARACTERS_MAX = 16, 1024
+_FLAGS = ("fail_open", "authenticates", "renames")
+
+
+class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
+    """See protos/quorepo/v1/callback.proto."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._guard = edge.guard
+
+    async def SetCallback(
+        self, request: callback_pb2.SetCallbackRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Sends no request: the address is judged at each use."""
+        policy = await self._policy(request.callback.path, request.callback.authenticates)
+        callback = _checked(request.callback, policy.scope, self._edge.config.callbacks)
+        if not _SECRET_CHARACTERS_MIN <= len(request.secret) <= _SECRET_CHARACTERS_MAX:
+            raise InvalidArgument(
+                f"a secret has {_SECRET_CHARACTERS_MIN} to {_SECRET_CHARACTERS_MAX} characters",
+                next_step="make one: openssl rand -hex 32",
+            )
+        flags = [name for name in _FLAGS if getattr(callback, name)]
+        policy.summary = ", ".join([callback.url, *flags])
+        policy.record = record_of(callback, request.secret)
+        return (await commit(self._edge, request, context, ChangeAccess(set_policy=policy)))[0]
+
+    async def RemoveCallback(
+        self, request: callback_pb2.RemoveCallbackRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Fails if there is no such callback, so that a mistyped path is noticed."""
+        policy = await self._policy(request.path, authenticates=False)
+        return (await commit(self._edge, request, context, ChangeAccess(set_policy=policy)))[0]
+
+    async def _policy(self, path: str, authenticates: bool) -> SetPolicy:
+        scope = (await self._guard.administered(caller(), path)).scopes[0]
+        former = callbacks_on(self._guard.directory, (scope,))
+        sees_tokens = authenticates or any(callback.authenticates for callback in former)
+        if sees_tokens and not self._guard.may(caller(), "admin"):
+            raise PermissionDenied("only an admin of '/' manages a callback that authenticates")
+        return SetPolicy(kind=KIND, scope=scope)
+
+    async def ListCallbacks(
+        self, request: callback_pb2.ListCallbacksRequest, context: Context
+    ) -> callback_pb2.ListCallbacksResponse:
+        """A page in the order of the paths."""
+        place = await self._guard.administered(caller(), request.path or "/")
+        key = PageKey("callbacks", place.path)
+        after = key.key(request.page_token).decode(errors="replace")
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        rows = await self._guard.directory.many_rows(
+            access_lookups.policies_around,
+            KIND,
+            place.path,
+            place.scopes[:1],
+            (after, ""),
+            size + 1,
+        )
+        answer = callback_pb2.ListCallbacksResponse()
+        for path, _name, record in rows[:size]:
+            callback = callback_pb2.SetCallbackRequest.FromString(record).callback
+            callback.path = path
+            answer.callbacks.append(callback)
+        if len(rows) > size:
+            answer.next_page_token = key.token(rows[size - 1][0].encode())
+        return answer
+
+
+def _checked(
+    given: callback_pb2.Callback, scope: str, config: CallbacksSection
+) -> callback_pb2.Callback:
+    check_url(given.url, "check the signature of the requests instead")
+    if urlsplit(given.url).scheme == "http" and not config.allow_http:
+        raise InvalidArgument(
+            "callbacks are asked over https only",
+            next_step="use https://, or ask the operator for callbacks.allow_http",
+        )
+    if given.authenticates and not scope.endswith("/"):
+        raise InvalidArgument("a callback that authenticates needs a path with a slash at its end")
+    for name in ("timeout_s", "remember_s"):
+        if not 0 <= getattr(given, name) <= _SECONDS_MAX:
+            raise InvalidArgument(f"{name} must be between 0 and {_SECONDS_MAX:g} s")
+    return callback_pb2.Callback(
+        url=given.url,
+        timeout_s=given.timeout_s or _SECONDS,
+        fail_open=given.fail_open,
+        authenticates=given.authenticates,
+        remember_s=given.remember_s or _SECONDS,
+        renames=given.renames,
+    )

@@ -1,0 +1,272 @@
+"""DiffService of quorepo.v1: what changed between two commits."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import AsyncIterator
+from typing import Any
+
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.grpc.conversions import PageKey, open_view, page_size, revision_message
+from quorepo.rpc.edge.grpc.diff_stream import diff_messages
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.listings import open_page
+from quorepo.rpc.edge.grpc.read_messages import (
+    change_message,
+    decoded_page,
+    encoded_page,
+    fitting,
+    normal_paths,
+    read_timeout_s,
+    unhexed,
+)
+from quorepo.rpc.edge.reads.history import HistoryReads, resolve
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.history import questions, streams
+from quorepo.storage.history.changed_paths import Change
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.questions import Page
+from quorepo.storage.history.revisions import peel
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
+from quorepo.v1 import diff_pb2, diff_pb2_grpc
+
+_PAGE_SIZE = 100
+_CONTEXT_LINES, _CONTEXT_LINES_MAX = 3, 100
+_SIMILARITY = 50
+_FORMATS = {
+    diff_pb2.DIFF_FORMAT_UNSPECIFIED: "raw",
+    diff_pb2.DIFF_FORMAT_RAW: "raw",
+    diff_pb2.DIFF_FORMAT_NAME_STATUS: "raw",
+    diff_pb2.DIFF_FORMAT_NUMSTAT: "numstat",
+    diff_pb2.DIFF_FORMAT_PATCH: "patch",
+}
+
+
+@dataclasses.dataclass(frozen=True)
+class Ends:
+    """The two sides of a diff; empty where there is no such object."""
+
+    base: bytes
+    head: bytes
+    base_tree: bytes
+    head_tree: bytes
+
+
+def comparison_of(
+    history: History,
+    view: RepositoryView,
+    api: ApiSection,
+    diff_range: diff_pb2.DiffRange,
+    options: diff_pb2.DiffOptions,
+) -> tuple[Ends, questions.Comparison]:
+    """The sides of a diff, and how to compare them.
+
+    Raises:
+        InvalidArgument, NotFound, LimitExceeded
+    """
+    ends = _ends(history, view, diff_range)
+    comparison = _comparison(ends.base_tree, ends.head_tree, api, options)
+    # In a preview, attributes would let a pusher hide a change from a callback.
+    comparison.applies_attributes = options.apply_attributes and not view.is_preview
+    return ends, comparison
+
+
+class DiffService(diff_pb2_grpc.DiffServiceServicer):
+    """See protos/quorepo/v1/diff.proto."""
+
+    def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
+        self._edge = edge
+        self._history = history
+
+    async def Diff(
+        self, request: diff_pb2.DiffRequest, context: Context
+    ) -> AsyncIterator[diff_pb2.DiffResponse]:
+        """The changes one by one."""
+        await self._edge.guard.authorize("read", request.repository)
+        kind = _FORMATS.get(request.format)
+        if kind is None:
+            raise InvalidArgument(f"format {request.format} is unknown")
+        api = self._edge.config.api
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        diff_range = await self._plain(context, view, request.range)
+        header = diff_pb2.DiffResponse.Header(revision=revision_message(view))
+
+        def prepare(history: History) -> streams.Diff:
+            ends, comparison = comparison_of(history, view, api, diff_range, request.options)
+            header.base_oid, header.head_oid = ends.base.hex(), ends.head.hex()
+            header.base_tree_oid, header.head_tree_oid = ends.base_tree.hex(), ends.head_tree.hex()
+            if request.options.apply_attributes:
+                header.attributes_applied = comparison.applies_attributes
+            return streams.Diff(
+                comparison,
+                format=kind,
+                context_lines=_context_lines(request.options),
+                diff_bytes_max=api.diff_bytes_max,
+            )
+
+        timeout_s = read_timeout_s(self._edge, context)
+        async with contextlib.aclosing(
+            self._history.stream(view, streams.Diff, prepare, timeout_s)
+        ) as parts:
+            async for message in diff_messages(parts, header, request.grouped):
+                yield message
+
+    async def ListChangedPaths(
+        self, request: diff_pb2.ListChangedPathsRequest, context: Context
+    ) -> diff_pb2.ListChangedPathsResponse:
+        """A page. The token holds the trees of the first one."""
+        await self._edge.guard.authorize("read", request.repository)
+        api = self._edge.config.api
+        question = request.options.SerializeToString(deterministic=True)
+        asked = request.range.SerializeToString(deterministic=True)
+        key = PageKey("changes", request.repository, asked, question)
+        token = decoded_page(key, request.page_token, ("old", "new"), ("offset",))
+        size = page_size(request.page_size, _PAGE_SIZE, api.page_size_max)
+        view = await open_page(self._edge, context, request.repository, request.consistency, token)
+        diff_range = request.range
+        if token is None:
+            diff_range = await self._plain(context, view, request.range)
+        start: dict[str, Any] = {"offset": 0}
+
+        def prepare(history: History) -> questions.Changes:
+            if token is None:
+                _, comparison = comparison_of(history, view, api, diff_range, request.options)
+            else:
+                start["offset"] = token["offset"]
+                unhexed(history, [token[name] for name in ("old", "new") if token[name]])
+                old, new = bytes.fromhex(token["old"]), bytes.fromhex(token["new"])
+                comparison = _comparison(old, new, api, request.options)
+            start.update(old=comparison.old.hex(), new=comparison.new.hex())
+            return questions.Changes(comparison, offset=start["offset"], limit=size)
+
+        def finish(history: History, found: Page[Change]) -> diff_pb2.ListChangedPathsResponse:
+            changes = [change_message(change) for change in found.items]
+            count = fitting(changes)
+            more = found.more or count < len(changes)
+            following = {**start, "offset": start["offset"] + count}
+            return diff_pb2.ListChangedPathsResponse(
+                changes=changes[:count],
+                next_page_token=encoded_page(key, following, view) if more else "",
+                truncated_by=found.truncated_by,
+                revision=revision_message(view),
+            )
+
+        timeout_s = read_timeout_s(self._edge, context)
+        return await self._history.ask(view, questions.Changes, prepare, finish, timeout_s)
+
+    async def GetDiffStats(
+        self, request: diff_pb2.GetDiffStatsRequest, context: Context
+    ) -> diff_pb2.GetDiffStatsResponse:
+        """The numbers alone."""
+        await self._edge.guard.authorize("read", request.repository)
+        view, ends, comparison = await self._start(context, request, request.range, request.options)
+        applied = comparison.applies_attributes if request.options.apply_attributes else None
+
+        def finish(history: History, found: questions.DiffTotals) -> diff_pb2.GetDiffStatsResponse:
+            return diff_pb2.GetDiffStatsResponse(
+                base_oid=ends.base.hex(),
+                head_oid=ends.head.hex(),
+                files=found.files,
+                additions=found.additions,
+                deletions=found.deletions,
+                attributes_applied=applied,
+                truncated_by=found.truncated_by,
+                revision=revision_message(view),
+            )
+
+        timeout_s = read_timeout_s(self._edge, context)
+        return await self._history.ask(
+            view, questions.Stats, lambda history: questions.Stats(comparison), finish, timeout_s
+        )
+
+    async def _start(
+        self,
+        context: Context,
+        request: diff_pb2.GetDiffStatsRequest,
+        diff_range: diff_pb2.DiffRange,
+        options: diff_pb2.DiffOptions,
+    ) -> tuple[RepositoryView, Ends, questions.Comparison]:
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        diff_range = await self._plain(context, view, diff_range)
+        ends, comparison = await self._history.read(
+            view,
+            lambda history: comparison_of(
+                history, view, self._edge.config.api, diff_range, options
+            ),
+        )
+        return view, ends, comparison
+
+    async def _plain(
+        self, context: Context, view: RepositoryView, diff_range: diff_pb2.DiffRange
+    ) -> diff_pb2.DiffRange:
+        """The range with the merge base as its base, where that was asked for."""
+        if not diff_range.from_merge_base:
+            return diff_range
+        if not diff_range.base:
+            raise InvalidArgument("from_merge_base needs a base")
+
+        def prepare(history: History) -> questions.MergeBases:
+            sides = [_side(history, view, text)[0] for text in (diff_range.base, diff_range.head)]
+            if not all(sides):
+                raise InvalidArgument("from_merge_base needs two commits, not trees")
+            return questions.MergeBases(commits=sides)
+
+        def finish(history: History, found: list[bytes]) -> diff_pb2.DiffRange:
+            if not found:
+                raise InvalidArgument("base and head have no common history")
+            return diff_pb2.DiffRange(base=found[0].hex().encode(), head=diff_range.head)
+
+        timeout_s = read_timeout_s(self._edge, context)
+        return await self._history.ask(view, questions.MergeBases, prepare, finish, timeout_s)
+
+
+def _ends(history: History, view: RepositoryView, diff_range: diff_pb2.DiffRange) -> Ends:
+    head, head_tree = _side(history, view, diff_range.head)
+    if diff_range.base:
+        base, base_tree = _side(history, view, diff_range.base)
+        return Ends(base, head, base_tree, head_tree)
+    if not head:
+        raise InvalidArgument("a tree needs a base to be compared with")
+    parents = history.parents_of(head)
+    if not parents:
+        return Ends(b"", head, b"", head_tree)
+    return Ends(parents[0], head, history.root_of(parents[0])[1], head_tree)
+
+
+def _side(history: History, view: RepositoryView, revision: bytes) -> tuple[bytes, bytes]:
+    """(commit or empty, tree)."""
+    oid, kind = peel(history, resolve(history, view, revision))
+    if kind == BLOB:
+        raise history.wrong_kind(oid, kind, COMMIT)
+    return (b"", oid) if kind == TREE else (oid, history.root_of(oid)[1])
+
+
+def _comparison(
+    old: bytes, new: bytes, api: ApiSection, options: diff_pb2.DiffOptions
+) -> questions.Comparison:
+    if options.rename_similarity > 100:
+        raise InvalidArgument(f"rename_similarity is {options.rename_similarity}, at most 100")
+    _context_lines(options)
+    return questions.Comparison(
+        old,
+        new,
+        paths=normal_paths(api, options.paths),
+        renames=not options.no_renames,
+        similarity=options.rename_similarity or _SIMILARITY,
+        copies=options.find_copies,
+        diff_files_max=api.diff_files_max,
+        diff_file_bytes_max=api.diff_file_bytes_max,
+    )
+
+
+def _context_lines(options: diff_pb2.DiffOptions) -> int:
+    if not options.HasField("context_lines"):
+        return _CONTEXT_LINES
+    if options.context_lines > _CONTEXT_LINES_MAX:
+        raise InvalidArgument(
+            f"context_lines is {options.context_lines}, at most {_CONTEXT_LINES_MAX}"
+        )
+    return options.context_lines

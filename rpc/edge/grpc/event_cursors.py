@@ -1,0 +1,122 @@
+"""The form of a watcher's cursor, and whether this cluster's history continues it.
+
+A cursor has a mark in each of two logs: the storage group has the transactions, and the directory
+has the renames. A mark names the timeline that wrote its log entry, because another timeline may
+have used the same index for another entry. Version 1 has no such field and means the first
+timeline. Versions 1 and 2 have no mark in the directory: every recorded rename comes after them.
+"""
+
+from __future__ import annotations
+
+import struct
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.lookups import applied_index_in
+from quorepo.cluster.state.path_lookups import last_rename_before, renames_cut
+from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, group_cut
+from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.storage.errors import InvalidArgument, Rejected
+from quorepo.v1.event_pb2 import WatchRequest
+
+WHOLE = 0xFFFF_FFFF  # all of the entry's events
+
+_FORMS = {
+    1: struct.Struct(">BIQI"),  # version, group, log index, position
+    2: struct.Struct(">BIQII"),  # the same, and the timeline
+    3: struct.Struct(">BIQIIQII"),  # the same, and the mark in the directory
+}
+_START_AGAIN = "watch without a cursor, then read the repositories and refs that you follow again"
+
+
+class CursorOutOfRange(Rejected):
+    """The cursor is of another cluster, of a lost timeline, or of history that was cut."""
+
+    grpc_code = "OUT_OF_RANGE"
+    reason = "CURSOR_OUT_OF_RANGE"
+
+
+class Mark(NamedTuple):
+    """How far a watcher has come in one log."""
+
+    log_index: int = 0
+    position: int = WHOLE  # the entry's ref changes that were handled; 0: only its creation was
+    timeline: int = FIRST_TIMELINE
+
+    @property
+    def done(self) -> int:
+        """The last log index that needs no more reading."""
+        return self.log_index if self.position == WHOLE else self.log_index - 1
+
+
+class Cursor(NamedTuple):
+    """How far a watcher has come."""
+
+    transactions: Mark
+    renames: Mark = Mark()
+
+    def packed(self) -> bytes:
+        """In the oldest form that holds it, so that nodes of older releases can continue it."""
+        if self.renames.log_index:
+            return _FORMS[3].pack(3, GROUP_STORAGE, *self.transactions, *self.renames)
+        if self.transactions.timeline != FIRST_TIMELINE:
+            return _FORMS[2].pack(2, GROUP_STORAGE, *self.transactions)
+        return _FORMS[1].pack(1, GROUP_STORAGE, *self.transactions[:2])
+
+
+def start_of(request: WatchRequest, storage: Connection, directory: Connection) -> Cursor:
+    """The cursor after which a watch begins. Raises InvalidArgument too."""
+    if request.cursor:
+        cursor = _parsed(request.cursor)
+        for mark, state, cut_index in (
+            (cursor.transactions, storage, group_cut(storage)[0]),
+            (cursor.renames, directory, renames_cut(directory)),
+        ):
+            _check_continued(mark, state)
+            check_kept(mark.done, cut_index)
+        return cursor
+    if request.from_beginning:
+        index = group_cut(storage)[0]
+        rename = last_rename_before(directory, index)
+    else:
+        index = applied_index_in(storage)
+        rename = last_rename_before(directory, index + 1)
+    return Cursor(_mark(storage, index), _mark(directory, rename))
+
+
+def check_kept(after_index: int, cut_index: int) -> None:
+    """Raises CursorOutOfRange if an event after this log index was cut."""
+    if cut_index > max(after_index, 0):
+        raise CursorOutOfRange(
+            f"the cursor is at log index {after_index}, and the history was cut up to {cut_index}",
+            next_step=_START_AGAIN,
+        )
+
+
+def _mark(state: Connection, index: int) -> Mark:
+    return Mark(index, WHOLE, timeline_of_entry(timeline_starts(state), index))
+
+
+def _check_continued(mark: Mark, state: Connection) -> None:
+    index, starts, applied = mark.log_index, timeline_starts(state), applied_index_in(state)
+    if mark.timeline != timeline_of_entry(starts, index):
+        raise CursorOutOfRange(
+            f"the cursor is at log index {index} of timeline {mark.timeline}, which does not lead "
+            f"to this cluster's timeline {max(starts)}: a restore or recovery undid those events",
+            next_step=_START_AGAIN,
+        )
+    if index > applied:
+        raise CursorOutOfRange(
+            f"the cursor is at log index {index}, the log ends at {applied}",
+            next_step="it is another cluster's: begin without a cursor",
+        )
+
+
+def _parsed(cursor: bytes) -> Cursor:
+    form = _FORMS.get(cursor[0])
+    if form is not None and len(cursor) == form.size:
+        _, group, *values = form.unpack(cursor)
+        if group == GROUP_STORAGE:
+            return Cursor(Mark(*values[:3]), Mark(*values[3:]))
+    raise InvalidArgument("cursor is not one of this service")

@@ -1,0 +1,65 @@
+"""The history that watchers read: transactions and renames, from two logs in one order.
+
+A rename names the entry of the storage group that it follows. So it comes after every change that
+was acknowledged before it began, and before every change that began after it was acknowledged.
+Must not know who watches.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from sqlite3 import Connection
+
+from quorepo.cluster.state.path_lookups import PathChange
+from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.rows import TransactionRow
+from quorepo.cluster.state.undo_lookups import former_values
+from quorepo.rpc.edge.grpc.event_cursors import Mark
+
+PAGE = 100
+_COUNTER_MAX = 2**62
+
+
+def in_order(
+    rows: Sequence[TransactionRow], reached: int, renames: Sequence[PathChange], mark: Mark
+) -> tuple[list[TransactionRow | PathChange], int]:
+    """Merges a page of each log, as far as no later page can come between.
+
+    Args:
+        rows: all transactions from `mark` up to the log index `reached`.
+
+    Returns: the changes, and the log index up to which they have all transactions.
+    """
+    if len(renames) == PAGE:
+        reached = min(reached, max(mark.log_index, *(each.after_index for each in renames)))
+    waiting, merged = deque(renames), list[TransactionRow | PathChange]()
+    for row in rows:
+        if row.log_index > reached:
+            break
+        # Nothing comes between the messages of one transaction.
+        while waiting and max(waiting[0].after_index, mark.log_index) < row.log_index:
+            merged.append(waiting.popleft())
+        merged.append(row)
+    while waiting and waiting[0].after_index <= reached:
+        merged.append(waiting.popleft())
+    return merged, reached
+
+
+def creates(row: TransactionRow, storage: Connection) -> bool:
+    """Whether a change of refs made its repository: every other creation has the counter 0."""
+    if row.kind != "update" or row.counter != 1 or repository_cut(storage, row.repository_id):
+        return False
+    query = "SELECT 1 FROM transactions WHERE repository_id = ? AND counter = 0"
+    return storage.execute(query, (row.repository_id,)).fetchone() is None
+
+
+def filled_with(rename: PathChange, storage: Connection) -> tuple[list[tuple[bytes, bytes]], bytes]:
+    """The refs with which a repository left its temporary path, by name, and the id of the last
+    request that wrote there."""
+    key, counter = rename.repository_id, rename.tombstone - 1
+    refs = dict(storage.execute("SELECT name, oid FROM refs WHERE repository_id = ?", (key,)))
+    refs.update(former_values(storage, key, counter, _COUNTER_MAX))
+    query = "SELECT request_id FROM transactions WHERE repository_id = ? AND counter = ?"
+    (request_id,) = storage.execute(query, (key, counter)).fetchone() or (rename.request_id,)
+    return sorted((name, oid) for name, oid in refs.items() if oid and name != b"HEAD"), request_id

@@ -1,0 +1,110 @@
+"""Whether a watcher is told of a change, and which paths the event may name.
+
+Goes by the caller's rights now, not by those at the time of the change. No event names the
+temporary path of an import or a restore. Must not know cursors or messages.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state import access_lookups, caller_lookups
+from quorepo.cluster.state.lookups import repository_in
+from quorepo.cluster.state.path_lookups import PathChange, first_change, release_after
+from quorepo.cluster.state.path_schema import has_path_tables, is_temporary
+from quorepo.cluster.state.rows import RepositoryRow, TransactionRow
+from quorepo.rpc.edge.access.rights import Identity, Place
+from quorepo.rpc.edge.access.visible_repositories import could_read
+from quorepo.rpc.edge.context import EdgeContext
+
+
+class Whereabouts(NamedTuple):
+    """Where the repository of a change is now."""
+
+    place: Place  # of a deleted repository: its last place
+    tombstone: RepositoryRow | None  # None: it is not deleted
+    # Transactions below this counter filled it at a temporary path. Watchers get their sum instead,
+    # when the repository gets its path. Infinite until then.
+    shown_from: float
+    is_filled_here: bool  # the change is the rename that gave the repository that path
+    release: PathChange | None  # of a deletion: it has the path of that time
+
+
+class Paths(NamedTuple):
+    """The paths of an event; each is empty if there is none, or the caller may not know it."""
+
+    path: str = ""
+    old_path: str = ""
+    new_path: str = ""
+
+
+def whereabouts(
+    change: TransactionRow | PathChange, storage: Connection, directory: Connection
+) -> Whereabouts:
+    """Reads the directory first, which a repository enters first and leaves last."""
+    key = change.repository_id
+    path = min(access_lookups.paths_of(directory, key), default="")
+    first = first_change(directory, key)
+    row = repository_in(storage, key)
+    tombstone = row if row is not None and row.deleted else None
+    place = Place(path or (tombstone and tombstone.deleted_path) or "", key)
+    shown_from, is_filled_here = 0.0, False
+    if has_path_tables(directory) and is_temporary(first.old_path if first else place.path):
+        if first and first.new_path:
+            shown_from, is_filled_here = first.tombstone, change == first
+        elif tombstone or is_temporary(path):
+            shown_from = math.inf
+    release = None
+    if isinstance(change, TransactionRow) and change.kind == "delete":
+        release = release_after(directory, key, change.counter)
+    return Whereabouts(place, tombstone, shown_from, is_filled_here, release)
+
+
+def paths_shown(
+    edge: EdgeContext, identity: Identity, change: TransactionRow | PathChange, now: Whereabouts
+) -> Paths | None:
+    """None if the caller is not told of the change."""
+    key = change.repository_id
+    is_deletion = isinstance(change, TransactionRow) and change.kind == "delete"
+
+    def may_read(path: str) -> bool:
+        if identity.reads_all:
+            return True
+        place = Place(path or "/", key)
+        if now.tombstone is not None:
+            if not could_read(edge, identity, replace(now.tombstone, deleted_path=path)):
+                return False
+            if is_deletion:  # nobody can revoke a grant that has ended, so it shows no more
+                return True
+        return edge.guard.may(identity, "read", place)
+
+    def named(path: str, log_index: int = 0) -> str:
+        """A path that the repository had at an entry of the directory, if the caller may know."""
+        if not path or is_temporary(path) or not may_read(path):
+            return ""
+        is_known = path == now.place.path or _was_reader(edge, identity, path, key, log_index)
+        return path if is_known else ""
+
+    paths = Paths("" if now.tombstone else named(now.place.path))
+    if isinstance(change, PathChange) and not now.is_filled_here:
+        old, new = (named(path, change.log_index) for path in (change.old_path, change.new_path))
+        paths = Paths(paths.path, old, new)
+    elif is_deletion and not paths.path:
+        last = now.release
+        paths = Paths(named(last.old_path, last.log_index) if last else named(now.place.path))
+    return paths if any(paths) or may_read(now.place.path) else None
+
+
+def _was_reader(edge: EdgeContext, identity: Identity, path: str, key: str, log_index: int) -> bool:
+    """A right on one repository follows it to every path. It must not uncover the paths that the
+    repository had before the right was given."""
+    guard, bare = edge.guard, Place(path)
+    if guard.may(identity, "read", bare):
+        return True
+    if not all(limit.allows("read", bare) for limit in identity.limits):
+        return False
+    subjects = guard.subjects(identity.account)
+    return not guard.directory.rows(caller_lookups.granted_since, subjects, key, log_index)

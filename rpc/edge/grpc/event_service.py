@@ -1,0 +1,354 @@
+"""EventService of quorepo.v1: every committed change in log order, read from this node's own state.
+
+A watcher holds no queue: it reads a page of the history, writes it to its client, and reads on
+from there. So a slow client costs a page of memory, and one that reads nothing loses its stream
+(`interceptor._write`). Where a client is stands in its cursor and nowhere else, so it resumes on
+any node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable
+from functools import partial
+from sqlite3 import Connection
+from typing import TypeVar
+
+from quorepo.cluster.state.lookups import applied_index_in
+from quorepo.cluster.state.path_lookups import PathChange, renames_after, renames_cut
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.cluster.state.rows import TransactionRow
+from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.access.visible_refs import hidden_from
+from quorepo.rpc.edge.access.visible_repositories import may_read
+from quorepo.rpc.edge.access.visits import user_served
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.conversions import timestamp
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.event_cursors import WHOLE, Cursor, Mark, check_kept, start_of
+from quorepo.rpc.edge.grpc.event_history import PAGE, creates, filled_with, in_order
+from quorepo.rpc.edge.grpc.event_paths import Paths, paths_shown, whereabouts
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.reads.applied_feed import AppliedFeed
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, READ_INDEX_TIMEOUT_S
+from quorepo.storage.errors import (
+    LimitExceeded,
+    RepositoryNotFound,
+    Unavailable,
+)
+from quorepo.storage.logs import fields
+from quorepo.storage.names import normalize_path
+from quorepo.storage.workers.shares import has_room
+from quorepo.v1 import event_pb2, event_pb2_grpc
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+_RefChange = tuple[int, bytes, bytes | None, bytes | None]  # position, name, old, new
+
+_CHANGES_PER_MESSAGE = 1000
+_KINDS = {
+    "create": event_pb2.Event.KIND_REPOSITORY_CREATED,
+    "update": event_pb2.Event.KIND_REFS_CHANGED,
+    "delete": event_pb2.Event.KIND_REPOSITORY_DELETED,
+    "undelete": event_pb2.Event.KIND_REPOSITORY_UNDELETED,
+    "fork": event_pb2.Event.KIND_REPOSITORY_FORKED,
+    "head": event_pb2.Event.KIND_HEAD_CHANGED,
+    "settings": event_pb2.Event.KIND_REPOSITORY_UPDATED,
+    "replace": event_pb2.Event.KIND_PACKS_CHANGED,
+    "prune": event_pb2.Event.KIND_PACKS_CHANGED,
+}
+_WITH_DETAILS = (event_pb2.Event.KIND_REPOSITORY_FORKED, event_pb2.Event.KIND_HEAD_CHANGED)
+
+
+class EventService(event_pb2_grpc.EventServiceServicer):
+    """See protos/quorepo/v1/event.proto."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
+        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
+        self._feed = AppliedFeed(self._applied, lambda: edge.stopping)
+        edge.metrics.watchers.set_function(lambda: self._feed.watchers)
+        edge.metrics.watch_lag_entries.set_function(self._feed.lag_entries)
+
+    def close(self) -> None:
+        """Closes the connections to the state."""
+        self._storage.close()
+        self._directory.close()
+
+    async def Watch(
+        self, request: event_pb2.WatchRequest, context: Context
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        """Until the client leaves, or the node stops."""
+        if request.repository:
+            await self._edge.guard.authorize("read", request.repository)
+        at_most = self._edge.config.api.watchers_max
+        if not has_room(at_most, self._feed.watchers, self._feed.users.count(user_served())):
+            raise LimitExceeded(
+                f"this node serves {at_most} watchers already (api.watchers_max)",
+                limit="api.watchers_max",
+                next_step="watch on another node",
+            )
+        watch = fields(user=caller().user, path=request.repository, resumed=bool(request.cursor))
+        log.info("watch begins", extra=watch)
+        sent = 0
+        with self._feed.watching(user_served()) as key:
+            try:
+                await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                async for response in self._watch(request, key):
+                    if response.HasField("event"):
+                        self._edge.metrics.watch_events.inc()
+                        sent += 1
+                    yield response
+            finally:
+                log.info("watch ends", extra={"fields": {**watch["fields"], "events": sent}})
+
+    async def _applied(self) -> int:
+        """The entries of both logs count."""
+        return sum((await self._edge.reads.applied()).values())
+
+    async def _watch(
+        self, request: event_pb2.WatchRequest, key: object
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        reads, only = self._edge.reads, ""
+        if request.repository:
+            path = normalize_path(request.repository)
+            only = (await reads.open(path, consistency="local")).repository_id
+        stream = _Stream(self._edge, self._storage, self._directory, request, only)
+        await stream.begin()
+        self._feed.told(key, stream.cursor.transactions.done + stream.directory_index)
+        yield stream.progress()
+        loop = asyncio.get_running_loop()
+        heartbeat_s = self._edge.config.api.watch_heartbeat_s
+        said = loop.time()
+        while not self._edge.stopping:
+            async for response in stream.next_page():
+                yield response
+                said = loop.time()
+            handled = stream.cursor.transactions.done + stream.directory_index
+            self._feed.told(key, handled)
+            if stream.has_more:
+                continue
+            if loop.time() - said >= heartbeat_s:
+                yield stream.progress()
+                said = loop.time()
+            await self._feed.wait(handled, max(0.0, said + heartbeat_s - loop.time()))
+        raise Unavailable("this node is stopping", next_step="resume on another node")
+
+
+class _Stream:
+    """One watcher's way through the history."""
+
+    def __init__(
+        self,
+        edge: EdgeContext,
+        storage: StateReader,
+        directory: StateReader,
+        request: event_pb2.WatchRequest,
+        only: str,
+    ) -> None:
+        """`only`: the id of the one repository that is watched; empty: all."""
+        self._edge, self._storage, self._directory = edge, storage, directory
+        self._request, self._only = request, only
+        self._timelines: dict[int, dict[int, int]] = {}  # `timeline_starts`, by group
+        self._time_ms = 0
+        self.cursor = Cursor(Mark())
+        self.directory_index = 0  # the directory's last entry that was looked at
+        self.has_more = False
+
+    async def begin(self) -> None:
+        """Raises what `start_of` raises."""
+        reads = self._edge.reads
+        self.cursor = await self._read(partial(start_of, self._request))
+        for group in (GROUP_DIRECTORY, GROUP_STORAGE):
+            self._timelines[group] = await reads.in_group(group, timeline_starts)
+        self._time_ms = await reads.in_thread(self._storage.log_time_ms)
+        self.directory_index = await reads.in_group(GROUP_DIRECTORY, applied_index_in)
+
+    def progress(self) -> event_pb2.WatchResponse:
+        progress = event_pb2.WatchResponse.Progress(time=timestamp(self._time_ms))
+        return event_pb2.WatchResponse(cursor=self.cursor.packed(), progress=progress)
+
+    async def next_page(self) -> AsyncIterator[event_pb2.WatchResponse]:
+        reads, mark = self._edge.reads, self.cursor.transactions
+        rows, reached, self._time_ms = await reads.in_thread(self._transactions)
+        if any(self._only in ("", row.repository_id) for row in rows):
+            await reads.confirm()  # renames, paths and grants must be as new as the transactions
+        renames, self.directory_index = await reads.in_group(GROUP_DIRECTORY, self._renames)
+        changes, reached = in_order(rows, reached, renames, mark)
+        for change in changes:
+            if self._only in ("", change.repository_id):
+                async for response in self._tell(change):
+                    yield response
+            group = GROUP_DIRECTORY if isinstance(change, PathChange) else GROUP_STORAGE
+            self._advance(group, change.log_index)
+        self._advance(GROUP_STORAGE, max(mark.log_index, reached))
+        self.has_more = len(changes) >= PAGE
+
+    def _transactions(self) -> tuple[list[TransactionRow], int, int]:
+        """Blocks. The check comes last, because a cut can overtake a slow watcher at any time."""
+        done = self.cursor.transactions.done
+        page = self._storage.transactions(done, PAGE)
+        check_kept(done, self._storage.read(group_cut)[0])
+        return page
+
+    def _renames(self, directory: Connection) -> tuple[list[PathChange], int]:
+        done = self.cursor.renames.done
+        check_kept(done, renames_cut(directory))
+        return renames_after(directory, done, PAGE), applied_index_in(directory)
+
+    async def _read(self, function: Callable[[Connection, Connection], _T]) -> _T:
+        """What `function(storage, directory)` reads, in a reader thread."""
+        return await self._edge.reads.in_thread(
+            lambda: self._storage.read(lambda s: self._directory.read(partial(function, s)))
+        )
+
+    def _advance(self, group: int, index: int, position: int = WHOLE) -> None:
+        mark = Mark(index, position, timeline_of_entry(self._timelines[group], index))
+        if group == GROUP_STORAGE:
+            self.cursor = self.cursor._replace(transactions=mark)
+        else:
+            self.cursor = self.cursor._replace(renames=mark)
+
+    def _message(self, event: event_pb2.Event, position: int = WHOLE) -> event_pb2.WatchResponse:
+        self._advance(event.group, event.index, position)
+        return event_pb2.WatchResponse(cursor=self.cursor.packed(), event=event)
+
+    async def _tell(
+        self, change: TransactionRow | PathChange
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        now = await self._read(partial(whereabouts, change))
+        if isinstance(change, TransactionRow) and change.counter < now.shown_from:
+            return
+        paths = paths_shown(self._edge, caller(), change, now)
+        if paths is None:
+            if self._only:
+                raise RepositoryNotFound(normalize_path(self._request.repository))
+            return
+        if isinstance(change, TransactionRow):
+            responses = self._transaction(change, paths)
+        elif now.is_filled_here:
+            responses = self._filling(change, paths)
+        else:
+            yield self._message(self._rename(change, paths))
+            return
+        async for response in responses:
+            yield response
+
+    def _rename(self, change: PathChange, paths: Paths) -> event_pb2.Event:
+        event = _event(event_pb2.Event.KIND_REPOSITORY_RENAMED, GROUP_DIRECTORY, change, paths)
+        starts = self._timelines[GROUP_STORAGE]
+        event.revision.incarnation = timeline_of_entry(starts, change.after_index)
+        event.revision.counter = max(change.tombstone - 1, 0)
+        return event
+
+    async def _filling(
+        self, change: PathChange, paths: Paths
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        """An import or a restore got its path: it is told like a push that creates a repository."""
+        refs, request_id = await self._edge.reads.in_group(
+            GROUP_STORAGE, partial(filled_with, change)
+        )
+
+        async def page(start: int) -> list[_RefChange]:
+            part = refs[start : start + _CHANGES_PER_MESSAGE + 1]
+            return [(at, name, None, oid) for at, (name, oid) in enumerate(part, start)]
+
+        event = self._rename(change._replace(request_id=request_id), paths)
+        event.kind, mark = event_pb2.Event.KIND_REFS_CHANGED, self.cursor.renames
+        if mark.log_index != change.log_index:
+            yield self._message(_creation(event), 0)
+        if refs:
+            async for response in self._parts(event, mark, page):
+                yield response
+
+    async def _transaction(
+        self, row: TransactionRow, paths: Paths
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        reads, mark = self._edge.reads, self.cursor.transactions
+
+        def read(start: int) -> list[_RefChange]:
+            key, limit = row.repository_id, _CHANGES_PER_MESSAGE + 1
+            changes = self._storage.changes_of(key, row.counter, start - 1, limit)
+            if not changes:  # a cut may have taken them since the row was read
+                check_kept(row.log_index - 1, self._storage.read(group_cut)[0])
+            return changes
+
+        async def page(start: int) -> list[_RefChange]:
+            return await reads.in_thread(partial(read, start))
+
+        event = _event(_KINDS[row.kind], GROUP_STORAGE, row, paths)
+        event.revision.incarnation, event.revision.counter = row.incarnation, row.counter
+        if event.kind in _WITH_DETAILS:
+            await self._add_details(event)
+        is_first = row.counter == 1 and mark.log_index != row.log_index
+        if is_first and await reads.in_group(GROUP_STORAGE, partial(creates, row)):
+            yield self._message(_creation(event), 0)
+        async for response in self._parts(event, mark, page):
+            yield response
+
+    async def _parts(
+        self, whole: event_pb2.Event, mark: Mark, page: Callable[[int], Awaitable[list[_RefChange]]]
+    ) -> AsyncIterator[event_pb2.WatchResponse]:
+        """The messages of an event, without the ref changes that were handled before `mark`."""
+        handled = mark.position if mark.log_index == whole.index else 0
+        prefix, hidden, more = self._request.ref_prefix, hidden_from(self._edge, caller()), True
+        while more:
+            changes = await page(handled)
+            more = len(changes) > _CHANGES_PER_MESSAGE
+            event = event_pb2.Event(continued=more)
+            event.MergeFrom(whole)
+            for position, name, old, new in changes[:_CHANGES_PER_MESSAGE]:
+                handled = position + 1
+                if name.startswith(prefix) and not is_hidden(name, hidden):
+                    event.ref_changes.add(
+                        name=name, old_oid=(old or b"").hex(), new_oid=(new or b"").hex()
+                    )
+            if event.ref_changes or not changes:
+                yield self._message(event, handled if more else WHOLE)
+
+    async def _add_details(self, event: event_pb2.Event) -> None:
+        """What is no change of a ref, from the repository as it is now."""
+        row = await self._edge.reads.in_thread(
+            lambda: self._storage.repository(event.repository_id)
+        )
+        if row is None:
+            return
+        hidden = hidden_from(self._edge, caller())
+        if event.kind == event_pb2.Event.KIND_REPOSITORY_FORKED:
+            if row.forked_from and may_read(self._edge, caller(), row.forked_from):
+                event.source_repository_id = row.forked_from
+        elif row.detached_head is None and not is_hidden(row.head, hidden):
+            event.head = row.head
+
+
+def _event(
+    kind: event_pb2.Event.Kind.ValueType,
+    group: int,
+    change: TransactionRow | PathChange,
+    paths: Paths,
+) -> event_pb2.Event:
+    return event_pb2.Event(
+        kind=kind,
+        group=group,
+        index=change.log_index,
+        time=timestamp(change.time_ms),
+        actor=change.actor,
+        request_id=str(uuid.UUID(bytes=change.request_id)),
+        repository_id=change.repository_id,
+        **paths._asdict(),
+    )
+
+
+def _creation(first_refs: event_pb2.Event) -> event_pb2.Event:
+    """The event that goes before the first refs of a repository that was never seen empty."""
+    event = event_pb2.Event()
+    event.CopyFrom(first_refs)
+    event.kind, event.revision.counter = event_pb2.Event.KIND_REPOSITORY_CREATED, 0
+    return event

@@ -1,0 +1,340 @@
+"""What happens around every public call: who is calling, what an error becomes, what is counted.
+
+Owns authentication, error mapping and the record of changes, so that a service only raises errors
+of the tree. Must not know what any service does. Health needs no credential: a load balancer has
+none, and it tells no more than whether this node serves. Nor does reflection, which is there on
+loopback only (`grpc_server.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import copy
+import logging
+from collections.abc import AsyncIterator, Mapping
+from typing import Any, NoReturn
+
+import grpc
+import grpc.aio
+from google.protobuf.message import DecodeError, Message
+
+from quorepo.rpc.edge.access.rights import Identity
+from quorepo.rpc.edge.access.visits import current_visit, user_served
+from quorepo.rpc.edge.audit.witness import AuditedVisit
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.grpc.applied_before import judged
+from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.call_record import (
+    CHANGES,
+    WRITING_METHODS,
+    address_of,
+    answered,
+    describe,
+)
+from quorepo.rpc.edge.grpc.error_status import Context, abort
+from quorepo.rpc.edge.grpc.named_repository import Requests, named_repository
+from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.record import Change
+from quorepo.storage.errors import (
+    FatalError,
+    InvalidArgument,
+    QuorepoError,
+    Unauthenticated,
+    Unavailable,
+)
+from quorepo.storage.logs import work_for
+from quorepo.storage.workers.shares import Shares
+from quorepo.v1 import cluster_pb2
+
+log = logging.getLogger(__name__)
+
+_OPEN_SERVICES = frozenset(
+    {
+        "grpc.health.v1.Health",
+        "grpc.reflection.v1.ServerReflection",
+        "grpc.reflection.v1alpha.ServerReflection",
+    }
+)
+# Monitoring polls the cluster, and an audit that recorded its own pages might never end.
+_UNAUDITED_READS = frozenset(
+    {
+        "ListAuditRecords",
+        "GetBackupStatus",
+        *cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].methods_by_name,
+    }
+)
+_WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
+
+
+def caller() -> Identity:
+    """Who makes the call that is being served; only inside a service method."""
+    visit = current_visit()
+    assert visit is not None
+    return visit.identity
+
+
+class Methods(grpc.GenericRpcHandler):
+    """All methods of a server by their names; those of all services but health and reflection are
+    wrapped. Generated code takes it for the server.
+
+    It replaces an interceptor of grpc.aio (1.85), which costs a tenth of a small call. Registered
+    methods would cost a third: each has a task that waits for its next call, and gRPC looks at all
+    these tasks twice per call.
+    """
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._handlers: dict[str, Any] = {}
+        self._calls = Shares(edge.config.api.calls_max)
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
+        """The handler of a call."""
+        return self._handlers.get(handler_call_details.method)
+
+    def add_generic_rpc_handlers(self, handlers: object) -> None:
+        """Generated code registers each service twice."""
+
+    def add_registered_method_handlers(self, service: str, handlers: Mapping[str, Any]) -> None:
+        """The methods of one service."""
+        for name, handler in handlers.items():
+            method = f"/{service}/{name}"
+            is_open = service in _OPEN_SERVICES
+            self._handlers[method] = handler if is_open else self._wrap(handler, method)
+
+    def _wrap(self, handler: Any, method: str) -> Any:
+        writes = method in WRITING_METHODS
+        serializers = (
+            _never_raising(handler.request_deserializer, method),
+            handler.response_serializer,
+        )
+        received = _all_decoded if handler.request_streaming else _decoded
+        unary = handler.unary_unary or handler.stream_unary
+        if unary is not None:
+            if not method.startswith("/quorepo."):
+                unary = self._for_readers_of_all(unary)
+            make: Any = (
+                grpc.stream_unary_rpc_method_handler
+                if handler.request_streaming
+                else grpc.unary_unary_rpc_method_handler
+            )
+            return make(self._unary(unary, received, writes, method), *serializers)
+        make = (
+            grpc.stream_stream_rpc_method_handler
+            if handler.request_streaming
+            else grpc.unary_stream_rpc_method_handler
+        )
+        stream = handler.unary_stream or handler.stream_stream
+        return make(self._stream(stream, received, writes, method), *serializers)
+
+    def _for_readers_of_all(self, behaviour: Any) -> Any:
+        """For channelz, which is not our code and so checks no right."""
+
+        async def call(request: Any, context: Context) -> Any:
+            await self._edge.guard.authorize("read")
+            return await behaviour(request, context)
+
+        return call
+
+    def _unary(self, behaviour: Any, received: Any, writes: bool, method: str) -> Any:
+        name, action = method.rpartition("/")[2], CHANGES.get(method)
+
+        async def call(request: Any, context: Context) -> Any:
+            change = self._begin(action, request, context)
+            if received is _all_decoded:
+                request = Requests(request)
+            try:
+                with (
+                    await self._admit(request, context, name, writes, change),
+                    _CallPlace(self._calls),
+                ):
+                    response = await behaviour(received(request, change), context)
+                if change is not None:
+                    answered(change, response)
+                return response
+            except grpc.aio.AbortError:
+                raise
+            except asyncio.CancelledError as error:
+                self._cancelled(name, change, error)
+                raise
+            except (Exception, FatalError) as error:  # noqa: BLE001 - the last place before the wire
+                await self._fail(context, error, change)
+            finally:
+                end_after_answer(change)
+
+        return call
+
+    def _stream(self, behaviour: Any, received: Any, writes: bool, method: str) -> Any:
+        name, action = method.rpartition("/")[2], CHANGES.get(method)
+
+        async def call(request: Any, context: Context) -> None:
+            change = self._begin(action, request, context)
+            if received is _all_decoded:
+                request = Requests(request)
+            try:
+                with (
+                    await self._admit(request, context, name, writes, change) as visit,
+                    _CallPlace(self._calls),
+                ):
+                    answers = behaviour(received(request, change), context)
+                    async with contextlib.aclosing(answers) as responses:
+                        async for response in responses:
+                            visit.note_read()
+                            await _write(context, response)
+            except grpc.aio.AbortError:
+                raise
+            except asyncio.CancelledError as error:
+                self._cancelled(name, change, error)
+                raise
+            except (Exception, FatalError) as error:  # noqa: BLE001 - the last place before the wire
+                await self._fail(context, error, change)
+            finally:
+                end_after_answer(change)
+
+        return call
+
+    def _begin(self, action: str | None, request: Any, context: Context) -> Change | None:
+        """The record of a call that may change something; None: it only reads."""
+        if action is None:
+            return None
+        change = Change(action, "grpc", address_of(context.peer()))
+        if isinstance(request, Message):
+            change.request = request
+        work_for(change)  # this task ends with the call
+        return change
+
+    async def _admit(
+        self, request: Any, context: Context, name: str, writes: bool, change: Change | None
+    ) -> AuditedVisit:
+        if self._edge.stopping:
+            raise Unavailable("this node is stopping", next_step="use another node")
+        authorization = dict(context.invocation_metadata() or ()).get("authorization")
+        text = authorization if isinstance(authorization, str) else None
+        guard = self._edge.guard
+        try:
+            identity = await guard.logins.by_header(text, lambda: named_repository(request))
+            if change is not None and identity.is_replicated and guard.directory.is_cut_off:
+                # A proposal could outwait the cut, and with it a revocation that this node missed.
+                await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                identity = guard.logins.again(identity)
+        except Unauthenticated:
+            why = "wrong credential" if text else "no credential"
+            self._edge.refused_logins.tell("grpc", address_of(context.peer()), why=why)
+            raise
+        if change is not None:
+            change.identity = identity
+        if writes:
+            self._edge.push_slots.check_open()
+        visit = AuditedVisit(self._edge, identity, name, "grpc", address_of(context.peer()), change)
+        if name in _UNAUDITED_READS:
+            visit.is_read_due = False
+        return visit
+
+    def _cancelled(self, name: str, change: Change | None, error: asyncio.CancelledError) -> None:
+        self._edge.metrics.cancelled_calls.labels(name).inc()
+        if change is not None:
+            change.failed(error)
+
+    async def _fail(
+        self, context: Context, error: Exception | FatalError, change: Change | None
+    ) -> NoReturn:
+        if isinstance(error, FatalError):
+            self._edge.on_fatal(error)
+            error = QuorepoError(f"this node has to stop: {error}")
+        if not isinstance(error, QuorepoError):
+            log.exception("call failed", exc_info=error)
+            error = QuorepoError("internal error; the node's log has the details")
+        if change is not None:
+            error = await judged(self._edge, error, change.identity, change.request)
+            change.failed(error)
+        self._edge.metrics.errors.labels(error.reason).inc()
+        if isinstance(error, _TooManyCalls):  # as gRPC's own refusal, which clients try again
+            await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, error.message)
+        await abort(context, error, self._edge.config)
+
+
+class _TooManyCalls(Unavailable):
+    """The caller has used up its share of api.calls_max."""
+
+
+class _CallPlace:
+    """Holds the place of the current visit's call. A class is cheaper than `contextmanager`."""
+
+    def __init__(self, calls: Shares) -> None:
+        self._calls, self._user = calls, user_served()
+
+    def __enter__(self) -> None:
+        if not self._calls.take(self._user):
+            raise _TooManyCalls(
+                f"this node is busy: it serves {self._calls.taken} calls (api.calls_max)"
+            )
+
+    def __exit__(self, *_exception: object) -> None:
+        self._calls.give_back(self._user)
+
+
+class _Undecodable:
+    """What arrived in place of a message."""
+
+    def __init__(self, method: str) -> None:
+        self.method = method
+
+
+def _never_raising(decode: Any, method: str) -> Any:
+    """gRPC would answer a decoder's error itself: as UNKNOWN, which says "it may have happened"."""
+
+    def decoded(data: bytes) -> Any:
+        try:
+            return decode(data)
+        except DecodeError:
+            return _Undecodable(method)
+
+    return decoded
+
+
+def end_after_answer(change: Change | None) -> None:
+    """Ends a record, if there is one: the line is written once the answer is on its way."""
+    if change is not None:
+        asyncio.get_running_loop().call_soon(_tell, change)
+
+
+def _tell(change: Change) -> None:
+    if change.request is not None:
+        describe(change, change.request)
+    change.end()
+
+
+def _decoded(request: Any, change: Change | None) -> Any:
+    """The message that arrived. Raises InvalidArgument."""
+    if isinstance(request, _Undecodable):
+        kind = request.method.rpartition("/")[2]
+        raise InvalidArgument(f"what was sent is no {kind} request: it can't be decoded")
+    # A push notes its commands itself, which spares hashing its pack.
+    if change is not None and change.action != "push" and (visit := current_visit()):
+        visit.note_request(change.action.encode())
+        visit.note_request(_without_secret(request).SerializeToString(deterministic=True))
+    return request
+
+
+def _without_secret(request: Message) -> Message:
+    """A guessed password of an import's source could be tested against a stored digest."""
+    if "authorization" in request.DESCRIPTOR.fields_by_name:
+        request = copy.copy(request)
+        request.ClearField("authorization")
+    return request
+
+
+async def _all_decoded(requests: AsyncIterator[Any], change: Change | None) -> AsyncIterator[Any]:
+    async for request in requests:
+        message = _decoded(request, change)
+        if change is not None and change.request is None and message.HasField("header"):
+            change.request = message.header
+        yield message
+
+
+async def _write(context: Context, response: Any) -> None:
+    try:
+        async with asyncio.timeout(_WRITE_TIMEOUT_S):
+            await context.write(response)
+    except TimeoutError:
+        raise Unavailable(f"nothing was read for {_WRITE_TIMEOUT_S:g} s, stream closed") from None

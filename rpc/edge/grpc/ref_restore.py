@@ -1,0 +1,244 @@
+"""`RestoreRefs`: plans the way back from the history, and proposes it as one transaction."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import time
+from collections.abc import Sequence, Set
+from sqlite3 import Connection
+
+from quorepo.cluster.state import undo_lookups
+from quorepo.cluster.state.history_lookups import ref_changes
+from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.access.visible_refs import check_not_hidden, hidden_from
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.conversions import (
+    open_view,
+    refuse_lost,
+    request_uuid,
+    revision_of,
+    telling_request_id,
+    timestamp,
+)
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.read_messages import fitting
+from quorepo.rpc.edge.grpc.ref_log import full_name
+from quorepo.rpc.edge.grpc.ref_updates import raise_refusal
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.upkeep.history_cuts import HistoryWasCut
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.writes.ref_parts import Room
+from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
+from quorepo.rpc.edge.writes.transactions import Target, Transactions, Verified
+from quorepo.storage.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    NotFound,
+    OutcomeUnknown,
+    Rejected,
+    RepositoryNotFound,
+    Unavailable,
+)
+from quorepo.storage.history.revisions import shown
+from quorepo.v1.common_pb2 import Consistency
+from quorepo.v1.ref_pb2 import RestoreRefsRequest, RestoreRefsResponse
+
+_CLOCK_SKEW_S = 5  # a client's "now" may be ahead of this node's
+_NAMED_MAX = 10  # refs in the text of an error
+
+
+class RefRestores:
+    """See protos/quorepo/v1/ref.proto, RestoreRefs."""
+
+    def __init__(self, edge: EdgeContext, transactions: Transactions) -> None:
+        self._edge = edge
+        self._transactions = transactions
+        self._room = Room.of(edge.config)
+
+    async def run(self, request: RestoreRefsRequest, context: Context) -> RestoreRefsResponse:
+        """Answers one call."""
+        edge = self._edge
+        await edge.guard.authorize("write", request.repository)
+        request_id = request_uuid(request.request_id)
+        origin = edge.origin(caller().user, request_id.bytes)
+        with telling_request_id(request_id):
+            names = self._names(request)
+            # The view comes first, so that a repeat never plans against its own effect.
+            view = await open_view(edge, context, request.repository, Consistency())
+            kept = await edge.reads.kept(view.group, origin.request_id, view.repository_id)
+            if kept is not None:
+                return await self._first_answer(view, check_result(kept).transaction)
+            changes = await self._plan(view, request, names)
+            if request.expected_plan not in ("", _digest(view, changes)):
+                raise Rejected(
+                    "the refs changed since the plan was made; nothing was changed",
+                    next_step="look at a new plan",
+                )
+            if request.dry_run or not changes:
+                return _response(view, view.revision, changes)
+            return await self._commit(view, changes, origin, context)
+
+    def _names(self, request: RestoreRefsRequest) -> set[bytes]:
+        if b"HEAD" in request.names:
+            raise InvalidArgument("a restore does not move HEAD", next_step="name the branch")
+        self._room.check_count(len(request.names), "names")
+        names = {full_name(self._edge, name) for name in request.names}
+        check_not_hidden(self._edge, caller(), names)
+        return names
+
+    async def _plan(
+        self, view: RepositoryView, request: RestoreRefsRequest, names: Set[bytes]
+    ) -> list[Change]:
+        left_alone = (b"HEAD", *hidden_from(self._edge, caller()))
+
+        def read(connection: Connection) -> list[Change]:
+            then, now = _counter(connection, view, request), view.row.counter
+            former = undo_lookups.former_values(connection, view.repository_id, then, now)
+            for name in sorted(names):
+                if name not in former and name not in view.refs:
+                    raise NotFound(
+                        f"ref {shown(name)} of {view.path!r} existed neither then nor since",
+                        missing="ref",
+                    )
+            return [
+                Change(name, oid, view.refs.get(name))
+                for name, oid in former.items()
+                if (name in names if names else not is_hidden(name, left_alone))
+                and oid != view.refs.get(name)
+            ]
+
+        changes = await self._edge.reads.in_group(view.group, read)
+        if not self._room.fits(changes):
+            is_count = len(changes) > self._room.refs_max
+            limit = self._room.refs_key if is_count else "raft.command_bytes_max"
+            raise LimitExceeded(
+                f"{len(changes)} refs differ, more than {limit} allows; nothing was changed",
+                limit=limit,
+                next_step="restore them by name, in several requests",
+            )
+        await self._edge.reads.in_thread(lambda: _check_objects(view, changes))
+        return changes
+
+    async def _commit(
+        self, view: RepositoryView, changes: Sequence[Change], origin: Origin, context: Context
+    ) -> RestoreRefsResponse:
+        async def verify(target: Target) -> Verified:
+            after_prune = target.view
+            if after_prune is None or after_prune.repository_id != view.repository_id:
+                raise RepositoryNotFound(target.path)
+            await self._edge.reads.in_thread(lambda: _check_objects(after_prune, changes))
+            return Verified(target)
+
+        answer = json.dumps({"restore": _digest(view, changes)}).encode("ascii")
+        result = await self._transactions.commit(
+            Verified(Target(view.path, view, view.object_format)),
+            changes,
+            atomic=True,
+            origin=origin,
+            verify=verify,
+            timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
+            answer=answer,
+            any_names=True,  # the repository had them
+        )
+        if result.answer == answer:
+            return _response(view, result.revision, changes)
+        if [ref.name for ref in result.refs] == [change.name for change in changes]:
+            raise_refusal(changes, result.refs)
+        # Another attempt of this request came first, with another plan.
+        return await self._first_answer(view, result)
+
+    async def _first_answer(
+        self, view: RepositoryView, result: log_pb2.TransactionResult
+    ) -> RestoreRefsResponse:
+        """What the request did when it was first sent, read from the history."""
+        if "restore" not in json.loads(result.answer or b"{}"):
+            was_refused = any(ref.status != log_pb2.REF_STATUS_OK for ref in result.refs)
+            why = REFUSED_BEFORE if was_refused else "the request id belongs to another request"
+            raise Rejected(f"{why}; nothing was changed", next_step="use a new request id")
+        reads, counter = self._edge.reads, result.revision.counter
+        try:
+            if counter > view.row.counter:
+                await reads.confirm()
+            rows = await reads.in_group(
+                view.group, lambda state: ref_changes(state, view.repository_id, counter)
+            )
+        except Unavailable as error:  # as it is, this would say that nothing happened
+            raise OutcomeUnknown(
+                f"the answer cannot be given now ({error.message})",
+                next_step="repeat it with the same request id",
+            ) from error
+        hidden = hidden_from(self._edge, caller())
+        changes = [Change(name, new, old) for name, old, new in rows if not is_hidden(name, hidden)]
+        return _response(view, result.revision, changes)
+
+
+def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsRequest) -> int:
+    """The revision counter at the request's moment."""
+    row, counter = view.row, None
+    if request.HasField("time"):
+        # Log time follows the leader's clock, which may be ahead of this node's.
+        now_s = max(time.time(), undo_lookups.log_time_ms(connection) / 1000)
+        if request.time.seconds > now_s + _CLOCK_SKEW_S:
+            raise InvalidArgument("that time is in the future", next_step="check the time zone")
+        time_ms = max(0, request.time.seconds) * 1000 + request.time.nanos // 1_000_000
+        counter = undo_lookups.counter_at(connection, row.repository_id, time_ms)
+    elif request.HasField("before"):
+        before = request.before
+        if 0 < before.incarnation < row.incarnation:
+            refuse_lost(connection, view, before, InvalidArgument)
+        elif before.incarnation != row.incarnation or before.counter > row.counter:
+            raise InvalidArgument(
+                f"{view.path!r} has no revision {before.incarnation}.{before.counter}; "
+                f"it is at {row.incarnation}.{row.counter}"
+            )
+        if before.counter > undo_lookups.first_counter(connection, row.repository_id):
+            counter = before.counter - 1
+    else:
+        raise InvalidArgument("RestoreRefs needs `time` or `before`")
+    if counter is None:
+        if cut := repository_cut(connection, row.repository_id):
+            step = "choose a later moment, or take it from a backup: quorepo restore --repository"
+            raise HistoryWasCut(view.path, cut.time_ms, step)
+        created = timestamp(row.created_ms).ToJsonString()
+        raise InvalidArgument(f"{view.path!r} did not exist then; it was created at {created}")
+    return counter
+
+
+def _check_objects(view: RepositoryView, changes: Sequence[Change]) -> None:
+    """A stored object brings all that it refers to (storage/DESIGN.md, invariant 3)."""
+    lost = [
+        f"{shown(c.name)} ({c.new.hex()})" for c in changes if c.new and c.new not in view.packs
+    ]
+    if lost:
+        more = f" and {len(lost) - _NAMED_MAX} more" if len(lost) > _NAMED_MAX else ""
+        raise Rejected(
+            f"a prune removed the objects of {', '.join(lost[:_NAMED_MAX])}{more}; "
+            "nothing was changed",
+            next_step="push these from a clone, or restore the other refs by name",
+        )
+
+
+def _digest(view: RepositoryView, changes: Sequence[Change]) -> str:
+    plan = [(c.name, c.expected, c.new) for c in changes]
+    return hashlib.sha256(repr((view.repository_id, plan)).encode()).hexdigest()[:24]
+
+
+def _response(
+    view: RepositoryView, revision: log_pb2.Revision, changes: Sequence[Change]
+) -> RestoreRefsResponse:
+    response = RestoreRefsResponse(
+        revision=revision_of(revision), change_count=len(changes), plan=_digest(view, changes)
+    )
+    for change in changes:
+        old, new = change.expected or b"", change.new or b""
+        response.changes.add(name=change.name, old_oid=old.hex(), new_oid=new.hex())
+    del response.changes[fitting(response.changes) :]
+    return response

@@ -1,0 +1,426 @@
+"""RefService of quorepo.v1: reads refs at one revision and changes them through the log.
+
+Only apply compares old values, so a repeated request gets its first answer instead of a mismatch
+with its own effect.
+"""
+
+from __future__ import annotations
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.visible_refs import check_not_hidden
+from quorepo.rpc.edge.callbacks.beside_the_gate import ask_about_head
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.core_client.rejections import Reverify, check_result
+from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.conversions import (
+    PageKey,
+    branch_name,
+    open_view,
+    page_size,
+    ref_name,
+    request_uuid,
+    revision_message,
+    revision_of,
+    telling_request_id,
+)
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.listings import open_page
+from quorepo.rpc.edge.grpc.read_messages import (
+    check_count,
+    decoded_page,
+    encoded_page,
+    fitting,
+    read_timeout_s,
+)
+from quorepo.rpc.edge.grpc.ref_log import list_ref_log
+from quorepo.rpc.edge.grpc.ref_pages import (
+    Page,
+    left_by_date,
+    left_by_name,
+    page_by_name,
+    refs_message,
+    rows_under,
+)
+from quorepo.rpc.edge.grpc.ref_restore import RefRestores
+from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
+from quorepo.rpc.edge.reads.forks import unusable
+from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of, resolve
+from quorepo.rpc.edge.reads.objects import parse_oid
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.writes.push_checks import Change, require_usable_name
+from quorepo.rpc.edge.writes.ref_parts import Room
+from quorepo.rpc.edge.writes.repository_rules import check_head
+from quorepo.rpc.edge.writes.rule_checks import RefsRefused
+from quorepo.rpc.edge.writes.transactions import Target, Transactions, Verified
+from quorepo.storage.errors import (
+    InvalidArgument,
+    NotFound,
+    QuorepoError,
+    RepositoryNotFound,
+    Unavailable,
+)
+from quorepo.storage.history import questions
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.packs.packfile import COMMIT
+from quorepo.v1 import common_pb2, ref_pb2, ref_pb2_grpc
+
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 10_000
+_ATTEMPTS_MAX = 4  # SetHead tries again when a prune comes between its check and apply
+
+
+class RefService(ref_pb2_grpc.RefServiceServicer):
+    """Has the calls in the order of protos/quorepo/v1/ref.proto."""
+
+    def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
+        self._edge = edge
+        self._history = history
+        self._transactions = Transactions(edge)
+        self._updates = RefUpdates(edge, self._transactions)
+        self._restores = RefRestores(edge, self._transactions)
+
+    async def ListRefs(
+        self, request: ref_pb2.ListRefsRequest, context: Context
+    ) -> ref_pb2.ListRefsResponse:
+        """Returns a page of refs. The next page continues after the last ref, whatever was
+        written meanwhile (by date: see `left_by_date`)."""
+        await self._edge.guard.authorize("read", request.repository)
+        key = PageKey(
+            *("refs", request.repository, request.prefix, request.pointing_at),
+            *(request.containing, f"{request.order}{request.descending}"),
+        )
+        token = decoded_page(key, request.page_token, ("after", "first", "target", "commit"))
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        if request.order not in ref_pb2.RefOrder.values():
+            raise InvalidArgument(f"order {request.order} is unknown")
+        view = await open_page(self._edge, context, request.repository, request.consistency, token)
+        start = token or await self._start(view, request)
+        after, first, target = (bytes.fromhex(start[name]) for name in ("after", "first", "target"))
+        containing = None
+        if start["commit"]:
+            name = start["commit"].encode()
+            containing = await self._containing(context, view, name, request.prefix)
+        by_date = request.order == ref_pb2.REF_ORDER_COMMITTER_DATE
+
+        def chosen(history: History) -> Page:
+            rows = rows_under(view, request.prefix)
+            if containing is not None:
+                rows = [row for row in rows if (row[2] or row[1]) in containing]
+            if target:
+                rows = [row for row in rows if target in row[1:]]
+            if by_date:
+                left, revisions = left_by_date(
+                    history, view, rows, after, first, request.descending
+                )
+            else:
+                left, revisions = left_by_name(rows, after, request.descending), b""
+            refs = refs_message(row for _, row in left[:size]).refs
+            count = fitting(refs)
+            last = left[count - 1][0] if len(left) > count else b""
+            return Page(ref_pb2.ListRefsResponse(refs=refs[:count]), last, revisions)
+
+        def read(history: History) -> ref_pb2.ListRefsResponse:
+            if by_date or containing is not None or target:
+                response, last, revisions = chosen(history)
+            else:
+                response, last, revisions = page_by_name(view, request, after, size)
+            if last:
+                following = {**start, "after": last.hex(), "first": revisions.hex()}
+                response.next_page_token = encoded_page(key, following, view)
+            response.head = view.head
+            response.revision.CopyFrom(revision_message(view))
+            return response
+
+        return await self._history.read(view, read)
+
+    async def GetRef(
+        self, request: ref_pb2.GetRefRequest, context: Context
+    ) -> ref_pb2.GetRefResponse:
+        """Finds one ref by its full name, or `HEAD`."""
+        await self._edge.guard.authorize("read", request.repository)
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        is_head = request.name == b"HEAD"
+        if is_head and view.row.detached_head is not None:
+            detached = ref_pb2.Ref(name=b"HEAD", oid=view.row.detached_head.hex())
+            return ref_pb2.GetRefResponse(ref=detached, revision=revision_message(view))
+        name = (view.head or b"") if is_head else request.name
+        if view.knows_refs:
+            row = view.refs_view().table.find(name)
+        else:
+            row = await self._edge.reads.in_thread(lambda: view.refs_view().table.find(name))
+        if row is None:
+            raise NotFound(
+                f"ref {shown(request.name)} of {view.path!r} does not exist", missing="ref"
+            )
+        (ref,) = refs_message([row]).refs
+        if is_head:
+            ref.name, ref.symbolic_target = b"HEAD", name
+        return ref_pb2.GetRefResponse(ref=ref, revision=revision_message(view))
+
+    async def CheckRefExists(
+        self, request: ref_pb2.CheckRefExistsRequest, context: Context
+    ) -> ref_pb2.CheckRefExistsResponse:
+        """Whether there is such a ref; HEAD exists when its branch does."""
+        await self._edge.guard.authorize("read", request.repository)
+        if not request.name:
+            raise InvalidArgument("name must not be empty")
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        exists = request.name in view.refs
+        if request.name == b"HEAD":
+            exists = head_of(view) is not None
+        return ref_pb2.CheckRefExistsResponse(exists=exists, revision=revision_message(view))
+
+    async def GetDefaultBranch(
+        self, request: ref_pb2.GetDefaultBranchRequest, context: Context
+    ) -> ref_pb2.GetDefaultBranchResponse:
+        """Returns the branch that HEAD points to."""
+        await self._edge.guard.authorize("read", request.repository)
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        oid = head_of(view)
+        return ref_pb2.GetDefaultBranchResponse(
+            name=view.head or b"",
+            oid=oid.hex() if oid else "",
+            revision=revision_message(view),
+        )
+
+    async def FindMergeBase(
+        self, request: ref_pb2.FindMergeBaseRequest, context: Context
+    ) -> ref_pb2.FindMergeBaseResponse:
+        """All best common ancestors."""
+        await self._edge.guard.authorize("read", request.repository)
+        if len(request.commits) < 2:
+            raise InvalidArgument(f"a merge base needs two commits, got {len(request.commits)}")
+        check_count(self._edge.config.api, len(request.commits), "commits")
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+
+        def prepare(history: History) -> questions.MergeBases:
+            commits = [commit_named(history, view, name) for name in request.commits]
+            return questions.MergeBases(commits=commits)
+
+        def finish(history: History, found: list[bytes]) -> ref_pb2.FindMergeBaseResponse:
+            return ref_pb2.FindMergeBaseResponse(
+                oids=[oid.hex() for oid in found], revision=revision_message(view)
+            )
+
+        timeout_s = read_timeout_s(self._edge, context)
+        return await self._history.ask(view, questions.MergeBases, prepare, finish, timeout_s)
+
+    async def ListRefsContaining(
+        self, request: ref_pb2.ListRefsContainingRequest, context: Context
+    ) -> ref_pb2.ListRefsContainingResponse:
+        """A page of the refs that reach a commit."""
+        await self._edge.guard.authorize("read", request.repository)
+        key = PageKey("containing", request.repository, request.commit, request.prefix)
+        token = key.key(request.page_token)
+        size = page_size(request.page_size, _PAGE_SIZE, self._edge.config.api.page_size_max)
+        if not request.commit:
+            raise InvalidArgument("commit must not be empty")
+        view = await open_view(self._edge, context, request.repository, request.consistency)
+        # The token holds the commit, and the last name: a branch that moves changes nothing.
+        width = view.object_format.hash_bytes
+        if token and len(token) <= width:
+            raise InvalidArgument("page_token is not a token of this service")
+        after = token[width:]
+        if token:
+            target = token[:width]
+        else:
+            target = await self._history.read(
+                view, lambda history: commit_named(history, view, request.commit)
+            )
+        name = target.hex().encode()
+        containing = await self._containing(context, view, name, request.prefix)
+
+        def read(history: History) -> ref_pb2.ListRefsContainingResponse:
+            rows = [
+                row
+                for row in rows_under(view, request.prefix)
+                if row[0] > after and (row[2] or row[1]) in containing
+            ]
+            refs = refs_message(rows[:size]).refs
+            count = fitting(refs)
+            more = len(rows) > count
+            return ref_pb2.ListRefsContainingResponse(
+                refs=refs[:count],
+                next_page_token=key.token(target + rows[count - 1][0]) if more else "",
+                revision=revision_message(view),
+            )
+
+        return await self._history.read(view, read)
+
+    async def UpdateRefs(
+        self, request: ref_pb2.UpdateRefsRequest, context: Context
+    ) -> ref_pb2.UpdateRefsResponse:
+        """Runs one transaction."""
+        timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+        (outcome,) = await self._updates.run([request], caller(), timeout_s)
+        if isinstance(outcome.answer, QuorepoError):
+            raise outcome.answer
+        return outcome.answer
+
+    async def BatchUpdateRefs(
+        self, request: ref_pb2.BatchUpdateRefsRequest, context: Context
+    ) -> ref_pb2.BatchUpdateRefsResponse:
+        """Runs many transactions and answers each separately."""
+        timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+        return await self._updates.batch(request, caller(), timeout_s)
+
+    async def DeleteRefs(
+        self, request: ref_pb2.DeleteRefsRequest, context: Context
+    ) -> ref_pb2.DeleteRefsResponse:
+        """Deletes the refs in one transaction, whatever their values are."""
+        identity = caller()
+        await self._edge.guard.authorize("write", request.repository)
+        request_id = request_uuid(request.request_id)
+        limits = self._edge.config.limits
+        with telling_request_id(request_id):
+            if not request.names:
+                raise InvalidArgument("names must not be empty")
+            Room.of(self._edge.config).check_count(len(request.names), "names")
+            names = dict.fromkeys(ref_name(name, b"refs/", limits) for name in request.names)
+            check_not_hidden(self._edge, identity, names)
+            view = await open_view(
+                self._edge, context, request.repository, common_pb2.Consistency()
+            )
+
+            async def verify(target: Target) -> Verified:
+                if target.view is None:
+                    raise RepositoryNotFound(target.path)
+                return Verified(target)
+
+            result = await self._transactions.commit(
+                await verify(Target(view.path, view, view.object_format)),
+                [Change(name, None, None, any_old=True) for name in names],
+                atomic=True,
+                origin=self._edge.origin(identity.user, request_id.bytes),
+                verify=verify,
+                timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
+            )
+        return ref_pb2.DeleteRefsResponse(revision=revision_of(result.revision))
+
+    async def SetDefaultBranch(
+        self, request: ref_pb2.SetDefaultBranchRequest, context: Context
+    ) -> ref_pb2.SetDefaultBranchResponse:
+        """Points HEAD to a branch without checking its old value."""
+        head = branch_name(request.branch, self._edge.config.limits)
+        answer = await self.SetHead(
+            ref_pb2.SetHeadRequest(
+                request_id=request.request_id, repository=request.repository, branch=head
+            ),
+            context,
+        )
+        return ref_pb2.SetDefaultBranchResponse(revision=answer.revision, head=head)
+
+    async def SetHead(
+        self, request: ref_pb2.SetHeadRequest, context: Context
+    ) -> ref_pb2.SetHeadResponse:
+        """Points HEAD to a branch or detaches it."""
+        identity = caller()
+        await self._edge.guard.authorize("write", request.repository)
+        request_id = request_uuid(request.request_id)
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        with telling_request_id(request_id):
+            if request.WhichOneof("target") is None:
+                raise InvalidArgument("SetHead needs a branch or an oid")
+            for _attempt in range(_ATTEMPTS_MAX):
+                view = await open_view(
+                    self._edge, context, request.repository, common_pb2.Consistency()
+                )
+                head = await self._head(view, request)
+                try:
+                    check_head(self._edge, view, head)
+                    await ask_about_head(self._edge, origin, view, head)
+                    check_head(self._edge, view, head)  # rights and rules may have changed
+                except RefsRefused:
+                    reads = self._edge.reads
+                    kept = await reads.kept(view.group, origin.request_id, view.repository_id)
+                    if kept is None:
+                        raise
+                    first = check_result(kept).repository
+                    return ref_pb2.SetHeadResponse(revision=revision_of(first.revision))
+                command = origin.command()
+                command.set_head.CopyFrom(head)
+                timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+                try:
+                    result = check_result(
+                        await self._edge.core.propose(view.group, command, timeout_s)
+                    )
+                except Reverify:
+                    continue
+                return ref_pb2.SetHeadResponse(revision=revision_of(result.repository.revision))
+            raise Unavailable("objects are pruned faster than they are checked")
+
+    async def ListRefLog(
+        self, request: ref_pb2.ListRefLogRequest, context: Context
+    ) -> ref_pb2.ListRefLogResponse:
+        """Returns a page of the changes of refs."""
+        return await list_ref_log(self._edge, self._history, request, context)
+
+    async def RestoreRefs(
+        self, request: ref_pb2.RestoreRefsRequest, context: Context
+    ) -> ref_pb2.RestoreRefsResponse:
+        """Sets refs back to an earlier moment."""
+        return await self._restores.run(request, context)
+
+    async def _start(
+        self, view: RepositoryView, request: ref_pb2.ListRefsRequest
+    ) -> dict[str, str]:
+        """Resolves the filters for the first page. The token keeps the ids, as branches move."""
+        named = {"after": "", "first": "", "target": "", "commit": ""}
+
+        def read(history: History) -> dict[str, str]:
+            if request.pointing_at:
+                named["target"] = resolve(history, view, request.pointing_at).hex()
+            if request.containing:
+                named["commit"] = commit_named(history, view, request.containing).hex()
+            return named
+
+        if request.pointing_at or request.containing:
+            await self._history.read(view, read)
+        return named
+
+    async def _containing(
+        self, context: Context, view: RepositoryView, revision: bytes, prefix: bytes
+    ) -> set[bytes]:
+        """Returns the tips of the refs under `prefix` that reach `revision`."""
+
+        def prepare(history: History) -> questions.Containing:
+            target = commit_named(history, view, revision)
+            ends = {row[2] or row[1] for row in rows_under(view, prefix)}
+            tips = [oid for oid in ends if history.objects.object_type(oid) == COMMIT]
+            return questions.Containing(target=target, tips=tips)
+
+        timeout_s = read_timeout_s(self._edge, context)
+        return await self._history.ask(
+            view, questions.Containing, prepare, lambda _, tips: tips, timeout_s
+        )
+
+    async def _head(self, view: RepositoryView, request: ref_pb2.SetHeadRequest) -> log_pb2.SetHead:
+        command = log_pb2.SetHead(
+            repository_id=view.repository_id, prune_epoch=view.row.prune_epoch
+        )
+        if request.WhichOneof("target") == "branch":
+            limits = self._edge.config.limits
+            command.branch = branch_name(request.branch, limits)
+            check_not_hidden(self._edge, caller(), [command.branch])
+            require_usable_name(command.branch, view.refs)
+        else:
+            oid = command.detached_oid = parse_oid(view, request.oid, "oid")
+            withheld = await unusable(self._edge, view, [oid])
+            await self._edge.reads.in_thread(lambda: _check_commit(view, oid, withheld))
+        match request.WhichOneof("expectation"):
+            case None:
+                command.any_old = True
+            case "expected_branch":
+                command.expected_branch = request.expected_branch
+            case "expected_oid":
+                command.expected_detached_oid = parse_oid(view, request.expected_oid)
+        return command
+
+
+def _check_commit(view: RepositoryView, oid: bytes, withheld: set[bytes]) -> None:
+    if oid not in view.packs or oid in withheld:
+        raise NotFound(f"object {oid.hex()} is not in {view.path!r}")
+    if view.packs.object_type(oid) != COMMIT:
+        raise InvalidArgument(f"HEAD must point to a commit, {oid.hex()} is none")

@@ -1,0 +1,408 @@
+"""Ref updates of the API: checked, proposed and answered, one transaction or many at a time.
+
+Owns what is checked before a transaction is proposed, and the words of its refusals. Old values are
+compared by apply only, so that a repeated request is given its first answer instead of a mismatch
+with its own effect. Many requests share one read index, one visit to the disk and one turn on the
+core's socket; nothing else: each has its own request id, its own transaction and its own outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import itertools
+import uuid
+from collections.abc import Container, Iterable, Sequence
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.rights import Identity
+from quorepo.rpc.edge.access.visible_refs import check_not_hidden
+from quorepo.rpc.edge.access.visits import opened
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.grpc.applied_before import judged
+from quorepo.rpc.edge.grpc.conversions import request_uuid, telling_request_id
+from quorepo.rpc.edge.grpc.error_status import NameConflict, ReferencesMismatch, to_status
+from quorepo.rpc.edge.grpc.interceptor import caller, end_after_answer
+from quorepo.rpc.edge.grpc.read_messages import ANSWER_BYTES_MAX
+from quorepo.rpc.edge.reads.forks import unusable
+from quorepo.rpc.edge.reads.objects import parse_oid
+from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.record import Change, current_change
+from quorepo.rpc.edge.shared_rounds import Rounds
+from quorepo.rpc.edge.writes.push_checks import Change as RefChange
+from quorepo.rpc.edge.writes.ref_parts import Room
+from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
+from quorepo.rpc.edge.writes.transactions import Target, Transactions, Verified
+from quorepo.storage.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    NotFound,
+    QuorepoError,
+    Rejected,
+    RepositoryNotFound,
+    Unavailable,
+)
+from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.limits import exceeded_by_name
+from quorepo.storage.logs import work_for
+from quorepo.storage.names import normalize_path
+from quorepo.storage.packs.packfile import COMMIT
+from quorepo.v1 import common_pb2, errors_pb2, ref_pb2
+
+_BRANCHES = b"refs/heads/"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Outcome:
+    """The end of one request."""
+
+    request_id: str  # the client's, or the one made for it; empty when it was no UUID
+    answer: ref_pb2.UpdateRefsResponse | QuorepoError
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Request:
+    """A request that is well-formed by itself."""
+
+    message: ref_pb2.UpdateRefsRequest
+    request_id: uuid.UUID
+    path: str
+    record: Change | None  # None: the call has one
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Ready:
+    """What it asks for was looked at."""
+
+    view: RepositoryView
+    changes: list[RefChange] | QuorepoError  # the error tells of the repository's objects
+
+
+class RefUpdates:
+    """See protos/quorepo/v1/ref.proto, UpdateRefs and BatchUpdateRefs."""
+
+    def __init__(self, edge: EdgeContext, transactions: Transactions) -> None:
+        self._edge = edge
+        self._transactions = transactions
+        self._room = Room.of(edge.config)
+        self._looks: Rounds[Sequence[_Request], Sequence[_Ready | QuorepoError]]
+        self._looks = Rounds(self._look)
+
+    async def batch(
+        self, request: ref_pb2.BatchUpdateRefsRequest, identity: Identity, timeout_s: float
+    ) -> ref_pb2.BatchUpdateRefsResponse:
+        """Many transactions.
+
+        Raises:
+            InvalidArgument: none, or one request id stands for two of them.
+            LimitExceeded: too many, or too many ref updates together.
+        """
+        self._check_batch(request.requests)
+        whole = current_change()
+        assert whole is not None, "the interceptor records this method"
+        parts = [whole.part(message) for message in request.requests]
+        whole.has_parts = True
+        try:
+            outcomes = await self.run(request.requests, identity, timeout_s, parts)
+        except BaseException as end:
+            for part in parts:
+                part.failed(end)
+                end_after_answer(part)
+            raise
+        for number, outcome in enumerate(outcomes):
+            if isinstance(outcome.answer, QuorepoError):
+                error = await judged(self._edge, outcome.answer, identity, request.requests[number])
+                outcomes[number] = Outcome(outcome.request_id, error)
+                self._edge.metrics.errors.labels(error.reason).inc()
+                parts[number].failed(error)
+            end_after_answer(parts[number])
+        return ref_pb2.BatchUpdateRefsResponse(items=[self._item(outcome) for outcome in outcomes])
+
+    async def run(
+        self,
+        messages: Sequence[ref_pb2.UpdateRefsRequest],
+        identity: Identity,
+        timeout_s: float,
+        records: Sequence[Change | None] = (),
+    ) -> list[Outcome]:
+        """One outcome per request, in their order; a refused one holds up no other. `records`: of
+        each; none: the call has one."""
+        accepted = [
+            await self._accept(message, identity, record)
+            for message, record in itertools.zip_longest(messages, records)
+        ]
+        requests = [request for request in accepted if isinstance(request, _Request)]
+        deadline = asyncio.get_running_loop().time() + timeout_s
+        prepared = await self._prepare(requests, min(timeout_s, READ_INDEX_TIMEOUT_S))
+        left_s = max(0.001, deadline - asyncio.get_running_loop().time())
+        done = iter(
+            await asyncio.gather(
+                *(
+                    self._commit(request, ready, identity, left_s)
+                    for request, ready in zip(requests, prepared, strict=True)
+                )
+            )
+        )
+        return [next(done) if isinstance(item, _Request) else item for item in accepted]
+
+    async def _prepare(
+        self, requests: Sequence[_Request], timeout_s: float
+    ) -> Sequence[_Ready | QuorepoError]:
+        """Looks at the repositories as they are now, and whether they have the objects."""
+        if not requests:
+            return ()
+        try:
+            return await self._looks.ask(requests, timeout_s)
+        except (Unavailable, TimeoutError) as error:
+            # One for each: an error is told with the request id of its own request.
+            return [_not_looked_at(error) for _ in requests]
+
+    async def _look(
+        self, calls: Sequence[Sequence[_Request]], timeout_s: float
+    ) -> Sequence[Sequence[_Ready | QuorepoError]]:
+        """The same for all calls that wait: one read index, one visit to the disk."""
+        reads = self._edge.reads
+        await reads.confirm(timeout_s)
+
+        def look() -> list[list[_Ready | QuorepoError]]:
+            paths = dict.fromkeys(request.path for requests in calls for request in requests)
+            views = {path: reads.look(path) for path in paths}
+            return [
+                [_checked(request, views[request.path]) for request in requests]
+                for requests in calls
+            ]
+
+        return await reads.in_thread(look)
+
+    def _item(self, outcome: Outcome) -> ref_pb2.BatchUpdateRefsItem:
+        item = ref_pb2.BatchUpdateRefsItem(request_id=outcome.request_id)
+        if isinstance(outcome.answer, QuorepoError):
+            self._edge.guard.tell_new_path(caller(), outcome.answer)
+            status = to_status(outcome.answer, self._edge.config)
+            item.error.code, item.error.message = status.code, status.message
+            item.error.details.extend(status.details)
+        else:
+            item.response.CopyFrom(outcome.answer)
+        return item
+
+    # ---- before anything is looked at
+
+    def _check_batch(self, messages: Sequence[ref_pb2.UpdateRefsRequest]) -> None:
+        limits = self._edge.config.limits
+        if not messages:
+            raise InvalidArgument("requests must not be empty")
+        if len(messages) > limits.batch_requests_max:
+            raise LimitExceeded(
+                f"{len(messages)} requests, limits.batch_requests_max is "
+                f"{limits.batch_requests_max}; nothing was changed",
+                limit="limits.batch_requests_max",
+                next_step="send them in several calls",
+            )
+        updates = sum(len(message.updates) for message in messages)
+        self._room.check_count(updates, "updates in all requests together")
+        given = [message.request_id.lower() for message in messages if message.request_id]
+        if len(set(given)) != len(given):
+            raise InvalidArgument(
+                "one request_id stands for two requests; nothing was changed",
+                next_step="give every request an id of its own",
+            )
+
+    async def _accept(
+        self, message: ref_pb2.UpdateRefsRequest, identity: Identity, record: Change | None
+    ) -> _Request | Outcome:
+        request_id = ""
+        try:
+            made = request_uuid(message.request_id)
+            request_id = str(made)
+            with telling_request_id(made):
+                await self._edge.guard.authorize("write", message.repository)
+                self._check_size(message)
+                check_not_hidden(self._edge, identity, [update.name for update in message.updates])
+                return _Request(message, made, normalize_path(message.repository), record)
+        except QuorepoError as error:
+            return Outcome(request_id, error)
+
+    def _check_size(self, request: ref_pb2.UpdateRefsRequest) -> None:
+        if not request.updates:
+            raise InvalidArgument("updates must not be empty")
+        self._room.check_count(len(request.updates), "updates")
+        for update in request.updates:
+            problem = check_ref_name(update.name)
+            if problem is not None:
+                raise InvalidArgument(f"ref name {_text(update.name)!r}: {problem}")
+            limits = self._edge.config.limits
+            is_new = bool(update.new_oid) and not update.expected_old_oid
+            if exceeded := exceeded_by_name(update.name, limits, is_new=is_new):
+                raise exceeded
+
+    # ---- one transaction
+
+    async def _commit(
+        self,
+        request: _Request,
+        ready: _Ready | QuorepoError,
+        identity: Identity,
+        timeout_s: float,
+    ) -> Outcome:
+        request_id = str(request.request_id)
+        if request.record is not None:
+            work_for(request.record)  # each runs in a task of its own
+        try:
+            with telling_request_id(request.request_id):
+                if isinstance(ready, QuorepoError):
+                    raise ready
+                response = await self._transact(request, ready, identity, timeout_s)
+        except QuorepoError as error:
+            return Outcome(request_id, error)
+        return Outcome(request_id, response)
+
+    async def _transact(
+        self, request: _Request, ready: _Ready, identity: Identity, timeout_s: float
+    ) -> ref_pb2.UpdateRefsResponse:
+        view, changes = ready.view, ready.changes
+        opened(view.path, view.repository_id)
+        if isinstance(changes, QuorepoError):
+            raise changes
+
+        async def verify(target: Target) -> Verified:
+            """Checks the objects of a fork, and any objects again after a prune."""
+            if target.view is None:
+                raise RepositoryNotFound(target.path)
+            seen = target.view
+            withheld = await unusable(self._edge, seen, [c.new for c in changes if c.new])
+            await self._edge.reads.in_thread(lambda: _check_objects(seen, changes, withheld))
+            return Verified(target)
+
+        target = Target(view.path, view, view.object_format)
+        result = await self._transactions.commit(
+            await verify(target) if view.row.forked_from else Verified(target),
+            changes,
+            atomic=not request.message.allow_partial,
+            origin=self._edge.origin(identity.user, request.request_id.bytes),
+            verify=verify,
+            timeout_s=timeout_s,
+        )
+        if not request.message.allow_partial:
+            raise_refusal(changes, result.refs)
+        response = ref_pb2.UpdateRefsResponse(
+            revision=common_pb2.Revision(
+                incarnation=result.revision.incarnation, counter=result.revision.counter
+            ),
+            results=[_result_message(ref) for ref in result.refs],
+        )
+        if response.ByteSize() > ANSWER_BYTES_MAX:
+            for told in response.results:
+                told.ClearField("conflicting_name")
+                told.ClearField("refusal")
+        return response
+
+
+def _not_looked_at(error: Exception) -> Unavailable:
+    if isinstance(error, Unavailable):
+        return Unavailable(error.message, next_step=error.next_step)
+    return Unavailable("this node's state was not read in time", next_step="try again")
+
+
+def _checked(request: _Request, view: RepositoryView | None) -> _Ready | QuorepoError:
+    if view is None:
+        return RepositoryNotFound(request.path)
+    try:
+        changes = [_change(view, update) for update in request.message.updates]
+        _refuse_repeated(changes)
+        if not view.row.forked_from:  # a fork's check may need a worker; others must not wait
+            _check_objects(view, changes, ())
+    except QuorepoError as error:
+        return _Ready(view, error)
+    return _Ready(view, changes)
+
+
+def _change(view: RepositoryView, update: ref_pb2.RefUpdate) -> RefChange:
+    expectation = update.WhichOneof("expectation")
+    if expectation is None or (expectation == "any_old" and not update.any_old):
+        raise InvalidArgument(
+            f"update of {_text(update.name)!r} needs expected_old_oid (empty: must not exist) or "
+            "any_old = true"
+        )
+    return RefChange(
+        name=update.name,
+        new=_optional_oid(view, update.new_oid, "new_oid"),
+        expected=_optional_oid(view, update.expected_old_oid, "expected_old_oid"),
+        any_old=update.any_old,
+    )
+
+
+def _optional_oid(view: RepositoryView, text: str, field: str) -> bytes | None:
+    if not text:
+        return None
+    raw = parse_oid(view, text, field)
+    return None if raw == view.object_format.zero else raw
+
+
+def _refuse_repeated(changes: Sequence[RefChange]) -> None:
+    seen: set[bytes] = set()
+    for change in changes:
+        if change.name in seen:
+            raise InvalidArgument(f"ref {_text(change.name)!r} stands in the updates twice")
+        seen.add(change.name)
+
+
+def _check_objects(
+    view: RepositoryView, changes: Iterable[RefChange], withheld: Container[bytes]
+) -> None:
+    """A stored object brings all that it refers to (storage/DESIGN.md, invariant 3)."""
+    for change in changes:
+        if change.new is None:
+            continue
+        if change.new not in view.packs or change.new in withheld:
+            raise NotFound(f"object {change.new.hex()} is not in {view.path!r}")
+        if change.name.startswith(_BRANCHES) and view.packs.object_type(change.new) != COMMIT:
+            raise InvalidArgument(
+                f"branch {_text(change.name)!r} must point to a commit, {change.new.hex()} is none"
+            )
+
+
+def raise_refusal(changes: Sequence[RefChange], results: Sequence[log_pb2.RefResult]) -> None:
+    """The error of a transaction of which nothing was applied."""
+    mismatches = []
+    for change, result in zip(changes, results, strict=True):
+        if result.status == log_pb2.REF_STATUS_STALE:
+            mismatches.append(
+                errors_pb2.ReferenceMismatch.Mismatch(
+                    name=change.name,
+                    expected_oid=(change.expected or b"").hex(),
+                    actual_oid=result.actual_old_oid.hex(),
+                )
+            )
+        elif result.status == log_pb2.REF_STATUS_NAME_CONFLICT:
+            raise NameConflict(change.name, result.conflicting_name)
+        elif result.status == log_pb2.REF_STATUS_INVALID_NAME:
+            raise InvalidArgument(f"ref name {_text(change.name)!r} is not allowed")
+    if mismatches:
+        raise ReferencesMismatch(mismatches)
+    refused = [r for r in results if r.status != log_pb2.REF_STATUS_OK]
+    if refused:
+        raise Rejected(f"refused: {log_pb2.RefStatus.Name(refused[0].status)}")
+
+
+_STATUSES = {
+    log_pb2.REF_STATUS_OK: ref_pb2.REF_UPDATE_STATUS_OK,
+    log_pb2.REF_STATUS_STALE: ref_pb2.REF_UPDATE_STATUS_STALE,
+    log_pb2.REF_STATUS_NAME_CONFLICT: ref_pb2.REF_UPDATE_STATUS_NAME_CONFLICT,
+    log_pb2.REF_STATUS_REFUSED: ref_pb2.REF_UPDATE_STATUS_REFUSED,
+}
+
+
+def _result_message(result: log_pb2.RefResult) -> ref_pb2.RefUpdateResult:
+    is_refused = result.status == log_pb2.REF_STATUS_REFUSED
+    return ref_pb2.RefUpdateResult(
+        name=result.name,
+        status=_STATUSES.get(result.status, ref_pb2.REF_UPDATE_STATUS_UNSPECIFIED),
+        actual_old_oid=result.actual_old_oid.hex(),
+        conflicting_name=result.conflicting_name,
+        refusal=(result.refusal or REFUSED_BEFORE) if is_refused else "",
+    )
+
+
+def _text(name: bytes) -> str:
+    return name[:200].decode("utf-8", "backslashreplace")

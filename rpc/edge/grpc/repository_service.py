@@ -1,0 +1,730 @@
+"""RepositoryService of quorepo.v1: the calls that concern a whole repository.
+
+`rpc/edge/writes/repository_paths.py` orders the steps between the two Raft groups: it reserves a
+path before the repository is created, and releases the path after the repository is deleted.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+from collections.abc import AsyncIterator
+from functools import partial
+
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.rows import RepositoryRow
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.access_changes import make_creator_admin
+from quorepo.rpc.edge.access.minting import Minting
+from quorepo.rpc.edge.access.repeats import check_answer, own_change
+from quorepo.rpc.edge.access.rights import Action, Place
+from quorepo.rpc.edge.access.visible_refs import shown_to
+from quorepo.rpc.edge.access.visible_repositories import may_read, may_undelete, readable_views
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.core_client.rejections import (
+    NotDeleted,
+    Reverify,
+    check_result,
+    foreign_request,
+)
+from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.conversions import (
+    PageKey,
+    branch_name,
+    confirm,
+    object_format_message,
+    object_format_of,
+    open_view,
+    page_size,
+    request_uuid,
+    revision_message,
+    revision_of,
+    telling_request_id,
+    timestamp,
+)
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.listings import confirm_page, spanning_key
+from quorepo.rpc.edge.grpc.read_messages import check_count, fitting, read_timeout_s
+from quorepo.rpc.edge.grpc.repository_purge import purge_repository
+from quorepo.rpc.edge.reads import objects
+from quorepo.rpc.edge.reads.archives import Archive
+from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.upkeep.consolidation import Upkeep
+from quorepo.rpc.edge.upkeep.pack_switch import Outcome
+from quorepo.rpc.edge.writes import repository_rules
+from quorepo.rpc.edge.writes.fork_room import ForkRoom
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.storage.errors import (
+    InvalidArgument,
+    NotFound,
+    PermissionDenied,
+    Rejected,
+    RepositoryNotFound,
+    Unavailable,
+)
+from quorepo.storage.history import questions, streams
+from quorepo.storage.history.checkup import Findings
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.revisions import shown
+from quorepo.storage.names import normalize_path
+from quorepo.v1 import common_pb2, repository_pb2, repository_pb2_grpc
+
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
+_GRACE_S_MAX = 10 * 366 * 86_400.0
+_DESCRIPTION_BYTES_MAX = 4096
+_PREFIX_BYTES_MAX = 1024
+_FORMATS = {
+    repository_pb2.ARCHIVE_FORMAT_UNSPECIFIED: "tar",
+    repository_pb2.ARCHIVE_FORMAT_TAR: "tar",
+    repository_pb2.ARCHIVE_FORMAT_TAR_GZ: "tar.gz",
+    repository_pb2.ARCHIVE_FORMAT_ZIP: "zip",
+}
+
+
+class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
+    """Has the calls in the order of protos/quorepo/v1/repository.proto."""
+
+    def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
+        self._edge = edge
+        self._history = history
+        self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
+        self._upkeep = Upkeep(edge)
+        self._fork_room = ForkRoom(edge)
+
+    def close(self) -> None:
+        """Closes the connections to the state."""
+        self._storage.close()
+        self._upkeep.close()
+
+    async def CreateRepository(
+        self, request: repository_pb2.CreateRepositoryRequest, context: Context
+    ) -> repository_pb2.CreateRepositoryResponse:
+        """Idempotent by request id."""
+        identity = caller()
+        await self._edge.guard.authorize("create", request.path)
+        request_id = request_uuid(request.request_id)
+        branch = request.default_branch
+        with telling_request_id(request_id):
+            if branch:
+                branch = branch_name(branch, self._edge.config.limits)
+            minting = await self._minting(request, request.path)
+            origin = self._edge.origin(identity.user, request_id.bytes)
+            view = await self._edge.repositories.create(
+                request.path,
+                origin=origin,
+                default_branch=branch,
+                object_format=object_format_of(request.object_format),
+                timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
+                check=partial(check_answer, self._edge, origin),
+            )
+            place = Place(view.path, view.repository_id)
+            await make_creator_admin(self._edge, origin, place)
+        return repository_pb2.CreateRepositoryResponse(
+            minted=minting.token(place) if minting else None,
+            repository=repository_message(shown_to(self._edge, identity, view)),
+            revision=revision_message(view),
+        )
+
+    async def GetRepository(
+        self, request: repository_pb2.GetRepositoryRequest, context: Context
+    ) -> repository_pb2.GetRepositoryResponse:
+        """One repository by path."""
+        await self._edge.guard.authorize("read", request.path)
+        view = await open_view(self._edge, context, request.path, request.consistency)
+        return repository_pb2.GetRepositoryResponse(
+            repository=self._described(view), revision=revision_message(view)
+        )
+
+    async def ListRepositories(
+        self, request: repository_pb2.ListRepositoriesRequest, context: Context
+    ) -> repository_pb2.ListRepositoriesResponse:
+        """A page of repositories in order of their paths."""
+        chosen = [request.filter.SerializeToString(deterministic=True)]
+        key = PageKey("repositories", request.path_prefix, *filter(None, chosen))
+        token = key.key(request.page_token)
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        after = await confirm_page(self._edge, context, request.consistency, token)
+        views, following = await readable_views(
+            self._edge, caller(), after, size, request.path_prefix
+        )
+        found = [self._described(shown_to(self._edge, caller(), view)) for view in views]
+        if (count := fitting(found)) < len(found):
+            found, following = found[:count], views[count - 1].path
+        return repository_pb2.ListRepositoriesResponse(
+            repositories=[one for one in found if _is_chosen(one, request.filter)],
+            next_page_token=following and key.token(await spanning_key(self._edge, following)),
+        )
+
+    async def UpdateRepository(
+        self, request: repository_pb2.UpdateRepositoryRequest, context: Context
+    ) -> repository_pb2.UpdateRepositoryResponse:
+        """Changes only the fields that the request sets."""
+        identity = caller()
+        await self._edge.guard.authorize("admin", request.path)
+        request_id = request_uuid(request.request_id)
+        with telling_request_id(request_id):
+            if not (request.HasField("description") or request.HasField("read_only")):
+                raise InvalidArgument("nothing to change: set description or read_only")
+            size = len(request.description.encode())
+            if size > _DESCRIPTION_BYTES_MAX:
+                raise InvalidArgument(
+                    f"description has {size} bytes, at most {_DESCRIPTION_BYTES_MAX} are kept"
+                )
+            view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
+            command = self._edge.origin(identity.user, request_id.bytes).command()
+            change = command.update_repository
+            change.repository_id = view.repository_id
+            if request.HasField("description"):
+                change.description = request.description
+            if request.HasField("read_only"):
+                change.read_only = request.read_only
+            timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+            result = check_result(await self._edge.core.propose(view.group, command, timeout_s))
+        return repository_pb2.UpdateRepositoryResponse(
+            revision=revision_of(result.repository.revision)
+        )
+
+    async def RenameRepository(
+        self, request: repository_pb2.RenameRepositoryRequest, context: Context
+    ) -> repository_pb2.RenameRepositoryResponse:
+        """Renames with one log entry of the directory. A repeat gets its first answer."""
+        identity = caller()
+        if (first := await self._authorize_or_repeat("admin", request)) is not None:
+            return await self._renamed(first.path)
+        await self._edge.guard.authorize("create", request.new_path)
+        request_id = request_uuid(request.request_id)
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        with telling_request_id(request_id):
+            path, new_path = normalize_path(request.path), normalize_path(request.new_path)
+            if path == new_path:
+                raise InvalidArgument(f"path and new_path are both {path!r}")
+            await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            view = await self._edge.reads.find(path, consistency="local")
+            if view is None:
+                # Renamed by this same request already, or never there: apply keeps the answer.
+                view = await self._edge.reads.find(new_path, consistency="local")
+            if view is None or not self._edge.guard.may(
+                identity, "admin", Place(path, view.repository_id)
+            ):
+                raise RepositoryNotFound(path)
+            await repository_rules.check_rename(self._edge, origin, view, new_path)
+            try:
+                result = await self._edge.repositories.reservations.rename(
+                    Reservation(path, view.repository_id, view.group),
+                    new_path,
+                    view.row.counter,
+                    origin,
+                    time_left_s(context, PROPOSE_TIMEOUT_S),
+                )
+            except NotFound:
+                raise RepositoryNotFound(path) from None
+            await check_answer(self._edge, origin, result.path.repository_id)
+            if result.path.path != new_path:
+                raise Rejected("the request id is that of another renaming; nothing was changed")
+            return await self._renamed(result.path)
+
+    async def ForkRepository(
+        self, request: repository_pb2.ForkRepositoryRequest, context: Context
+    ) -> repository_pb2.ForkRepositoryResponse:
+        """Reserves the path, then copies in one entry; packs are linked."""
+        identity = caller()
+        await self._edge.guard.authorize("read", request.path)
+        await self._edge.guard.authorize("create", request.new_path)
+        request_id = request_uuid(request.request_id)
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        with telling_request_id(request_id):
+            new_path = normalize_path(request.new_path)
+            view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
+            minting = await self._minting(request, new_path)
+            last_check = await repository_rules.check_fork(self._edge, origin, view, new_path)
+
+            def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
+                command = (origin.step(f"fork {attempt}") if attempt else origin).command()
+                command.fork_repository.repository_id = repository_id
+                command.fork_repository.source_id = view.repository_id
+                last_check(command.fork_repository)
+                return command
+
+            try:
+                async with self._fork_room.taken(view, new_path):
+                    result = await self._edge.repositories.reservations.make(
+                        new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
+                    )
+            except Reverify:
+                raise Unavailable(
+                    f"{view.path!r} changed after it was checked; no fork was made",
+                    next_step="try again",
+                ) from None
+            made = result.repository
+            await check_answer(self._edge, origin, made.repository_id)
+            place = Place(new_path, made.repository_id)
+            await make_creator_admin(self._edge, origin, place)
+        return repository_pb2.ForkRepositoryResponse(
+            minted=minting.token(place) if minting else None,
+            repository_id=made.repository_id,
+            path=new_path,
+            revision=revision_of(made.revision),
+            source_revision=revision_of(made.source_revision),
+        )
+
+    async def DeleteRepository(
+        self, request: repository_pb2.DeleteRepositoryRequest, context: Context
+    ) -> repository_pb2.DeleteRepositoryResponse:
+        """Idempotent by request id: a repeated request never deletes a successor at the path."""
+        identity = caller()
+        if (first := await self._authorize_or_repeat("delete", request)) is not None:
+            return _deleted(first.repository)
+        request_id = request_uuid(request.request_id)
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        with telling_request_id(request_id):
+            await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            done = await self._edge.reads.in_thread(lambda: self._deleted_by(origin))
+            if done is not None:
+                await check_answer(self._edge, origin, done.repository_id)
+            else:
+                path = normalize_path(request.path)
+                view = await self._edge.reads.open(path, consistency="local")
+                repository_rules.check_deletion(self._edge, view)
+                await self._edge.repositories.delete(
+                    path, origin=origin, timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S)
+                )
+                with contextlib.suppress(Unavailable):  # it would say that nothing happened
+                    await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                    own = partial(self._deleted_by, origin, view.repository_id)
+                    done = await self._edge.reads.in_thread(own)
+                done = done or repository_pb2.DeleteRepositoryResponse(
+                    revision=revision_message(view), repository_id=view.repository_id
+                )
+        return done
+
+    async def UndeleteRepository(
+        self, request: repository_pb2.UndeleteRepositoryRequest, context: Context
+    ) -> repository_pb2.UndeleteRepositoryResponse:
+        """Reserves the path for the tombstone's id, then takes the tombstone back."""
+        identity = caller()
+        if identity.reads_all:
+            await self._edge.guard.authorize("delete")
+        request_id = request_uuid(request.request_id)
+        origin = self._edge.origin(identity.user, request_id.bytes)
+        with telling_request_id(request_id):
+            await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            wanted = request.repository_id
+            row = await self._edge.reads.in_thread(lambda: self._storage.repository(wanted))
+            if row is None or not (
+                may_undelete(self._edge, identity, row)
+                if row.deleted
+                else may_read(self._edge, identity, wanted)
+            ):
+                whose = "" if identity.reads_all else " that this caller may restore"
+                raise NotFound(f"there was never a repository {wanted[:80]!r}{whose}")
+            known = await self._edge.reads.kept(GROUP_STORAGE, origin.request_id, wanted)
+            if known is not None and not identity.reads_all:  # it names a former path
+                known = await own_change(self._edge, origin, wanted)
+                if known is None:
+                    raise foreign_request()
+            if known is not None and known.WhichOneof("kind") == "repository":
+                return _undeleted(request.path or known.repository.path, known)
+            if not row.deleted:
+                raise NotDeleted(f"repository {wanted!r} is not deleted")
+            path = normalize_path(request.path or row.deleted_path or "")
+            await self._edge.guard.authorize("create", path)
+            place = Reservation(path, wanted, GROUP_STORAGE)
+            repository_rules.check_undeletion(self._edge, row, path)
+            result = await self._edge.repositories.reservations.take_back(
+                place, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
+            )
+        return _undeleted(path, result)
+
+    async def ListDeletedRepositories(
+        self, request: repository_pb2.ListDeletedRepositoriesRequest, context: Context
+    ) -> repository_pb2.ListDeletedRepositoriesResponse:
+        """Returns a page of deleted repositories, sorted by id."""
+        if caller().reads_all:
+            await self._edge.guard.authorize("delete")
+        key = PageKey("deleted")
+        token = key.key(request.page_token)
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        after = await confirm_page(self._edge, context, request.consistency, token)
+        rows = await self._undeletable(after, size + 1)
+        found = [
+            repository_pb2.DeletedRepository(
+                repository_id=row.repository_id,
+                path=row.deleted_path or "",
+                delete_time=timestamp(row.deleted_ms or 0),
+                purge_time=timestamp(row.purge_ms or 0),
+                revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
+            )
+            for row in rows[:size]
+        ]
+        count = fitting(found)
+        following = rows[count - 1].repository_id if len(rows) > count else ""
+        return repository_pb2.ListDeletedRepositoriesResponse(
+            repositories=found[:count],
+            next_page_token=following and key.token(await spanning_key(self._edge, following)),
+        )
+
+    async def PurgeRepository(
+        self, request: repository_pb2.PurgeRepositoryRequest, context: Context
+    ) -> repository_pb2.PurgeRepositoryResponse:
+        """Removes a deleted repository for good."""
+        return await purge_repository(self._edge, request, context)
+
+    async def OptimizeRepository(
+        self, request: repository_pb2.OptimizeRepositoryRequest, context: Context
+    ) -> repository_pb2.OptimizeRepositoryResponse:
+        """Merges packs; goes on when the client goes away, since the work is half done then."""
+        identity = caller()
+        await self._edge.guard.authorize("admin", request.path)
+        request_id = request_uuid(request.request_id)
+        with telling_request_id(request_id):
+            outcome = await self._edge.finish(
+                self._upkeep.optimize(
+                    normalize_path(request.path),
+                    self._edge.origin(identity.user, request_id.bytes),
+                    incremental=request.incremental,
+                ),
+                "optimize",
+            )
+        return repository_pb2.OptimizeRepositoryResponse(
+            revision=_revision(outcome), change=_pack_change(outcome)
+        )
+
+    async def PruneRepository(
+        self, request: repository_pb2.PruneRepositoryRequest, context: Context
+    ) -> repository_pb2.PruneRepositoryResponse:
+        """Removes unreachable objects; goes on when the client goes away."""
+        identity = caller()
+        await self._edge.guard.authorize("admin", request.path)
+        request_id = request_uuid(request.request_id)
+        grace_s = request.grace_s if request.HasField("grace_s") else None
+        if grace_s is not None and not 0 <= grace_s <= _GRACE_S_MAX:
+            raise InvalidArgument(f"grace_s must be 0 to {_GRACE_S_MAX:g}, got {grace_s:g}")
+        with telling_request_id(request_id):
+            outcome = await self._edge.finish(
+                self._upkeep.prune(
+                    normalize_path(request.path),
+                    self._edge.origin(identity.user, request_id.bytes),
+                    grace_s=grace_s,
+                ),
+                "prune",
+            )
+        return repository_pb2.PruneRepositoryResponse(
+            revision=_revision(outcome), change=_pack_change(outcome)
+        )
+
+    async def CheckRepositoryExists(
+        self, request: repository_pb2.CheckRepositoryExistsRequest, context: Context
+    ) -> repository_pb2.CheckRepositoryExistsResponse:
+        """Whether a path has a repository that the caller may read."""
+        path = normalize_path(request.path)
+        await confirm(self._edge, context, request.consistency)
+        try:
+            await self._edge.guard.authorize("read", path)
+            view = await self._edge.reads.open(path, consistency="local")
+        except RepositoryNotFound:
+            return repository_pb2.CheckRepositoryExistsResponse(exists=False)
+        return repository_pb2.CheckRepositoryExistsResponse(
+            exists=True, revision=revision_message(view)
+        )
+
+    async def GetRepositorySize(
+        self, request: repository_pb2.GetRepositorySizeRequest, context: Context
+    ) -> repository_pb2.GetRepositorySizeResponse:
+        """Measures what one replica stores."""
+        await self._edge.guard.authorize("read", request.path)
+        view = await open_view(self._edge, context, request.path, request.consistency)
+
+        def read() -> repository_pb2.GetRepositorySizeResponse:
+            packs = view.packs.packs
+            return repository_pb2.GetRepositorySizeResponse(
+                pack_bytes=sum(pack.pack_bytes for pack in packs),
+                objects=sum(pack.object_count for pack in packs),
+                pack_count=len(packs),
+                ref_count=len(view.refs),
+                revision=revision_message(view),
+            )
+
+        return await self._edge.reads.in_thread(read)
+
+    async def GetRepositoryChecksum(
+        self, request: repository_pb2.GetRepositoryChecksumRequest, context: Context
+    ) -> repository_pb2.GetRepositoryChecksumResponse:
+        """The checksum that apply keeps."""
+        await self._edge.guard.authorize("read", request.path)
+        view = await open_view(self._edge, context, request.path, request.consistency)
+        return repository_pb2.GetRepositoryChecksumResponse(
+            checksum=view.row.checksum.hex(), revision=revision_message(view)
+        )
+
+    async def FsckRepository(
+        self, request: repository_pb2.FsckRepositoryRequest, context: Context
+    ) -> repository_pb2.FsckRepositoryResponse:
+        """Reads and checks every object in a worker."""
+        await self._edge.guard.authorize("admin", request.path)
+        api = self._edge.config.api
+        view = await open_view(self._edge, context, request.path, request.consistency)
+
+        def prepare(history: History) -> questions.Fsck:
+            fork = self._edge.reads.forks.values(view)
+            return questions.Fsck(list(view.refs.items()), api.fsck_problems_max, fork)
+
+        def finish(history: History, found: Findings) -> repository_pb2.FsckRepositoryResponse:
+            problems = [
+                repository_pb2.FsckRepositoryResponse.Problem(
+                    message_id=problem.message_id,
+                    oid=problem.oid.hex(),
+                    ref_name=problem.ref_name,
+                    text=problem.text,
+                )
+                for problem in found.problems
+            ]
+            count = fitting(problems)
+            return repository_pb2.FsckRepositoryResponse(
+                problems=problems[:count],
+                objects=found.objects,
+                packs=found.packs,
+                truncated=found.truncated or count < len(problems),
+                revision=revision_message(view),
+            )
+
+        timeout_s = time_left_s(context, api.fsck_timeout_s)
+        return await self._history.ask(
+            view, questions.Fsck, prepare, finish, timeout_s, "fsck_timeout_s"
+        )
+
+    async def GetArchive(
+        self, request: repository_pb2.GetArchiveRequest, context: Context
+    ) -> AsyncIterator[repository_pb2.GetArchiveResponse]:
+        """Streams the files of a commit."""
+        await self._edge.guard.authorize("read", request.path)
+        kind = _FORMATS.get(request.format)
+        if kind is None:
+            raise InvalidArgument(f"format {request.format} is unknown")
+        _check_prefix(request.prefix)
+        folder = objects.normal_path(request.folder)
+        view = await open_view(self._edge, context, request.path, request.consistency)
+        api = self._edge.config.api
+
+        def prepare(history: History) -> streams.Archive:
+            asked = Archive(request.commit, folder, kind, request.prefix)
+            return asked.stream(history, view, api.archive_bytes_max)
+
+        stream = await self._history.read(view, prepare)
+        yield repository_pb2.GetArchiveResponse(
+            header=repository_pb2.GetArchiveResponse.Header(
+                commit_oid=stream.comment,
+                tree_oid=stream.tree.hex(),
+                revision=revision_message(view),
+            )
+        )
+        digest, size = hashlib.sha256(), 0
+        parts = self._history.stream(
+            view, streams.Archive, lambda _: stream, read_timeout_s(self._edge, context)
+        )
+        async with contextlib.aclosing(parts):
+            async for part in parts:
+                assert isinstance(part, bytes)
+                digest.update(part)
+                size += len(part)
+                yield repository_pb2.GetArchiveResponse(chunk=part)
+        yield repository_pb2.GetArchiveResponse(
+            trailer=repository_pb2.GetArchiveResponse.Trailer(sha256=digest.digest(), size=size)
+        )
+
+    async def CreateBundle(
+        self, request: repository_pb2.CreateBundleRequest, context: Context
+    ) -> AsyncIterator[repository_pb2.CreateBundleResponse]:
+        """Streams refs with their history."""
+        await self._edge.guard.authorize("read", request.path)
+        api = self._edge.config.api
+        check_count(api, len(request.exclusions), "exclusions")
+        view = await open_view(self._edge, context, request.path, request.consistency)
+
+        def prepare(history: History) -> streams.Bundle:
+            refs = dict(view.refs)
+            head = head_of(view)
+            if head is not None:
+                refs = {b"HEAD": head, **refs}
+            names = list(dict.fromkeys(request.refs)) or list(refs)
+            for name in names:
+                if name not in refs:
+                    raise NotFound(
+                        f"ref {shown(name)} of {view.path!r} does not exist", missing="ref"
+                    )
+            exclusions = [commit_named(history, view, name) for name in request.exclusions]
+            return streams.Bundle(
+                refs=[(name, refs[name]) for name in names],
+                exclusions=exclusions,
+                bundle_bytes_max=api.bundle_bytes_max,
+            )
+
+        stream = await self._history.read(view, prepare)
+        yield repository_pb2.CreateBundleResponse(
+            header=repository_pb2.CreateBundleResponse.Header(
+                refs=len(stream.refs), revision=revision_message(view)
+            )
+        )
+        digest, size = hashlib.sha256(), 0
+        parts = self._history.stream(
+            view, streams.Bundle, lambda _: stream, read_timeout_s(self._edge, context)
+        )
+        async with contextlib.aclosing(parts):
+            async for part in parts:
+                assert isinstance(part, bytes)
+                digest.update(part)
+                size += len(part)
+                yield repository_pb2.CreateBundleResponse(chunk=part)
+        yield repository_pb2.CreateBundleResponse(
+            trailer=repository_pb2.CreateBundleResponse.Trailer(sha256=digest.digest(), size=size)
+        )
+
+    def _described(self, view: RepositoryView) -> repository_pb2.Repository:
+        """A fork names its source only to a caller that may read the source."""
+        message = repository_message(view)
+        if message.forked_from_id and not may_read(self._edge, caller(), message.forked_from_id):
+            message.forked_from_id = ""
+        return message
+
+    async def _authorize_or_repeat(
+        self,
+        action: Action,
+        request: repository_pb2.RenameRepositoryRequest | repository_pb2.DeleteRepositoryRequest,
+    ) -> log_pb2.Result | None:
+        """A rename or a deletion takes the caller's grant away from the path. The caller's own
+        repeat gets the first result instead of the refusal."""
+        try:
+            await self._edge.guard.authorize(action, request.path)
+        except (RepositoryNotFound, PermissionDenied):
+            if caller().reads_all or not request.request_id:
+                raise
+            origin = self._edge.origin(caller().user, request_uuid(request.request_id).bytes)
+            await self._edge.reads.confirm()
+            if isinstance(request, repository_pb2.DeleteRepositoryRequest):
+                if first := await own_change(self._edge, origin.step("delete")):
+                    return first
+            elif first := await own_change(self._edge, origin):
+                is_same = first.path.path == normalize_path(request.new_path)
+                if is_same and may_read(self._edge, caller(), first.path.repository_id):
+                    return first
+            raise
+        return None
+
+    async def _renamed(self, result: log_pb2.PathResult) -> repository_pb2.RenameRepositoryResponse:
+        renamed = result.repository_id  # on a repeat, the old path may hold another by now
+        row = await self._edge.reads.in_thread(lambda: self._storage.repository(renamed))
+        if row is None:
+            raise NotFound(f"repository {renamed!r} does not exist any more", missing="repository")
+        return repository_pb2.RenameRepositoryResponse(
+            repository_id=renamed,
+            path=result.path,
+            revision=common_pb2.Revision(incarnation=row.incarnation, counter=row.counter),
+        )
+
+    async def _undeletable(self, after: str, count: int) -> list[RepositoryRow]:
+        """The next tombstones that the caller may take back."""
+        found: list[RepositoryRow] = []
+        step = max(count, _PAGE_SIZE)
+        while True:
+            rows = await self._edge.reads.in_thread(partial(self._storage.undeletable, after, step))
+            found += [row for row in rows if may_undelete(self._edge, caller(), row)]
+            if len(found) >= count or len(rows) < step:
+                return found[:count]
+            after = rows[-1].repository_id
+
+    async def _minting(
+        self,
+        request: repository_pb2.CreateRepositoryRequest | repository_pb2.ForkRepositoryRequest,
+        path: str,
+    ) -> Minting | None:
+        if not request.HasField("mint"):
+            return None
+        place = Place(normalize_path(path))
+        return await Minting.prepare(self._edge, caller(), place, request.mint)
+
+    def _deleted_by(
+        self, origin: Origin, repository_id: str | None = None
+    ) -> repository_pb2.DeleteRepositoryResponse | None:
+        """Returns the first answer to this request, or None if the request deleted nothing."""
+        result = self._storage.result_of(origin.step("delete").request_id, repository_id)
+        if result is None or result.WhichOneof("kind") != "repository":
+            return None
+        return _deleted(result.repository)
+
+
+def _deleted(deletion: log_pb2.RepositoryResult) -> repository_pb2.DeleteRepositoryResponse:
+    return repository_pb2.DeleteRepositoryResponse(
+        revision=revision_of(deletion.revision),
+        repository_id=deletion.repository_id,
+        purge_time=timestamp(deletion.purge_ms) if deletion.purge_ms else None,
+    )
+
+
+def _revision(outcome: Outcome) -> common_pb2.Revision:
+    incarnation, counter = outcome.revision
+    return common_pb2.Revision(incarnation=incarnation, counter=counter)
+
+
+def _pack_change(outcome: Outcome) -> repository_pb2.PackChange:
+    return repository_pb2.PackChange(
+        packs_before=outcome.packs_before,
+        packs_after=outcome.packs_after,
+        packs_removed=outcome.packs_removed,
+        bytes_removed=outcome.bytes_removed,
+        bytes_added=outcome.bytes_added,
+        objects=outcome.objects,
+        objects_dropped=outcome.objects_dropped,
+    )
+
+
+def repository_message(view: RepositoryView) -> repository_pb2.Repository:
+    """A repository in the words of the API."""
+    return repository_pb2.Repository(
+        path=view.path,
+        repository_id=view.repository_id,
+        revision=revision_message(view),
+        object_format=object_format_message(view.object_format),
+        head=view.head or b"",
+        create_time=timestamp(view.row.created_ms),
+        ref_count=len(view.refs),
+        pack_count=len(view.pack_digests),
+        checksum=view.row.checksum.hex(),
+        description=view.row.description,
+        read_only=bool(view.row.read_only),
+        detached_head_oid=(view.row.detached_head or b"").hex(),
+        forked_from_id=view.row.forked_from or "",
+    )
+
+
+def _is_chosen(
+    repository: repository_pb2.Repository, chosen: repository_pb2.RepositoryFilter
+) -> bool:
+    """Whether all fields of a filter that are set hold for a repository."""
+    return (
+        chosen.path_contains in repository.path
+        and chosen.object_format in (0, repository.object_format)
+        and (not chosen.HasField("read_only") or chosen.read_only == repository.read_only)
+        and (not chosen.HasField("is_fork") or chosen.is_fork == bool(repository.forked_from_id))
+        and chosen.forked_from_id in ("", repository.forked_from_id)
+    )
+
+
+def _undeleted(path: str, result: log_pb2.Result) -> repository_pb2.UndeleteRepositoryResponse:
+    return repository_pb2.UndeleteRepositoryResponse(
+        path=path, revision=revision_of(result.repository.revision)
+    )
+
+
+def _check_prefix(prefix: bytes) -> None:
+    """A prefix must not lead out of the folder that an archive is unpacked in."""
+    parts = prefix.removesuffix(b"/").split(b"/")
+    if len(prefix) > _PREFIX_BYTES_MAX or b"\0" in prefix:
+        raise InvalidArgument(f"prefix must have at most {_PREFIX_BYTES_MAX} bytes and no zero")
+    if prefix and any(part in (b"", b".", b"..") for part in parts):
+        raise InvalidArgument(
+            f"prefix {shown(prefix)} must be relative, without empty, '.' or '..' parts"
+        )

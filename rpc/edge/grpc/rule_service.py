@@ -1,0 +1,157 @@
+"""RuleService of quorepo.v1: stores and lists the rules that the transaction gate enforces."""
+
+from __future__ import annotations
+
+from google.protobuf import text_format
+
+from quorepo.cluster.state import access_lookups
+from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
+from quorepo.rpc.edge.access.ref_patterns import advice_on, checked_pattern
+from quorepo.rpc.edge.access.ref_rules import RULE
+from quorepo.rpc.edge.access.rights import NAME, Place, normalize_scope
+from quorepo.rpc.edge.access.rule_reach import count_matches
+from quorepo.rpc.edge.access.visible_refs import hidden_from
+from quorepo.rpc.edge.callbacks.records import authenticating
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.grpc.access_service import checked_subject, commit, unknown_subject
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.grpc.read_messages import fitting
+from quorepo.storage.errors import InvalidArgument, Rejected
+from quorepo.v1 import access_pb2, rule_pb2, rule_pb2_grpc
+
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
+_RULES_PER_PATH_MAX = 100  # each is matched against every ref of every change
+_PUSHERS_MAX = 100
+_SUB_CHARACTERS_MAX = 256
+
+
+class RuleService(rule_pb2_grpc.RuleServiceServicer):
+    """See protos/quorepo/v1/rule.proto."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._guard = edge.guard
+
+    async def SetRule(
+        self, request: rule_pb2.SetRuleRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Stores the rule without its path, which a rename changes."""
+        place = await self._guard.administered(caller(), request.rule.path)
+        pattern, rule = checked_pattern(request.rule.ref_pattern), _restrictions(request.rule)
+        stored = self._guard.directory.rows(access_lookups.policies_on, RULE, place.scopes[:1])
+        if sum(row.name != pattern for row in stored) >= _RULES_PER_PATH_MAX:
+            raise Rejected(
+                f"{place.path!r} has {_RULES_PER_PATH_MAX} rules already",
+                next_step="remove a rule, or cover several refs with one pattern",
+            )
+        policy = SetPolicy(
+            kind=RULE,
+            scope=place.scopes[0],
+            name=pattern,
+            record=rule.SerializeToString(),
+            summary=text_format.MessageToString(rule, as_one_line=True),
+        )
+        told = await self._reach(place, pattern)  # first: no error may follow the change
+        told.warnings.extend(filter(None, map(self._unknown_pusher, rule.pushers)))
+        answer, _ = await commit(self._edge, request, context, ChangeAccess(set_policy=policy))
+        answer.MergeFrom(told)
+        return answer
+
+    async def _reach(self, place: Place, pattern: str) -> access_pb2.AccessChange:
+        reads, hidden = self._edge.reads, hidden_from(self._edge, caller())
+        count, is_cut = await reads.in_thread(lambda: count_matches(reads, place, pattern, hidden))
+        told = access_pb2.AccessChange(matched_refs=count, may_match_more=is_cut)
+        advice = advice_on(pattern)
+        if not count:
+            where = "of those that there was time to count" if is_cut else f"on {place.path!r}"
+            told.warnings.append(f"{pattern!r} matches no ref {where}" + (advice and f"; {advice}"))
+        elif advice and "*" in pattern:  # else a ref has this odd name
+            told.warnings.append(f"{pattern!r} may match fewer refs than you mean; {advice}")
+        return told
+
+    def _unknown_pusher(self, name: str) -> str:
+        """A warning if the name stands for nobody now; else empty."""
+        directory, (source, colon, _sub) = self._guard.directory, name.partition(":")
+        if not colon:
+            return unknown_subject(self._edge, name)
+        if directory.rows(access_lookups.issuer, source) or any(
+            name.startswith(f"{callback.scope}:") for callback in authenticating(directory)
+        ):
+            return ""
+        if NAME.fullmatch(source):
+            return f"pusher {name!r}: issuer {source!r} does not exist"
+        return f"pusher {name!r}: no callback authenticates on exactly that path"
+
+    async def RemoveRule(
+        self, request: rule_pb2.RemoveRuleRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Fails if there is no such rule, so that a mistyped pattern is noticed."""
+        place = await self._guard.administered(caller(), request.path)
+        pattern = checked_pattern(request.ref_pattern)
+        policy = SetPolicy(kind=RULE, scope=place.scopes[0], name=pattern)
+        return (await commit(self._edge, request, context, ChangeAccess(set_policy=policy)))[0]
+
+    async def ListRules(
+        self, request: rule_pb2.ListRulesRequest, context: Context
+    ) -> rule_pb2.ListRulesResponse:
+        """Only admins list a folder, because its rules name the repositories in it."""
+        place = await self._guard.named(request.path or "/")
+        if not self._guard.administers(caller(), place):
+            self._guard.require(caller(), "admin" if place.path.endswith("/") else "write", place)
+        self._guard.require_existing(place)
+        key = PageKey("rules", place.path)
+        path, _, pattern = key.key(request.page_token).decode(errors="replace").partition("\0")
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        rows = await self._guard.directory.many_rows(
+            access_lookups.policies_around,
+            RULE,
+            place.path,
+            place.scopes,
+            (path, pattern),
+            size + 1,
+        )
+        rules = []
+        for path, pattern, record in rows[:size]:
+            rules.append(rule_pb2.Rule(path=path, ref_pattern=pattern))
+            rules[-1].MergeFromString(record)
+        answer = rule_pb2.ListRulesResponse(rules=rules[: fitting(rules)])
+        if len(rows) > len(answer.rules):
+            last = answer.rules[-1]
+            answer.next_page_token = key.token(f"{last.path}\0{last.ref_pattern}".encode())
+        return answer
+
+
+def _restrictions(given: rule_pb2.Rule) -> rule_pb2.Rule:
+    if len(given.pushers) > _PUSHERS_MAX:
+        raise InvalidArgument(f"a rule has {_PUSHERS_MAX} pushers at most", next_step="use a group")
+    rule = rule_pb2.Rule(
+        no_force=given.no_force,
+        no_delete=given.no_delete,
+        pushers=sorted(set(map(_checked_pusher, given.pushers))),
+        max_file_bytes=given.max_file_bytes,
+        max_push_bytes=given.max_push_bytes,
+        max_repository_bytes=given.max_repository_bytes,
+    )
+    if not rule.ByteSize():
+        raise InvalidArgument(
+            "the rule restricts nothing",
+            next_step="forbid force or deletion, name pushers, or set a size",
+        )
+    return rule
+
+
+def _checked_pusher(name: str) -> str:
+    source, colon, sub = name.partition(":")
+    if not colon:
+        return checked_subject(name)
+    if not NAME.fullmatch(source):
+        folder, slash, sub = name.partition("/:")
+        source = normalize_scope(f"{folder}/") if slash else ""
+    if not (source and 0 < len(sub) <= _SUB_CHARACTERS_MAX and sub.isprintable()):
+        raise InvalidArgument(
+            f"{name[:80]!r} is no pusher",
+            next_step="write ISSUER:SUB, or PATH/:NAME for a callback's user; * stands for all",
+        )
+    return f"{source}:{sub}"

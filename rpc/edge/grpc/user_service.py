@@ -1,0 +1,316 @@
+"""UserService of quorepo.v1: the directory's users, their tokens and keys, and groups."""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import time
+from functools import partial
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_lookups import CredentialRow, UserRow
+from quorepo.cluster.state.access_schema import ID_BYTES
+from quorepo.internal.v1 import access_pb2 as entries
+from quorepo.rpc.common.public_keys import openssh_line
+from quorepo.rpc.common.tokens import new_token, token_digest
+from quorepo.rpc.edge.access.minting import checked_ttl_s
+from quorepo.rpc.edge.access.node_reports import nodes_with_file_user
+from quorepo.rpc.edge.access.remaining_grants import reaching_as_group
+from quorepo.rpc.edge.access.rights import ANYONE, EVERYTHING, checked_name
+from quorepo.rpc.edge.access.users_file import ssh_key
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.grpc.access_service import commit, commit_removal, role_message, role_of
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, timestamp
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.storage.errors import AppliedBefore, InvalidArgument, LimitExceeded, NotFound, Rejected
+from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
+
+_PAGE_SIZE, _PAGE_SIZE_MAX = 100, 1000
+_TOKEN_TTL_S = 365 * 86_400
+_LABEL_CHARACTERS_MAX = 200
+_DIGEST_BYTES = 32
+_FINGERPRINT = "SHA256:"
+
+_Adding = user_pb2.AddUserRequest | user_pb2.CreateTokenRequest | user_pb2.AddKeyRequest
+
+
+class UserService(user_pb2_grpc.UserServiceServicer):
+    """See protos/quorepo/v1/user.proto."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._guard = edge.guard
+        self._directory = edge.guard.directory
+
+    async def AddUser(
+        self, request: user_pb2.AddUserRequest, context: Context
+    ) -> user_pb2.NewCredential:
+        """User, role and first token are one entry."""
+        await self._guard.authorize("admin")
+        token, credential = self._token(request.user, request.token)
+        role = role_of(request.role) if request.role else ""
+        change = entries.ChangeAccess(add_user=entries.AddUser(token=credential, role=role))
+        return await self._add(request, context, change, credential, token)
+
+    async def GetUser(self, request: user_pb2.GetUserRequest, context: Context) -> user_pb2.User:
+        """Shows no digest."""
+        await self._authorize_for(request.user)
+        await self._edge.reads.confirm()
+        for row in self._directory.rows(access_lookups.user, request.user):
+            user = self._user(row)
+            for found in await self._directory.many_rows(access_lookups.credentials_of, row.name):
+                (user.keys if found.kind == "key" else user.tokens).append(_credential(found))
+            return user
+        if request.user in self._edge.file_users.roles:
+            raise NotFound(f"user {request.user!r} stands only in auth.tokens_file")
+        raise NotFound(f"user {request.user!r} does not exist", next_step="see quorepo user list")
+
+    async def ListUsers(
+        self, request: user_pb2.ListUsersRequest, context: Context
+    ) -> user_pb2.ListUsersResponse:
+        """The users of `auth.tokens_file` are not among them."""
+        await self._guard.authorize("admin")
+        group = request.group and _group(request.group)
+        key = PageKey("users", group)
+        after = key.key(request.page_token).decode(errors="replace")
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        await self._edge.reads.confirm()
+        rows = await self._directory.many_rows(access_lookups.users, group, after, size + 1)
+        return user_pb2.ListUsersResponse(
+            users=map(self._user, rows[:size]),
+            next_page_token=key.token(rows[size - 1].name.encode()) if rows[size:] else "",
+        )
+
+    async def DisableUser(
+        self, request: user_pb2.DisableUserRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """Also ends the tokens that the user minted, for as long as it lasts."""
+        await self._guard.authorize("admin")
+        name = checked_name(request.user, "a user")
+        if not request.enable:
+            await self._refuse_file_user(name, request.request_id)
+        change = entries.ChangeAccess(
+            disable_user=entries.DisableUser(user=name, disabled=not request.enable)
+        )
+        return (await commit(self._edge, request, context, change))[0]
+
+    async def RemoveUser(
+        self, request: user_pb2.RemoveUserRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """A later user of the same name inherits no grant and no token."""
+        await self._guard.authorize("admin")
+        name = checked_name(request.user, "a user")
+        await self._refuse_file_user(name, request.request_id)
+        change = entries.ChangeAccess(remove_user=entries.RemoveUser(user=name))
+        return (await commit(self._edge, request, context, change))[0]
+
+    async def CreateToken(
+        self, request: user_pb2.CreateTokenRequest, context: Context
+    ) -> user_pb2.NewCredential:
+        """The log gets only the digest."""
+        await self._authorize_for(request.user)
+        token, credential = self._token(request.user, request.token)
+        return await self._add_another(request, context, credential, token)
+
+    async def AddKey(
+        self, request: user_pb2.AddKeyRequest, context: Context
+    ) -> user_pb2.NewCredential:
+        """A key belongs to one user, because it alone says who logs in."""
+        await self._authorize_for(request.user)
+        try:
+            digest = hashlib.sha256(ssh_key(request.public_key, "this key")).digest()
+        except ValueError as error:
+            raise InvalidArgument(str(error)) from None
+        comment = " ".join(openssh_line(request.public_key).split()[2:])
+        label = _label(request.label or comment[:_LABEL_CHARACTERS_MAX])
+        key = entries.AddCredential(user=request.user, kind="key", digest=digest, label=label)
+        return await self._add_another(request, context, key, "")
+
+    async def RevokeToken(
+        self, request: user_pb2.RevokeTokenRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """A caller may revoke the token that it calls with."""
+        return await self._remove(request, context, "token")
+
+    async def RemoveKey(
+        self, request: user_pb2.RemoveKeyRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """By id or by fingerprint."""
+        return await self._remove(request, context, "key")
+
+    async def SetGroupMember(
+        self, request: user_pb2.SetGroupMemberRequest, context: Context
+    ) -> access_pb2.AccessChange:
+        """A group's grants stay when its last member leaves."""
+        await self._guard.authorize("admin")
+        member = entries.SetGroupMember(
+            group=_group(request.group),
+            user=checked_name(request.user, "a user"),
+            is_member=not request.remove,
+        )
+        change = entries.ChangeAccess(set_group_member=member)
+        if member.is_member:
+            return (await commit(self._edge, request, context, change))[0]
+        left = partial(reaching_as_group, user=member.user, group=member.group)
+        return await commit_removal(self._edge, request, context, change, member.user, left)
+
+    async def ListGroups(
+        self, request: user_pb2.ListGroupsRequest, context: Context
+    ) -> user_pb2.ListGroupsResponse:
+        """`ListUsers` tells the members."""
+        await self._guard.authorize("admin")
+        key = PageKey("groups")
+        after = key.key(request.page_token).decode(errors="replace")
+        size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
+        await self._edge.reads.confirm()
+        rows = await self._directory.many_rows(access_lookups.groups, after, size + 1)
+        answer = user_pb2.ListGroupsResponse(
+            next_page_token=key.token(rows[size - 1][0].encode()) if rows[size:] else ""
+        )
+        for name, count in rows[:size]:
+            answer.groups.add(name=name, member_count=count)
+        return answer
+
+    async def _authorize_for(self, user: str) -> None:
+        """Users manage themselves, but not through a token that opens less than they may."""
+        identity = caller()
+        if identity.limits or not identity.is_replicated or identity.account != user:
+            await self._guard.authorize("admin")
+        checked_name(user, "a user")
+
+    async def _refuse_file_user(self, user: str, request_id: str) -> None:
+        """An admin must not believe that a user is shut out while a node's file lets it in."""
+        nodes = await nodes_with_file_user(self._edge, user)
+        if not nodes:
+            return
+        await self._edge.reads.confirm()
+        repeated = request_uuid(request_id).bytes
+        if not await self._directory.many_rows(access_lookups.changes_of_request, repeated):
+            raise Rejected(
+                f"auth.tokens_file still lets {user!r} in on {', '.join(nodes)}; nothing was "
+                "changed",
+                next_step="remove the user's line from the file there; no restart is needed",
+            )
+
+    def _token(
+        self, user: str, options: user_pb2.TokenOptions
+    ) -> tuple[str, entries.AddCredential]:
+        """The token, if this node makes it, and what is stored of it."""
+        if len(options.sha256) not in (0, _DIGEST_BYTES):
+            raise InvalidArgument(f"sha256 has {_DIGEST_BYTES} bytes, got {len(options.sha256)}")
+        if options.never_expires and options.ttl_s:
+            raise InvalidArgument("set ttl_s or never_expires, not both")
+        token = "" if options.sha256 else new_token()
+        ttl_ms = int(checked_ttl_s(options.ttl_s, _TOKEN_TTL_S) * 1000)
+        return token, entries.AddCredential(
+            user=checked_name(user, "a user"),
+            kind="token",
+            digest=options.sha256 or token_digest(token),
+            label=_label(options.label),
+            expires_ms=0 if options.never_expires else self._directory.now_ms() + ttl_ms,
+        )
+
+    async def _add_another(
+        self, request: _Adding, context: Context, credential: entries.AddCredential, token: str
+    ) -> user_pb2.NewCredential:
+        held = await self._directory.many_rows(access_lookups.credentials_of, request.user)
+        count_max = self._edge.config.auth.credentials_per_user_max
+        if sum(row.digest != credential.digest for row in held) >= count_max:
+            raise LimitExceeded(
+                f"user {request.user!r} has {len(held)} tokens and keys; "
+                f"auth.credentials_per_user_max is {count_max}",
+                limit="auth.credentials_per_user_max",
+                next_step="revoke some, or mint short-lived tokens: quorepo access token",
+            )
+        identity = caller()
+        if identity.expires_ms and not self._guard.may(identity, "admin"):
+            wanted_ms = credential.expires_ms or identity.expires_ms
+            credential.expires_ms = min(wanted_ms, identity.expires_ms)
+        change = entries.ChangeAccess(add_credential=credential)
+        return await self._add(request, context, change, credential, token)
+
+    async def _add(
+        self,
+        request: _Adding,
+        context: Context,
+        change: entries.ChangeAccess,
+        credential: entries.AddCredential,
+        token: str,
+    ) -> user_pb2.NewCredential:
+        told, result = await commit(self._edge, request, context, change)
+        stored_id = result.digest[:ID_BYTES].hex()
+        if result.digest != credential.digest:
+            raise AppliedBefore(
+                f"this request was applied before, and its {credential.kind} {stored_id} cannot be "
+                "shown again",
+                next_step="revoke it and create another",
+            )
+        return user_pb2.NewCredential(
+            user=request.user,
+            id=stored_id,
+            token=token,
+            expire_time=timestamp(result.expires_ms) if result.expires_ms else None,
+            change=told,
+        )
+
+    async def _remove(
+        self,
+        request: user_pb2.RevokeTokenRequest | user_pb2.RemoveKeyRequest,
+        context: Context,
+        kind: str,
+    ) -> access_pb2.AccessChange:
+        await self._authorize_for(request.user)
+        removal = entries.RemoveCredential(user=request.user, kind=kind, id=_id(request.id, kind))
+        change = entries.ChangeAccess(remove_credential=removal)
+        return (await commit(self._edge, request, context, change))[0]
+
+    def _user(self, row: UserRow) -> user_pb2.User:
+        return user_pb2.User(
+            name=row.name,
+            disabled=bool(row.disabled),
+            create_time=timestamp(row.created_ms),
+            role=role_message(self._guard.role(row.name, EVERYTHING)),
+            groups=self._directory.rows(access_lookups.groups_of, row.name),
+        )
+
+
+def _credential(row: CredentialRow) -> user_pb2.Credential:
+    message = user_pb2.Credential(
+        id=row.digest[:ID_BYTES].hex(),
+        label=row.label,
+        create_time=timestamp(row.created_ms),
+        expire_time=timestamp(row.expires_ms) if row.expires_ms else None,
+    )
+    if row.used_ms:
+        message.last_use_day = time.strftime("%Y-%m-%d", time.gmtime(row.used_ms // 1000))
+    if row.kind == "key":
+        message.fingerprint = _FINGERPRINT + base64.b64encode(row.digest).decode().rstrip("=")
+    return message
+
+
+def _id(text: str, kind: str) -> bytes:
+    """The error does not repeat the text, which may be a token that was pasted by mistake."""
+    with contextlib.suppress(ValueError):
+        if text.startswith(_FINGERPRINT):
+            return base64.b64decode(text.removeprefix(_FINGERPRINT) + "=")[:ID_BYTES]
+        if len(text) == 2 * ID_BYTES:
+            return bytes.fromhex(text)
+    raise InvalidArgument(
+        f"the id of a {kind} has {2 * ID_BYTES} hex digits",
+        next_step=f"see quorepo user {kind} list",
+    )
+
+
+def _group(name: str) -> str:
+    group = "@" + checked_name(name.removeprefix("@"), "a group")
+    if group == ANYONE:
+        raise InvalidArgument(f"{ANYONE} has no list of members: every caller is in it")
+    return group
+
+
+def _label(text: str) -> str:
+    if len(text) > _LABEL_CHARACTERS_MAX or not text.isprintable():
+        raise InvalidArgument(f"a label has at most {_LABEL_CHARACTERS_MAX} printable characters")
+    return text

@@ -1,0 +1,84 @@
+"""Judges the cluster every few seconds, as this node sees it: for its metrics, its log, and for
+what it refuses because its own clock is off.
+
+Must not know the rules, which are in `judgement.py`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import logging
+
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.health.judgement import (
+    Judgement,
+    clock_offsets_s,
+    clock_text,
+    is_refused,
+    judge,
+)
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.logs import fields
+from quorepo.v1 import cluster_pb2
+
+log = logging.getLogger(__name__)
+
+_INTERVAL_S = 5.0
+
+
+class HealthWatch:
+    """Runs in the edge's event loop."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._told: object = ("healthy", [])
+        self._seen: object = None
+
+    async def run(self) -> None:
+        """Runs for ever."""
+        while True:
+            try:
+                await self.look()
+            except QuorepoError as error:  # the last judgement stays until the next check
+                log.warning("cannot check the cluster's health", extra=fields(error=str(error)))
+            await asyncio.sleep(_INTERVAL_S)
+
+    async def look(self) -> None:
+        """Judges the cluster once, for all consumers."""
+        status = await self._edge.picture.take()
+        judgement = judge(status)
+        kinds = collections.Counter(problem.kind for problem in judgement.problems)
+        self._edge.metrics.judged(judgement.verdict, kinds, status.cluster_id)
+        self._edge.metrics.backup.status = status.backup
+        self._mind_the_clock(status)
+        self._tell(judgement)
+
+    def _mind_the_clock(self, status: cluster_pb2.GetStatusResponse) -> None:
+        """The log refuses what a clock made that is off by hours, so it is not even taken here."""
+        own = self._edge.config.node.name
+        offset_s = clock_offsets_s(status.nodes).get(own, 0.0)
+        self._edge.readiness.clock_offset_s = offset_s
+        self._edge.metrics.clock_offset.set(offset_s)
+        self._edge.push_slots.problem = (
+            f"the clock of this node is {clock_text(offset_s)}" if is_refused(offset_s) else ""
+        )
+
+    def _tell(self, judgement: Judgement) -> None:
+        """Logs a change once it has lasted for two checks, so that an election causes no line."""
+        serious = [p for p in judgement.problems if p.severity != "info"]
+        told = (judgement.verdict, [(p.kind, p.severity) for p in serious])
+        before, self._seen = self._seen, told
+        if told == self._told or told != before:
+            return
+        self._told = told
+        log.log(
+            logging.WARNING if serious else logging.INFO,
+            "cluster health",
+            extra=fields(
+                verdict=judgement.verdict,
+                served=judgement.served,
+                next_failure=judgement.next_failure,
+                problems="; ".join(problem.what for problem in serious),
+            ),
+        )

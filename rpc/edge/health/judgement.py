@@ -1,0 +1,678 @@
+"""What is wrong with a cluster: what each node serves now, what the next failure costs, what to do.
+
+One pure function of a picture of the cluster. `quorepo cluster health`, `status` and `doctor`, the
+answer of /readyz, the metrics and so the alerts all come from here, so that they never disagree.
+Owns the rules and the words. Must not know how the picture was taken or how problems are shown.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import Any, Literal
+
+from quorepo.cluster.backup.site.standing import superseded_text
+from quorepo.cluster.members.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE
+from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
+from quorepo.rpc.common.loopback import stays_here
+from quorepo.rpc.edge.health.procedures import (
+    add_new_node,
+    come_back,
+    go_on_alone,
+    leave_old_cluster,
+)
+from quorepo.storage.emptying import emptying
+from quorepo.v1 import cluster_pb2
+
+Verdict = Literal["healthy", "degraded", "unavailable"]
+Severity = Literal["critical", "warning", "info"]
+
+# What a problem is called by programs: the field `kind`, the label of quorepo_health_problems.
+KINDS = (
+    *("no_group", "no_majority", "no_leader", "out_of_service", "second_cluster"),
+    *("superseded", "no_lease"),
+    *("next_failure", "node_silent", "node_not_ready", "disk_full", "disk_stalled", "clock_off"),
+    *("packs_missing", "replica_behind", "learner_behind", "disconnected", "versions"),
+    *("users_files_differ", "users_file_unusable", "file_users_only"),
+    *("backup_behind", "backup_backlog", "backup_gap", "backup_failing", "backup_differs"),
+    *("backup_unsound", "backup_unverified"),
+    *("removed_member", "drained", "learner"),
+)
+_ORDER: tuple[Severity, ...] = ("critical", "warning", "info")
+_NOT_SERVED = frozenset(
+    {"no_group", "no_majority", "no_leader", "out_of_service", "superseded", "no_lease"}
+)
+
+LAG_ENTRIES_MAX = 1000
+_BEHIND_S_MAX = 60.0
+_DRAINED = ("draining", "drained")
+_MAY_BE_OLD = "no majority is there: they may be old"
+_SUPERSEDED = "its cluster was superseded: they lack the pushes to the new cluster"
+
+# A clock that is off by more is reported. The log refuses what a clock made that is off by hours.
+_CLOCK_OFF_S = 60.0
+_CLOCK_BEHIND_S_MAX = REQUEST_WINDOW_MS / 1000
+_CLOCK_AHEAD_S_MAX = FIRST_SEEN_AHEAD_MS_MAX / 1000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Problem:
+    """One thing that an operator should know.
+
+    `severity`: critical (something is not served, or data is at stake), warning (an operator has to
+    act before the next failure) or info.
+    """
+
+    kind: str
+    severity: Severity
+    what: str
+    next_step: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Service:
+    """What git clients get from a node now; `why` says why not everything."""
+
+    node: str
+    clones: bool
+    pushes: bool
+    why: str = ""
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Judgement:
+    """`problems`: the worst first. `next_failure`: what one more failure costs, for people."""
+
+    verdict: Verdict
+    problems: tuple[Problem, ...]
+    services: tuple[Service, ...]
+    next_failure: str
+
+    def document(self) -> dict[str, Any]:
+        """As `-o json` shows it."""
+        return {
+            "verdict": self.verdict,
+            "served": [dataclasses.asdict(service) for service in self.services],
+            "next_failure": self.next_failure,
+            "problems": [dataclasses.asdict(problem) for problem in self.problems],
+        }
+
+    @property
+    def served(self) -> str:
+        """One line that says what each node serves now."""
+        alike: dict[str, list[str]] = {}
+        for service in self.services:
+            got = "pushes and clones" if service.pushes else "clones only"
+            text = got if service.clones else "nothing"
+            why = f" ({service.why})" if service.why else ""
+            alike.setdefault(f"{text} at {{}}{why}", []).append(service.node)
+        return "; ".join(text.format(", ".join(nodes)) for text, nodes in alike.items())
+
+
+def judge(status: cluster_pb2.GetStatusResponse) -> Judgement:
+    """Everything that is not as it should be, and what it means."""
+    offsets_s = clock_offsets_s(status.nodes)
+    found = [
+        *_of_the_cluster(status),
+        *_of_fences(status),
+        *_of_clocks(offsets_s),
+        *(problem for node in status.nodes for problem in _of_node(node, status)),
+        *_of_groups(status),
+        *_of_backup(status),
+        *_of_users([node for node in status.nodes if node.reachable and _member(node)]),
+    ]
+    problems = sorted(found, key=lambda problem: _ORDER.index(problem.severity))
+    has_leaders = all(group.leader for group in status.groups)
+    return Judgement(
+        _verdict(problems),
+        tuple(_of_a_cluster_given_up(problems, status)),
+        tuple(
+            service_of(node, offsets_s.get(node.name, 0.0), has_leaders=has_leaders)
+            for node in status.nodes
+            if _member(node)
+        ),
+        _next_failure(status),
+    )
+
+
+def _of_a_cluster_given_up(
+    problems: Sequence[Problem], status: cluster_pb2.GetStatusResponse
+) -> Sequence[Problem]:
+    """Once another cluster goes on, all repairs here are wrong, and a second take-over harms."""
+    if not _is_given_up(status):
+        return problems
+    first = min(problems, key=lambda p: (p.kind != "superseded", p.kind != "second_cluster"))
+    rest = (p for p in problems if p is not first and p.severity != "info")
+    return [
+        dataclasses.replace(first, next_step=leave_old_cluster(status)),
+        *(dataclasses.replace(p, next_step="nothing: another cluster goes on") for p in rest),
+    ]
+
+
+def _is_given_up(status: cluster_pb2.GetStatusResponse) -> bool:
+    return any(
+        node.other_cluster_removed_us or (node.condition.superseded_by and _member(node))
+        for node in status.nodes
+    )
+
+
+def _verdict(problems: Iterable[Problem]) -> Verdict:
+    """`degraded`: everything is served, but an operator should act."""
+    if any(p.severity == "critical" and p.kind in _NOT_SERVED for p in problems):
+        return "unavailable"
+    return "degraded" if any(p.severity != "info" for p in problems) else "healthy"
+
+
+def _member(node: cluster_pb2.NodeStatus) -> bool:
+    return node.member != "removed"
+
+
+# ---- what each node serves
+
+
+def service_of(
+    node: cluster_pb2.NodeStatus, clock_offset_s: float = 0.0, *, has_leaders: bool = True
+) -> Service:
+    """What git clients get from a node.
+
+    Args:
+        clock_offset_s: its clock against those of most members.
+    """
+    can_read = has_leaders or node.serves_without_majority
+    if node.condition.superseded_by and can_read and not _is_unfit(node):
+        return Service(node.name, clones=True, pushes=False, why=_SUPERSEDED)
+    if node.serves_without_majority and not _is_unfit(node):
+        return Service(node.name, clones=True, pushes=False, why=_MAY_BE_OLD)
+    if why := _serves_nothing(node):
+        return Service(node.name, clones=False, pushes=False, why=why)
+    why = ""
+    if node.phase in _DRAINED or node.draining:
+        why = "it is drained"
+    elif node.condition.disk_lacks:
+        why = f"its disk is full: fewer free {node.condition.disk_lacks} than its reserve"
+    elif node.condition.lease_problem:
+        why = "it has no lease from the archive"
+    elif is_refused(clock_offset_s):
+        why = f"its clock is {clock_text(clock_offset_s)}"
+    return Service(node.name, clones=True, pushes=not why, why=why)
+
+
+def _is_unfit(node: cluster_pb2.NodeStatus) -> str:
+    """Why a node serves nothing, whatever the others do."""
+    if not node.reachable:
+        return "it does not answer"
+    if node.problem:
+        return "it is out of service"
+    if node.other_cluster_id:
+        return "it belongs to another cluster"
+    if node.condition.write_stalled_ms:
+        return "its disk hangs"
+    return ""
+
+
+def _serves_nothing(node: cluster_pb2.NodeStatus) -> str:
+    if why := _is_unfit(node):
+        return why
+    if node.condition.disk_full:  # it is behind from the next push on
+        lacks = node.condition.disk_lacks or "bytes"
+        return f"its disk is full: fewer free {lacks} than half of its reserve"
+    if not node.ready and node.phase not in _DRAINED:
+        return _why_not_ready(node)
+    return ""
+
+
+def _why_not_ready(node: cluster_pb2.NodeStatus) -> str:
+    phase = node.phase if node.phase != "serving" else ""
+    return phase or "it has no leader, or has not caught up"
+
+
+# ---- the members
+
+
+def _of_the_cluster(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    asked = status.answered_by
+    refused = any(node.name == asked and node.problem for node in status.nodes)
+    if not status.groups and not refused:
+        own = next((node for node in status.nodes if node.name == asked), cluster_pb2.NodeStatus())
+        phase = own.phase
+        yield Problem(
+            "no_group",
+            "critical",
+            f"{asked} takes part in no group ({phase or 'phase not known'}): it serves nothing",
+            _into_a_group(asked, own.peer_address, phase),
+        )
+    versions: dict[str, list[str]] = {}
+    for node in status.nodes:
+        if node.version and _member(node):
+            versions.setdefault(node.version, []).append(node.name)
+    if len(versions) > 1:
+        listed = "; ".join(f"{', '.join(names)}: {v}" for v, names in sorted(versions.items()))
+        yield Problem(
+            "versions",
+            "warning",
+            f"nodes run different versions ({listed})",
+            "finish the upgrade: the same version on every node, one node at a time",
+        )
+
+
+def _into_a_group(name: str, peer_address: str, phase: str) -> str:
+    if phase == WAITS_FOR_REPLACE:
+        return f"on another node: quorepo node replace {name}"
+    if phase == WAITS_FOR_ADD:
+        return (
+            f"on another node: quorepo node add {name} --peer-address {peer_address}; at a second "
+            "site, with --learner"
+        )
+    return f"look at the log of {name}; quorepo doctor --config FILE on it says what is missing"
+
+
+def _of_fences(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    nodes = [node for node in status.nodes if _member(node)]
+    if later := max((node.condition.superseded_by for node in nodes), default=0):
+        yield Problem("superseded", "critical", superseded_text(later), leave_old_cluster(status))
+    elif without := [node for node in nodes if node.condition.lease_problem]:
+        yield Problem(
+            "no_lease",
+            "warning" if any(service_of(node).pushes for node in nodes) else "critical",
+            f"no lease, and so no writes, at {', '.join(node.name for node in without)}: "
+            f"{without[0].condition.lease_problem}",
+            "make backup.url reachable from the node; writes then go on by themselves",
+        )
+
+
+def _of_backup(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """cluster/backup/archiver/backup_picture.py has these rules, because they need the node's
+    configuration."""
+    for one in status.backup.problems:
+        severity: Severity = "info" if one.severity == "info" else "warning"
+        yield Problem(one.kind, severity, one.what, one.next_step)
+
+
+def _of_users(nodes: Iterable[cluster_pb2.NodeStatus]) -> Iterator[Problem]:
+    variants: dict[int, list[str]] = {}
+    for node in nodes:
+        if node.users_file_variant:
+            variants.setdefault(node.users_file_variant, []).append(node.name)
+        if node.users_file_unusable:
+            yield Problem(
+                "users_file_unusable",
+                "warning",
+                f"auth.tokens_file of {node.name} is not usable: its former users stay in force, "
+                "and the node would not start",
+                f"on {node.name}: quorepo config validate; it says what to mend",
+            )
+        if node.file_users_only:
+            yield Problem(
+                "file_users_only",
+                "warning",
+                f"{node.name} has heard no majority for longer than auth.stale_max_s: it lets in "
+                "only the users of auth.tokens_file",
+                f"bring a majority back, or mend the network of {node.name}",
+            )
+    if len(variants) > 1:
+        listed = "; another on ".join(", ".join(names) for names in variants.values())
+        yield Problem(
+            "users_files_differ",
+            "warning",
+            f"auth.tokens_file differs between nodes (one set of users on {listed})",
+            "copy the right file to every node; no restart is needed",
+        )
+
+
+def clock_offsets_s(nodes: Iterable[cluster_pb2.NodeStatus]) -> dict[str, float]:
+    """Each member's clock against the time that the log gets: the latest one that the clocks of a
+    majority have reached (cluster/raft/log_time.py)."""
+    known = {
+        node.name: node.condition.clock_offset_ms / 1000
+        for node in nodes
+        if node.HasField("condition") and _member(node)
+    }
+    if not known:
+        return {}
+    agreed_s = sorted(known.values(), reverse=True)[len(known) // 2]
+    return {name: offset_s - agreed_s for name, offset_s in known.items()}
+
+
+def is_refused(offset_s: float) -> bool:
+    """Whether the log refuses what is made by a clock that is so far off."""
+    return not -_CLOCK_BEHIND_S_MAX < offset_s < _CLOCK_AHEAD_S_MAX
+
+
+def clock_text(offset_s: float) -> str:
+    """How far a clock is off, for people."""
+    for unit, seconds in (("days", 86_400), ("hours", 3600), ("minutes", 60), ("seconds", 1)):
+        if abs(offset_s) >= 2 * seconds or unit == "seconds":
+            break
+    direction = "ahead of" if offset_s > 0 else "behind"
+    return f"{abs(offset_s) / seconds:.1f} {unit} {direction} the clocks of the other members"
+
+
+def _of_clocks(offsets_s: Mapping[str, float]) -> Iterator[Problem]:
+    for name, offset_s in offsets_s.items():
+        if abs(offset_s) < _CLOCK_OFF_S:
+            continue
+        yield Problem(
+            "clock_off",
+            "warning",
+            f"the clock of {name} is {clock_text(offset_s)}"
+            + (": pushes there are refused" if is_refused(offset_s) else ""),
+            f"compare it with a clock that you trust: timedatectl on {name}; is chrony or "
+            "systemd-timesyncd running?",
+        )
+
+
+def _of_node(
+    node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    if node.behind_s > _BEHIND_S_MAX:
+        yield Problem(
+            "learner_behind",
+            "warning",
+            f"the learner {node.name} may lack the writes of the last {node.behind_s:.0f} s",
+            f"check the link between {node.name} and the voters, and its disk",
+        )
+    if node.other_cluster_id:
+        yield _second_cluster(node, status)
+    elif not _member(node):
+        yield Problem(
+            "removed_member",
+            "info",
+            f"{node.name} was removed from this cluster",
+            _for_a_removed_node(node, status),
+        )
+    elif not node.reachable:
+        yield Problem(
+            "node_silent",
+            "warning",
+            f"{node.name} does not answer at {node.grpc_address or 'its gRPC address'}",
+            "is it running? Start it as it was started; its log says why it ended"
+            if stays_here(node.grpc_address)
+            else f"is it running? On {node.name}: systemctl status quorepo, then "
+            "systemctl start quorepo; its log says why it ended",
+        )
+    elif not node.condition.superseded_by:
+        yield from _of_disk(node)
+        yield from _of_part(node, status)
+
+
+def _for_a_removed_node(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> str:
+    if node.name == status.answered_by:
+        return f"stop {node.name}: what is on its disk belongs to no cluster any more"
+    if node.phase == WAITS_FOR_ADD:
+        return come_back(node, status)
+    return (
+        f"to add it again: {come_back(node, status)}. If it is not to come back, leave it stopped: "
+        f"quorepo node remove {node.name}"
+    )
+
+
+def _second_cluster(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
+    """Two clusters that take pushes to one path: each push is in one of them only."""
+    asked, other = status.answered_by, node.other_cluster_id
+    if node.other_cluster_removed_us:
+        what = (
+            f"{node.name} belongs to cluster {other}, which was recovered without {asked}: what is "
+            f"pushed to {asked} is not there"
+        )
+        step = leave_old_cluster(status)
+    elif not _member(node):
+        what = (
+            f"{node.name} was removed from this cluster, and serves another one ({other}): what is "
+            "pushed there is not here"
+        )
+        step = come_back(node, status)
+    else:
+        what = f"{node.name} belongs to another cluster ({other}): what is pushed there is not here"
+        step = f"stop {node.name}, or {asked}: whichever your users should not push to"
+    return Problem("second_cluster", "critical", what, step)
+
+
+def _of_disk(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
+    name, condition = node.name, node.condition
+    if condition.write_stalled_ms:
+        yield Problem(
+            "disk_stalled",
+            "warning",
+            f"the disk of {name} has not finished a write for "
+            f"{condition.write_stalled_ms / 1000:.0f} s: {name} is no part of a majority",
+            f"on {name}: dmesg, iostat -x 1; if the disk is broken: "
+            f"{emptying(name, is_damaged=True)}; start {name} on a sound disk; "
+            f"quorepo node replace {name}",
+        )
+    elif condition.disk_lacks:
+        inodes = condition.disk_lacks == "inodes"
+        left = (
+            f"{condition.disk_free_inodes} inodes" if inodes else _size(condition.disk_free_bytes)
+        )
+        yield Problem(
+            "disk_full",
+            "warning",
+            f"the disk of {name} is full ({left} free, less than "
+            f"storage.reserve_{condition.disk_lacks}): {name} takes no pushes"
+            + (", and is no part of a majority" if condition.disk_full else ""),
+            f"on {name}: {'df -i' if inodes else 'df'}; free space below its data directory, or "
+            "enlarge the disk; it goes on by itself",
+        )
+
+
+def _of_part(
+    node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    """Of a node that answers: the first thing that keeps it from its part in the cluster."""
+    name = node.name
+    if node.draining:
+        yield Problem(
+            "drained",
+            "info",
+            f"{name} is drained: it leads nothing and takes no pushes",
+            f"quorepo node undrain {name}, once its maintenance is over",
+        )
+    elif node.member == "learner":
+        yield _learner(node, status)
+    elif node.problem:
+        what, _, next_step = node.problem.partition("; ")
+        yield Problem(
+            "out_of_service",
+            "critical" if name == status.answered_by else "warning",
+            f"{name} is out of service: {what}",
+            next_step,
+        )
+    elif node.packs_missing:
+        yield Problem(
+            "packs_missing",
+            "warning",
+            f"{name} lacks {node.packs_missing} of {node.packs_total} packs "
+            f"({node.missing_bytes / 2**20:.1f} MiB): its disk lost them, and it fetches "
+            "them from the other nodes",
+            "quorepo status -W shows how far it is; if they stay missing: quorepo cluster "
+            "verify names them",
+        )
+    elif not node.ready and status.groups and not node.serves_without_majority:
+        yield Problem(
+            "node_not_ready",
+            "warning",
+            f"{name} answers but does not serve ({_why_not_ready(node)})",
+            f"it has no data; to take it in again: quorepo node replace {name}"
+            if node.phase == WAITS_FOR_REPLACE
+            else f"quorepo --endpoint {node.grpc_address} status; it serves once every group has a "
+            "leader it can reach and it has caught up; if it stays so, look at its log",
+        )
+
+
+def _learner(node: cluster_pb2.NodeStatus, status: cluster_pb2.GetStatusResponse) -> Problem:
+    name, how_far = node.name, f"{node.catch_up.doing or 'waiting'}, {node.catch_up.percent} %"
+    promote = f"quorepo node promote {name}"
+    step = f"it votes once it has caught up; one that was kept a learner: {promote}"
+    if not all(group.leader for group in status.groups):
+        how_far, step = "not known how far behind", "nothing, until there is a majority"
+    elif node.phase == "serving":  # only a learner that is kept one serves
+        step = f"nothing, if it is to stay one. To give it a vote: {promote}"
+    what = f"{name} is a learner ({how_far}): it does not count for the majority"
+    return Problem("learner", "info", what, step)
+
+
+# ---- the groups
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Votes:
+    """The arithmetic of one group. `working`: voters that answer and store what is sent to them."""
+
+    voters: Sequence[str]
+    silent: Sequence[str]
+    idle: Sequence[str]  # answer, and store nothing
+
+    @property
+    def majority(self) -> int:
+        return len(self.voters) // 2 + 1
+
+    @property
+    def working(self) -> int:
+        return len(self.voters) - len(self.silent) - len(self.idle)
+
+    def __str__(self) -> str:
+        reachable = f"{len(self.voters)} voters, {len(self.voters) - len(self.silent)} reachable"
+        idle = f", {', '.join(self.idle)} stores nothing" if self.idle else ""
+        return f"{reachable}{idle}, majority {self.majority}"
+
+
+def _votes(group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse) -> _Votes:
+    nodes = {node.name: node for node in status.nodes}
+    voters = [replica for replica in group.replicas if replica.votes]
+    silent = [replica.node for replica in voters if not _answers(replica, status)]
+    idle = [
+        replica.node
+        for replica in voters
+        if replica.node not in silent
+        and (node := nodes.get(replica.node)) is not None
+        and (node.condition.disk_full or node.condition.write_stalled_ms or node.problem)
+    ]
+    return _Votes([replica.node for replica in voters], silent, idle)
+
+
+def _answers(replica: cluster_pb2.ReplicaStatus, status: cluster_pb2.GetStatusResponse) -> bool:
+    """Its core is what counts: a node whose edge is down still votes."""
+    return replica.reachable or replica.node == status.answered_by
+
+
+def _of_groups(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    alike: dict[Problem, list[str]] = {}  # one line for what several groups have
+    for group in status.groups:
+        for problem in _of_group(group, status):
+            alike.setdefault(problem, []).append(str(group.group))
+    for problem, groups in alike.items():
+        where = f"group {groups[0]}" if len(groups) == 1 else f"groups {', '.join(groups)}"
+        yield dataclasses.replace(problem, what=f"{where}: {problem.what}")
+
+
+def _of_group(
+    group: cluster_pb2.GroupStatus, status: cluster_pb2.GetStatusResponse
+) -> Iterator[Problem]:
+    votes = _votes(group, status)
+    if votes.voters and votes.working < votes.majority:
+        yield Problem(
+            "no_majority",
+            "critical",
+            f"no majority ({votes}): no push, no up-to-date read",
+            _to_a_majority(votes, status),
+        )
+    elif not group.leader:
+        yield Problem(
+            "no_leader",
+            "critical",
+            f"no leader ({votes}): pushes wait for one",
+            "an election takes seconds: quorepo status -W; if none is found, the nodes cannot "
+            "reach each other: quorepo doctor --config FILE on each",
+        )
+    elif votes.working == votes.majority and len(votes.voters) > 1:
+        away = [*votes.silent, *votes.idle]
+        yield Problem(
+            "next_failure",
+            "warning" if away else "info",
+            f"tolerates no further failure ({votes})",
+            f"bring back {', '.join(away)}"
+            if away
+            else f"three voters tolerate one failure, so add a node: {add_new_node(status)}",
+        )
+    elif len(votes.voters) == 1:
+        yield from _of_a_lone_voter(votes.voters[0], status)
+    for replica in group.replicas:
+        if _answers(replica, status):
+            yield from _of_replica(replica, group, status)
+
+
+def _of_a_lone_voter(name: str, status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
+    """A cluster that always had one voter is as its operator wants it."""
+    removed = [node.name for node in status.nodes if not _member(node)]
+    if not removed and not status.restored_voters:
+        return
+    what = f"{name} is the only voter: nothing is served without it"
+    step = f"add nodes until three vote: {add_new_node(status)}"
+    if removed:
+        step = f"add {', '.join(removed)} again, as told here for each. Or {step}"
+    else:
+        what += f" (it was restored from a cluster of {status.restored_voters})"
+    is_fewer = removed or status.restored_voters > 1
+    yield Problem("next_failure", "warning" if is_fewer else "info", what, step)
+
+
+def _to_a_majority(votes: _Votes, status: cluster_pb2.GetStatusResponse) -> str:
+    missing = votes.majority - votes.working
+    steps = []
+    if votes.idle:
+        steps.append(f"make the disk of {', '.join(votes.idle)} work again")
+    if votes.silent:
+        steps.append(f"start {min(missing, len(votes.silent))} of {', '.join(votes.silent)}")
+    return (
+        f"{', or '.join(steps)}; nothing acknowledged is lost meanwhile. Only when their disks are "
+        f"gone for good: {go_on_alone(status)}"
+    )
+
+
+def _of_replica(
+    replica: cluster_pb2.ReplicaStatus,
+    group: cluster_pb2.GroupStatus,
+    status: cluster_pb2.GetStatusResponse,
+) -> Iterator[Problem]:
+    name, asked = replica.node, status.answered_by
+    if not replica.connected and name != asked:
+        yield Problem(
+            "disconnected",
+            "warning",
+            f"{asked} has no connection with {name}, though {name} answers",
+            "is the peer port open both ways, and are the certificates of one CA? "
+            "quorepo doctor --config FILE on both",
+        )
+    lag = group.commit_index - replica.applied_index
+    if lag > LAG_ENTRIES_MAX:
+        yield Problem(
+            "replica_behind",
+            "warning",
+            f"{name} is {lag} entries behind",
+            f"it catches up by itself; when it does not (quorepo status -W), look at the disk "
+            f"and the log of {name}",
+        )
+
+
+def _next_failure(status: cluster_pb2.GetStatusResponse) -> str:
+    votes = [_votes(group, status) for group in status.groups]
+    if not votes:
+        return "nothing is served already"
+    worst = min(votes, key=lambda one: one.working - one.majority)
+    spare = worst.working - worst.majority
+    if spare < 0 or any(not group.leader for group in status.groups):
+        return "pushes and up-to-date clones have stopped already"
+    if any(node.condition.superseded_by for node in status.nodes):
+        return "pushes have stopped already"
+    if len(worst.voters) == 1:
+        if any(node.member == "learner" for node in status.nodes):
+            return f"without {worst.voters[0]} pushes stop, until a learner takes over"
+        return f"without {worst.voters[0]} nothing is served, and its disk has the only copy"
+    if spare == 0:
+        working = [v for v in worst.voters if v not in (*worst.silent, *worst.idle)]
+        return f"without any one of {', '.join(working)} pushes and up-to-date clones stop"
+    return f"any {'one node' if spare == 1 else f'{spare} nodes'} may fail: pushes and clones go on"
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 2**20:.0f} MiB"

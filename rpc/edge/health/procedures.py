@@ -1,0 +1,100 @@
+"""The next steps during a take-over, a recovery and a restore, as commands with real names.
+
+An operator who does only what they say reaches a healthy cluster, and tests/support/follower.py
+does so. A sentence is one way to go on, and semicolons separate its actions. Must not know when a
+step is due.
+"""
+
+from __future__ import annotations
+
+from quorepo.cluster.members.identity import WAITS_FOR_ADD
+from quorepo.storage.emptying import emptying
+from quorepo.v1.cluster_pb2 import GetStatusResponse, NodeStatus
+
+
+def go_on_alone(status: GetStatusResponse) -> str:
+    """Without the majority: the survivor with the longest log begins a new cluster."""
+    fit = {node.name for node in status.nodes if not node.problem}
+    entries: dict[str, int] = {}
+    voters = set()
+    for replica in (one for group in status.groups for one in group.replicas):
+        if replica.node in fit and (replica.reachable or replica.node == status.answered_by):
+            entries[replica.node] = entries.get(replica.node, 0) + replica.match_index
+            if replica.votes:
+                voters.add(replica.node)
+    best = max(entries, key=lambda name: (entries[name], name in voters), default="")
+    if not best:
+        return "quorepo restore --from URL --config FILE, on a new machine"
+    command = "recover --force" if best in voters else "take-over"
+    stopped = ", ".join(sorted({best, *voters}))
+    return f"stop {stopped}; on {best}: quorepo cluster {command} --config FILE; start {best}"
+
+
+def leave_old_cluster(status: GetStatusResponse) -> str:
+    """For the node that answers, once another cluster goes on in place of its own."""
+    own = _asked(status)
+    others = [node for node in status.nodes if node.other_cluster_id and node.member != "removed"]
+    new = max(others, key=lambda node: node.other_cluster_removed_us, default=None)
+    if new is None:
+        return (
+            f"send clients to the new cluster; {emptying(own.name)}; push from DIR what the new "
+            "cluster lacks, as new branches; quorepo cluster health there says how to add nodes"
+        )
+    steps = _bring_back(own, new, status.joins_by, as_learner=own.member != new.member)
+    return f"send clients to {new.name}; {steps}"
+
+
+def come_back(node: NodeStatus, status: GetStatusResponse) -> str:
+    """For a node that a take-over or a recovery removed. The other site's nodes get no vote, so
+    that no write waits for them."""
+    if node.phase == WAITS_FOR_ADD:
+        return _add(node, _asked(status), as_learner=node.of_other_site)
+    return _bring_back(node, _asked(status), status.joins_by, as_learner=node.of_other_site)
+
+
+def _bring_back(node: NodeStatus, member: NodeStatus, joins_by: str, *, as_learner: bool) -> str:
+    """A node with the disk of an old cluster joins the cluster of `member`."""
+    return (
+        f"{emptying(node.name)}; {_name_member(node.name, node.peer_address, member, joins_by)}; "
+        f"start {node.name}; {_add(node, member, as_learner=as_learner)}; push from DIR what "
+        f"{member.name} lacks, as new branches"
+    )
+
+
+def _add(node: NodeStatus, member: NodeStatus, *, as_learner: bool) -> str:
+    return (
+        f"quorepo --endpoint {member.grpc_address} node add {node.name} --peer-address "
+        f"{node.peer_address}{' --learner' if as_learner else ''} --wait 60"
+    )
+
+
+def add_new_node(status: GetStatusResponse) -> str:
+    own = _asked(status)
+    needed = "the [backup] section" + (" and its key_file" if status.backup.key_file else "")
+    start = f"copy {needed} there; start NAME" if status.backup.enabled else "start NAME"
+    if status.joins_by == "token":
+        return (
+            "quorepo node token --node NAME --file join-token; on the new machine: quorepo init "
+            f"FOLDER --name NAME --join {own.peer_address}; move join-token into FOLDER/secrets; "
+            f"{start}"
+        )
+    return (
+        "give the new node NAME a certificate of this cluster's CA; "
+        f"{_name_member('NAME', 'HOST:PORT', own, status.joins_by)}; {start}; "
+        "quorepo node add NAME --peer-address HOST:PORT --wait 60"
+    )
+
+
+def _name_member(name: str, address: str, member: NodeStatus, joins_by: str) -> str:
+    """Names no node of the old cluster, which might take the emptied node back."""
+    if joins_by == "peers":
+        peers = f'{name} = "{address}", {member.name} = "{member.peer_address}"'
+        return f"on {name}: set cluster.peers = {{ {peers} }}"
+    return (
+        f'on {name}: set cluster.join = ["{member.peer_address}"] in place of any '
+        "cluster.bootstrap* and cluster.peers keys"
+    )
+
+
+def _asked(status: GetStatusResponse) -> NodeStatus:
+    return next(node for node in status.nodes if node.name == status.answered_by)

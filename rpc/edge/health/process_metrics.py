@@ -1,0 +1,151 @@
+"""The resources that this node's processes use, for /metrics.
+
+The names are those of every Prometheus client, with a label `process`: supervisor, core, edge, and
+workers, which are all those that check and build packs. The edge reads them from /proc, of itself
+and of the others: so no name is declared twice behind one /metrics, and a core that hangs is shown
+too. Must not know what the processes do.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
+from prometheus_client import CollectorRegistry, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
+
+_TICKS_PER_S = os.sysconf("SC_CLK_TCK")
+_PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
+_MAIN_MODULES = {b"quorepo.rpc.node.core_main": "core", b"quorepo.rpc.node.edge_main": "edge"}
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Process:
+    """One process at one moment (proc(5))."""
+
+    cpu_s: float
+    ended_children_cpu_s: float
+    started_s: float  # Unix time
+    memory_bytes: int
+    open_files: int
+    open_files_max: float
+
+    @classmethod
+    def read(cls, pid: int) -> _Process:
+        """Raises OSError when it has ended."""
+        folder = f"/proc/{pid}"
+        values = Path(f"{folder}/stat").read_text().rpartition(")")[2].split()  # from field 3 on
+        own, system, children, children_system = (int(ticks) for ticks in values[11:15])
+        return cls(
+            cpu_s=(own + system) / _TICKS_PER_S,
+            ended_children_cpu_s=(children + children_system) / _TICKS_PER_S,
+            started_s=_boot_time_s() + int(values[19]) / _TICKS_PER_S,
+            memory_bytes=int(values[21]) * _PAGE_BYTES,
+            open_files=len(os.listdir(f"{folder}/fd")),
+            open_files_max=_open_files_max(folder),
+        )
+
+
+class ProcessMetrics(Collector):
+    """The metrics of the node that this process belongs to. Takes some milliseconds: not for an
+    event loop."""
+
+    def __init__(self) -> None:
+        self._registry = CollectorRegistry(auto_describe=False)
+        self._registry.register(self)
+        self._workers_cpu_s = 0.0
+
+    def text(self) -> bytes:
+        """All of it in Prometheus' text format."""
+        return generate_latest(self._registry)
+
+    def collect(self) -> Iterator[Metric]:
+        """Implements Collector."""
+        named, workers = self._look()
+        cpu = CounterMetricFamily(
+            "process_cpu_seconds", "CPU time, of the user and the system.", labels=["process"]
+        )
+        memory = GaugeMetricFamily(
+            "process_resident_memory_bytes", "Memory in use.", labels=["process"]
+        )
+        files = GaugeMetricFamily("process_open_fds", "Open files.", labels=["process"])
+        files_max = GaugeMetricFamily(
+            "process_max_fds", "Files that may be open at a time.", labels=["process"]
+        )
+        started = GaugeMetricFamily(
+            "process_start_time_seconds", "When it was started, Unix time.", labels=["process"]
+        )
+        for name, process in named.items():
+            cpu.add_metric([name], process.cpu_s)
+            memory.add_metric([name], process.memory_bytes)
+            files.add_metric([name], process.open_files)
+            files_max.add_metric([name], process.open_files_max)
+            started.add_metric([name], process.started_s)
+        cpu.add_metric(["workers"], self._workers_cpu_s)
+        memory.add_metric(["workers"], sum(worker.memory_bytes for worker in workers))
+        files.add_metric(["workers"], sum(worker.open_files for worker in workers))
+        yield from (cpu, memory, files, files_max, started)
+
+    def _look(self) -> tuple[dict[str, _Process], list[_Process]]:
+        """The processes with a name, and the workers."""
+        supervisor = os.getppid()
+        pids = {"edge": os.getpid()}
+        for pid in _children(supervisor):
+            if _main_module(pid) == "core":
+                pids |= {"supervisor": supervisor, "core": pid}
+        named, workers = {}, []
+        for name, pid in pids.items():
+            with contextlib.suppress(OSError):  # it has just ended
+                named[name] = _Process.read(pid)
+        for name in named.keys() & {"core", "edge"}:
+            for pid in _descendants(pids[name]):
+                with contextlib.suppress(OSError):
+                    workers.append(_Process.read(pid))
+        ended_s = sum(p.ended_children_cpu_s for n, p in named.items() if n != "supervisor")
+        now_s = ended_s + sum(worker.cpu_s + worker.ended_children_cpu_s for worker in workers)
+        # A worker that ends during the look is missed once, and a counter must not go back.
+        self._workers_cpu_s = max(self._workers_cpu_s, now_s)
+        return named, workers
+
+
+def _main_module(pid: int) -> str:
+    """Which part of a node it is; empty: none that has a name."""
+    try:
+        arguments = Path(f"/proc/{pid}/cmdline").read_bytes().split(b"\0")
+    except OSError:  # it has just ended
+        return ""
+    return next((_MAIN_MODULES[a] for a in arguments if a in _MAIN_MODULES), "")
+
+
+def _children(pid: int) -> list[int]:
+    found: list[int] = []
+    with contextlib.suppress(OSError):  # it, or one of its threads, has just ended
+        for thread in os.listdir(f"/proc/{pid}/task"):
+            listed = Path(f"/proc/{pid}/task/{thread}/children").read_text()
+            found += [int(child) for child in listed.split()]
+    return found
+
+
+def _descendants(pid: int) -> Iterator[int]:
+    for child in _children(pid):
+        yield child
+        yield from _descendants(child)
+
+
+def _open_files_max(folder: str) -> float:
+    for line in Path(f"{folder}/limits").read_text().splitlines():
+        if line.startswith("Max open files"):
+            soft = line.split()[3]
+            return float("inf") if soft == "unlimited" else float(soft)
+    raise OSError(f"{folder}/limits has no line of open files")
+
+
+def _boot_time_s() -> int:
+    for line in Path("/proc/stat").read_text().splitlines():
+        if line.startswith("btime "):
+            return int(line.split()[1])
+    raise OSError("/proc/stat has no boot time")

@@ -1,0 +1,114 @@
+"""Whether this node serves requests now: for load balancers, probes and gRPC clients.
+
+There are two answers, for two kinds of callers. gRPC's health check means that the core takes part,
+knows a leader, and has caught up since it came back. Released clients rely on that meaning, and
+give up when no node is ready. /readyz reports every obstacle that a git client would meet here.
+
+A node that was away, stopped or paused, still knows a leader and has not heard yet what was
+committed meanwhile. So it counts as caught up only once a read index was confirmed and applied.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from quorepo.rpc.edge.access.node_reports import report_to_core
+from quorepo.rpc.edge.health.judgement import Service, service_of
+from quorepo.rpc.edge.health.picture import CORE_TIMEOUT_S
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.storage.errors import QuorepoError
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+_GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
+_CONFIRM_TIMEOUT_S = 1.5
+_ANSWER_S = 3.0
+_KEPT_S = 0.5
+_AWAY_S = 5.0  # without a look: this process was paused
+
+
+class Readiness:
+    """The readiness of one node. Its owner has to check it regularly."""
+
+    def __init__(
+        self, edge: EdgeContext, *, monotonic: Callable[[], float] = time.monotonic
+    ) -> None:
+        self._edge = edge
+        self._monotonic = monotonic
+        self._looked_at = float("-inf")
+        self._caught_up = False
+        self._asking = asyncio.Lock()
+        self._answer: Service | None = None
+        self._answered_at = float("-inf")
+        self.clock_offset_s = 0.0  # this node's clock against those of most members, as last judged
+
+    @property
+    def caught_up(self) -> bool:
+        """Whether this node has applied what was committed while it was away."""
+        return self._caught_up and not self.was_away()
+
+    def was_away(self) -> bool:
+        """Whether the last check was so long ago that its result is stale."""
+        return self._monotonic() > self._looked_at + _AWAY_S
+
+    async def look(self) -> bool:
+        """What gRPC's health check says."""
+        if self.was_away():
+            self._caught_up = False
+        ready = False
+        try:
+            if not self._edge.stopping:
+                status = await self._edge.core.status(CORE_TIMEOUT_S, this_node_only=True)
+                self._edge.push_slots.drained = status.draining
+                self._edge.old_reads.is_learner = status.kept_learner
+                self._edge.old_reads.is_superseded = bool(status.condition.superseded_by)
+                await report_to_core(self._edge, status)
+                ready = status.ready
+            if ready and not self._caught_up:
+                await self._edge.core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
+                self._caught_up = True
+        except QuorepoError:
+            ready = False
+        if not ready:
+            self._caught_up = False
+        self._looked_at = self._monotonic()
+        return ready
+
+    async def service(self) -> Service:
+        """What git clients get here now. Asking needs no credential, so all requests within half a
+        second share one check."""
+        async with self._asking:
+            if self._answer is None or self._monotonic() > self._answered_at + _KEPT_S:
+                self._answer = await self._ask()
+                self._answered_at = self._monotonic()
+            return self._answer
+
+    async def _ask(self) -> Service:
+        """Answers before the caller gives up."""
+        name = self._edge.config.node.name
+        if self._edge.stopping:
+            return Service(name, clones=False, pushes=False, why="it is stopping")
+        try:
+            async with asyncio.timeout(_ANSWER_S):
+                return await self._service(name)
+        except TimeoutError:
+            return Service(name, clones=False, pushes=False, why="its core does not answer")
+
+    async def _service(self, name: str) -> Service:
+        await self.look()
+        own = await self._edge.picture.own_node()
+        if own.condition.superseded_by:  # it answers clones, but no balancer may send them here
+            return Service(name, clones=False, pushes=False, why="its cluster was superseded")
+        found = service_of(own, self.clock_offset_s)
+        if not found.clones or own.serves_without_majority:
+            return found
+        try:  # as every clone and push does first
+            await self._edge.core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
+        except QuorepoError as error:
+            return Service(name, clones=False, pushes=False, why=error.message)
+        return found

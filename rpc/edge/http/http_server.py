@@ -1,0 +1,225 @@
+"""The HTTP servers of an edge: git for clients, and /metrics on a port of its own.
+
+Owns starting and stopping them, the log line and the last resort of every request. Must not know
+git's protocol.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import socket
+import ssl
+import time
+from collections.abc import Awaitable, Callable
+
+from aiohttp import web
+from aiohttp.http_exceptions import HttpProcessingError
+
+from quorepo.cluster.peer.sockets import host_to_bind
+from quorepo.rpc.config.config_types import split_address
+from quorepo.rpc.edge.access.rights import EVERYTHING
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
+from quorepo.rpc.edge.http.smart_http import RECORD, SmartHttp, error_response
+from quorepo.rpc.edge.listening import when_free
+from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_ENDED_KEPT_MAX = 100
+_C_INT_MAX = 2**31 - 1
+
+_Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+
+class _ClientMistakes(logging.Filter):
+    """Logs malformed HTTP as information, without a traceback: it is the sender's mistake.
+
+    Anybody can send it, so it must neither fill the log nor set off an alarm.
+    """
+
+    def filter(self, record: logging.LogRecord) -> bool:
+        error = record.exc_info[1] if record.exc_info else None
+        if isinstance(error, HttpProcessingError | web.RequestPayloadError):
+            why = str(error).partition("\n\n")[0].replace("\n", " ")[:200]
+            record.msg, record.args = "%s (%s)", (record.getMessage(), why)
+            record.exc_info, record.exc_text = None, None
+            record.levelno, record.levelname = logging.INFO, "INFO"
+        return True
+
+
+_CLIENT_MISTAKES = _ClientMistakes()
+
+
+def git_application(edge: EdgeContext) -> web.Application:
+    """git over HTTP, /healthz and /readyz."""
+
+    @web.middleware
+    async def observe(request: web.Request, handler: _Handler) -> web.StreamResponse:
+        started = time.monotonic()
+        status = "cancelled"
+        try:
+            response = await _guarded(edge, request, handler)
+            status = str(response.status)
+            return response
+        except web.HTTPException as error:
+            status = str(error.status)
+            raise
+        finally:
+            edge.metrics.http_requests.labels(status).inc()
+            log.log(
+                _level(request, status),
+                "request",
+                extra=fields(
+                    method=request.method,
+                    path=request.path,
+                    service=request.query.get("service", "")[:32],
+                    status=status,
+                    seconds=round(time.monotonic() - started, 4),
+                    client=request.remote,
+                    agent=request.headers.get("User-Agent", "")[:80],
+                ),
+            )
+
+    application = web.Application(middlewares=[observe])
+    application.add_routes(SmartHttp(edge).routes())
+    application.on_response_prepare.append(_session_end(edge.config.limits))
+    return application
+
+
+def _level(request: web.Request, status: str) -> int:
+    """A push has a line of its own, and so has a refused login; every git begins with a 401."""
+    change = request.get(RECORD)
+    is_told = status == "401" or (change is not None and change.has_line)
+    return logging.DEBUG if is_told else logging.INFO
+
+
+def _session_end(
+    limits: StorageLimits,
+) -> Callable[[web.Request, web.StreamResponse], Awaitable[None]]:
+    """Closes a connection after the answer to its last request, or when the client reads nothing
+    for the request idle timeout.
+
+    The kernel sees to the latter (tcp(7), TCP_USER_TIMEOUT): it alone knows whether a slow client
+    takes a little, and it still does when the answer has left this process.
+    """
+    idle_ms = min(math.ceil(limits.request_idle_s * 1000), _C_INT_MAX)
+    commands: dict[web.RequestHandler, int] = {}  # of uvloop's transports there are no weak ones
+
+    async def count(request: web.Request, response: web.StreamResponse) -> None:
+        if request.transport is None:
+            return  # the client is gone
+        connection = request.protocol
+        before = commands.get(connection, 0)
+        if not before:
+            tcp = request.transport.get_extra_info("socket")
+            tcp.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, idle_ms)
+        if not before and len(commands) % _ENDED_KEPT_MAX == 0:
+            for ended in [known for known in commands if known.transport is None]:
+                del commands[ended]
+        commands[connection] = before + 1
+        if commands[connection] >= limits.session_commands_max:
+            response.force_close()
+            response.headers["Connection"] = "close"
+
+    return count
+
+
+async def _guarded(
+    edge: EdgeContext, request: web.Request, handler: _Handler
+) -> web.StreamResponse:
+    try:
+        return await handler(request)
+    except QuorepoError as error:
+        edge.metrics.errors.labels(error.reason).inc()
+        return error_response(error)
+    except (web.HTTPException, ConnectionError):
+        raise
+    except FatalError as error:
+        edge.on_fatal(error)
+        raise
+    except Exception as error:  # the client gets an answer  # noqa: BLE001
+        return error_response(QuorepoError(edge.failed(log, "request failed", request.path, error)))
+
+
+def metrics_application(edge: EdgeContext) -> web.Application:
+    """GET /metrics: the edge's own text, then the core's. Served also while the core is down.
+
+    Behind TLS, which may leave the machine, only users with a token get it.
+    """
+    open_to_all = edge.config.metrics.tls is None
+    processes = ProcessMetrics()
+
+    async def metrics(request: web.Request) -> web.Response:
+        if not open_to_all:
+            try:
+                header = request.headers.get("Authorization")
+                identity = await edge.guard.logins.by_header(header)
+                edge.guard.require(identity, "read", EVERYTHING)
+            except QuorepoError as error:
+                if isinstance(error, Unauthenticated):
+                    edge.refused_logins.tell("metrics", request.remote or "", request.path)
+                return error_response(error)
+        edge.metrics.ready.set((await edge.readiness.service()).pushes)
+        try:
+            core = await edge.core.metrics(timeout_s=2.0)
+            up = 1
+        except QuorepoError as error:
+            core = f"# the core does not answer: {error.reason}\n".encode()
+            up = 0
+        state = (
+            "# HELP quorepo_core_up Whether this node's core process answered.\n"
+            f"# TYPE quorepo_core_up gauge\nquorepo_core_up {up}\n"
+        )
+        taken = await asyncio.to_thread(processes.text)
+        return web.Response(
+            body=edge.metrics.text() + taken + state.encode() + core,
+            headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"},
+        )
+
+    application = web.Application()
+    application.router.add_get("/metrics", metrics)
+    return application
+
+
+async def start_server(
+    application: web.Application, address: str, tls: ssl.SSLContext | None = None
+) -> web.AppRunner:
+    """Serves an application at HOST:PORT. `cleanup()` of the result stops it.
+
+    Raises:
+        OSError: the address is in use, and still is after a few seconds.
+    """
+    host, port = split_address(address)
+    logging.getLogger("aiohttp.server").addFilter(_CLIENT_MISTAKES)  # once, however often
+    runner = web.AppRunner(
+        application,
+        # A client that goes away ends the work for it: not aiohttp's default.
+        handler_cancellation=True,
+        access_log=None,
+        shutdown_timeout=10.0,
+        # Pushes of large repositories arrive for hours on one connection; idle ones end sooner.
+        keepalive_timeout=75.0,
+    )
+
+    async def bind() -> None:
+        site = web.TCPSite(
+            runner, host_to_bind(host), port, ssl_context=tls, reuse_address=True, reuse_port=False
+        )
+        try:
+            await site.start()
+        except OSError:
+            await site.stop()
+            raise
+
+    await runner.setup()
+    try:
+        await when_free(bind)
+    except BaseException:
+        await runner.cleanup()
+        raise
+    return runner

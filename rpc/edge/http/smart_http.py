@@ -1,0 +1,449 @@
+"""git's smart HTTP protocol on aiohttp: routes, headers, and the bridge to `Incoming` and `Reply`.
+
+Owns what git expects of HTTP (Documentation/gitprotocol-http.txt and http-backend.c). Must not know
+how a push or a fetch is done.
+
+Status codes matter: before a POST was answered git shows the text of a 4xx or 5xx answer to a GET;
+the text of a failed POST it hides. So a POST is answered with 200 and a report wherever that is
+possible.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import zlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from functools import partial
+from typing import Any
+
+from aiohttp import HttpVersion11, StreamReader, web
+
+from quorepo.rpc.edge.access.rights import Action, Identity
+from quorepo.rpc.edge.audit.witness import AuditedVisit
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.fetch.advertisement import (
+    RECEIVE_PACK,
+    UPLOAD_PACK,
+    advertise_fetches,
+    advertise_pushes,
+    protocol_version,
+    push_client,
+)
+from quorepo.rpc.edge.fetch.bundles import open_bundle
+from quorepo.rpc.edge.fetch.fetch import upload_pack
+from quorepo.rpc.edge.http.go_import import asks_for_go_import, go_import
+from quorepo.rpc.edge.record import Change, current_change
+from quorepo.rpc.edge.reply import Bytes
+from quorepo.rpc.edge.writes.push import receive_pack
+from quorepo.rpc.edge.writes.uploads import Incoming
+from quorepo.storage.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    QuorepoError,
+    Unauthenticated,
+    Unavailable,
+)
+from quorepo.storage.git.pktline import FLUSH, encode
+from quorepo.storage.names import normalize_path
+
+_ACTIONS: dict[str, Action] = {UPLOAD_PACK: "read", RECEIVE_PACK: "write"}
+
+# http-backend.c, hdr_nocache().
+_NO_CACHE = {
+    "Expires": "Fri, 01 Jan 1980 00:00:00 GMT",
+    "Pragma": "no-cache",
+    "Cache-Control": "no-cache, max-age=0, must-revalidate",
+}
+_PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path() judges it
+# A larger answer is written first and ended afterwards: only `write` waits for a slow client.
+_LAST_BYTES_MAX = 512 * 1024
+# What aiohttp inflates, and gzip by its old name (RFC 9110, 8.4.1.3), which `_Body` does.
+_OLD_GZIP = "x-gzip"
+_ENCODINGS = ("identity", "gzip", "deflate", _OLD_GZIP)
+_INFLATED_BYTES_MAX = 256 * 1024  # at once
+_COMMANDS_BYTES_MAX = 16 * 1024 * 1024  # what may stand before a pack: 10,000 refs of 1 KiB
+_LFS_TYPE = "application/vnd.git-lfs+json"
+_BAD_REQUEST = 400
+_REALM = 'Basic realm="quorepo"'
+
+
+# The key of a request's record, for the code that logs requests. Before aiohttp 3.14 keys were
+# strings; newer versions warn about strings.
+RECORD: Any = web.RequestKey("record", Change) if hasattr(web, "RequestKey") else "record"
+
+
+class SmartHttp:
+    """The handlers of one edge."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+
+    def routes(self) -> list[web.RouteDef]:
+        """All routes; the last one catches what is no git request."""
+        return [
+            web.get("/healthz", self.health),
+            web.get("/readyz", self.ready),
+            web.get(f"/{_PATH}/info/refs", self.info_refs),
+            web.get(f"/{_PATH}/bundles/{{name}}", self.bundle),
+            *(
+                web.post(f"/{_PATH}/{service}", handler, expect_handler=self._expect)
+                for service, handler in (
+                    (UPLOAD_PACK, self.fetch),
+                    (RECEIVE_PACK, self.push),
+                )
+            ),
+            web.route("*", "/{path:(?s:.*)}", self.other, expect_handler=self._expect),
+        ]
+
+    async def health(self, _request: web.Request) -> web.Response:
+        """Says that this process answers; a probe that restarts the node goes by it."""
+        return web.Response(text="ok\n")
+
+    async def ready(self, request: web.Request) -> web.Response:
+        """Are git clients served here? For load balancers; with `service=git-upload-pack`: clones,
+        whether or not pushes are taken."""
+        service = await self._edge.readiness.service()
+        clones_only = request.query.get("service") == UPLOAD_PACK
+        if service.clones if clones_only else service.pushes:
+            return web.Response(text="ready\n", headers=_NO_CACHE)
+        return _text(503, f"not ready: {service.why}", _NO_CACHE)
+
+    async def other(self, request: web.Request) -> web.Response:
+        """Everything that is not smart HTTP."""
+        if asks_for_go_import(request):
+            return await go_import(self._edge, request)
+        last = request.path.rpartition("/")[2]
+        if "/info/lfs/" in request.path:  # git-lfs takes a 403 for missing rights, and shows this
+            message = "Git LFS is not served here: push the files themselves, or set lfs.url"
+            return web.json_response({"message": message}, status=501, content_type=_LFS_TYPE)
+        if "/objects/" in request.path or last in ("HEAD", "alternates", "packs"):
+            return _text(403, "the dumb HTTP protocol is not served; use git 1.6.6 or newer")
+        if request.method not in ("GET", "HEAD", "POST"):
+            return _text(
+                405, f"method {request.method} is not served", {"Allow": "GET, HEAD, POST"}
+            )
+        if request.path.rstrip("/").endswith(".git"):  # a person opened a clone URL
+            # Built as a string, because the client may send any host.
+            path = request.rel_url.raw_path.rstrip("/")
+            url = f"{request.scheme}://{request.host}{path}"
+            return _text(404, f"this address is for git, not for a browser: git clone {url}")
+        return _text(404, "not found: repositories are served at /<path>.git")
+
+    async def info_refs(self, request: web.Request) -> web.Response:
+        """GET info/refs: what is there, and what this server can do."""
+        service = request.query.get("service")
+        if service is None:
+            return _text(403, "the dumb HTTP protocol is not served; use git 1.6.6 or newer")
+        if service not in _ACTIONS:
+            return _text(403, f"service {service[:64]!r} is not served")
+        with _record(request, service, is_read=True):
+            async with self._admitted(request, service) as (path, _identity):
+                return await self._advertise(request, service, path)
+
+    async def _advertise(self, request: web.Request, service: str, path: str) -> web.Response:
+        preamble = encode(b"# service=" + service.encode() + b"\n") + FLUSH
+        edge, version, headers = self._edge, _version(request), dict(_NO_CACHE)
+        if service == UPLOAD_PACK:
+            told = await advertise_fetches(edge, path, version, preamble, may_be_old=True)
+            if (age_ms := edge.old_reads.age_ms) is not None:
+                headers["Age"] = str(age_ms // 1000)  # since it was known to hold (RFC 9111, 5.1)
+        else:
+            client = push_client(request.headers.get("User-Agent", ""))
+            told = await advertise_pushes(edge, path, version, preamble, client)
+        edge.metrics.bytes_sent.labels(service).inc(len(told.body))
+        return web.Response(
+            body=told.body, content_type=f"application/x-{service}-advertisement", headers=headers
+        )
+
+    async def bundle(self, request: web.Request) -> web.StreamResponse:
+        """GET bundles/<digest>.bundle: the signature in the URL is the credential."""
+        edge, path = self._edge, normalize_path(request.match_info["path"])
+        name, response = request.match_info["name"], web.StreamResponse(headers=_NO_CACHE)
+        try:
+            with edge.metrics.in_flight.labels("bundle").track_inprogress():
+                async with open_bundle(
+                    edge, path, name, request.query, request.remote or ""
+                ) as file:
+                    response.content_type = "application/x-git-bundle"
+                    response.content_length = file.size_bytes
+                    await response.prepare(request)
+                    sent = edge.metrics.bytes_sent.labels("bundle")
+                    async for piece in file.pieces():
+                        await response.write(piece)
+                        sent.inc(len(piece))
+        except QuorepoError:
+            if response.prepared and request.transport is not None:
+                request.transport.abort()  # the error would pass for a part of the bundle
+            raise
+        return response
+
+    async def fetch(self, request: web.Request) -> web.StreamResponse:
+        """POST git-upload-pack."""
+        return await self._serve(request, UPLOAD_PACK, self._fetch)
+
+    async def push(self, request: web.Request) -> web.StreamResponse:
+        """POST git-receive-pack."""
+        return await self._serve(request, RECEIVE_PACK, self._push)
+
+    async def _fetch(
+        self, _identity: Identity, path: str, incoming: Incoming, reply: HttpReply
+    ) -> None:
+        await upload_pack(
+            self._edge,
+            path,
+            _version(reply.request),
+            incoming,
+            reply,
+            has_url=True,
+            may_be_old=True,
+            warning=self._edge.old_reads.warning(),
+        )
+
+    async def _push(
+        self, identity: Identity, path: str, incoming: Incoming, reply: HttpReply
+    ) -> None:
+        await receive_pack(self._edge, identity, path, incoming, reply)
+
+    async def _serve(
+        self,
+        request: web.Request,
+        service: str,
+        serve: Callable[[Identity, str, Incoming, HttpReply], Awaitable[None]],
+    ) -> web.StreamResponse:
+        with _record(request, service) as change:
+            async with self._admitted(request, service) as (path, identity):
+                response = await self._answer(request, service, partial(serve, identity, path))
+            if change is not None and response.status >= _BAD_REQUEST:
+                change.settle("refused", f"HTTP_{response.status}", response.reason or "")
+            return response
+
+    async def _answer(
+        self,
+        request: web.Request,
+        service: str,
+        serve: Callable[[Incoming, HttpReply], Awaitable[None]],
+    ) -> web.StreamResponse:
+        expected = f"application/x-{service}-request"
+        if request.content_type != expected:
+            return _text(415, f"expected content type {expected!r}, got {request.content_type!r}")
+        encoding = request.headers.get("Content-Encoding", "identity").lower()
+        if encoding not in _ENCODINGS:
+            return _text(415, f"content encoding {encoding[:64]!r} is not known; use gzip or none")
+        self._refuse_large(request, service)
+        metrics = self._edge.metrics
+        idle_s = self._edge.config.limits.request_idle_s
+        body = _Body(request.content, is_old_gzip=encoding == _OLD_GZIP)
+        received = metrics.bytes_received.labels(service).inc
+        incoming = Incoming(body, idle_s, received, body.at_hand)
+        reply = HttpReply(request, service, metrics.bytes_sent.labels(service).inc)
+        with metrics.in_flight.labels(service).track_inprogress():
+            await serve(incoming, reply)
+        return await reply.finish()
+
+    @contextlib.asynccontextmanager
+    async def _admitted(
+        self, request: web.Request, service: str
+    ) -> AsyncIterator[tuple[str, Identity]]:
+        """The visit of a caller that may use this service; gives the path and the caller.
+
+        Raises: what `Logins` and `Guard.authorize` raise, also in the middle of the block.
+        """
+        guard, asked = self._edge.guard, request.match_info["path"]
+        header, change = request.headers.get("Authorization"), current_change()
+        try:
+            log_in = guard.logins.for_fetch if service == UPLOAD_PACK else guard.logins.by_header
+            identity = await log_in(header, asked)
+            if change is not None:
+                change.identity, change.path = identity, asked
+            with AuditedVisit(self._edge, identity, service, "http", request.remote or "", change):
+                path = normalize_path(asked)
+                await guard.authorize(_ACTIONS[service], path)
+                yield path, identity
+        except QuorepoError as error:
+            # Every git begins by asking without a credential.
+            if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
+                why = "wrong credential" if header else "no credential"
+                self._edge.refused_logins.tell("http", request.remote or "", asked, why)
+            if request.writer.output_size and request.transport is not None:
+                request.transport.abort()  # a second answer would pass for a part of the first
+            raise
+
+    def _refuse_large(self, request: web.Request, service: str) -> None:
+        """Refuses a body whose declared length is too large, without reading it.
+
+        A body without a length is refused in the report when it reaches the limit. git shows a
+        report, but shows only the status of this answer.
+
+        Raises: LimitExceeded.
+        """
+        limits = self._edge.config.limits
+        length = request.content_length or 0
+        if service == RECEIVE_PACK and length > limits.push_bytes_max + _COMMANDS_BYTES_MAX:
+            raise LimitExceeded(
+                f"the push has {length} bytes, limits.push_bytes_max is {limits.push_bytes_max}",
+                limit="limits.push_bytes_max",
+            )
+
+    async def _expect(self, request: web.Request) -> web.StreamResponse | None:
+        """Answers `Expect: 100-continue` only if the request's body is wanted."""
+        try:
+            service = request.path.rpartition("/")[2]
+            if service in _ACTIONS:
+                with _record(request, service, is_read=True):  # it is not done yet
+                    async with self._admitted(request, service):
+                        self._refuse_large(request, service)
+        except QuorepoError as error:
+            return error_response(error)
+        if request.version < HttpVersion11:  # it would take the first line for the answer
+            return None
+        if request.headers.get("Expect", "").lower() != "100-continue":
+            return _text(417, "only 'Expect: 100-continue' is known")
+        await request.writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+        # What follows is the first line of the real answer.
+        request.writer.output_size = 0
+        return None
+
+
+@contextlib.contextmanager
+def _record(
+    request: web.Request, service: str, *, is_read: bool = False
+) -> Iterator[Change | None]:
+    """The record of a push request; None for a fetch."""
+    if service != RECEIVE_PACK:
+        yield None
+        return
+    with Change(
+        "push", "http", request.remote or "", request.headers.get("User-Agent", "")
+    ) as change:
+        change.is_read = is_read
+        request[RECORD] = change
+        yield change
+
+
+class _Answer(web.StreamResponse):
+    """Its headers leave with the first bytes of the body, as those of aiohttp's own `Response` do:
+    a packet of their own wakes the client once more, which costs more than a small answer."""
+
+    _send_headers_immediately = False
+
+
+class HttpReply:
+    """A `Reply` that is the body of one HTTP answer."""
+
+    def __init__(self, request: web.Request, service: str, on_bytes: Callable[[int], None]) -> None:
+        self.request = request
+        self._on_bytes = on_bytes
+        headers = {**_NO_CACHE, "Content-Type": f"application/x-{service}-result"}
+        self._response = _Answer(headers=headers)
+        self._left = 0  # of what was announced
+
+    def announce(self, size: int) -> None:
+        """Without a length aiohttp sends chunks, and copies all bytes for that."""
+        if not self._response.prepared:
+            self._response.content_length = self._left = size
+
+    async def write(self, data: Bytes) -> bool:
+        """Sends bytes; waits while the client is slow. Raises ConnectionError when it is gone.
+
+        Returns whether all of them have left this process.
+        """
+        if not self._response.prepared:
+            await self._response.prepare(self.request)
+        if data:
+            await self._response.write(data)
+            self._left -= len(data)
+            self._on_bytes(len(data))
+        transport = self.request.transport
+        return transport is not None and not transport.get_write_buffer_size()
+
+    async def write_last(self, data: Bytes) -> None:
+        """Sends the last bytes. A small write leaves in one piece, with its length if it is the
+        whole answer."""
+        if len(data) > _LAST_BYTES_MAX:
+            await self.write(data)
+            return
+        if not self._response.prepared:
+            self._response.content_length = self._left = len(data)
+            await self._response.prepare(self.request)
+        await self._response.write_eof(bytes(data))
+        self._left -= len(data)
+        self._on_bytes(len(data))
+
+    def close_after(self) -> None:
+        """The request was not read to its end: do not reuse the connection."""
+        self._response.force_close()
+
+    def abort(self) -> None:
+        """Cuts the answer off, so that it is not mistaken for a complete one."""
+        if self.request.transport is not None:
+            self.request.transport.abort()
+
+    async def finish(self) -> web.StreamResponse:
+        """The answer as the handler's result; an empty one when nothing was written."""
+        await self.write(b"")
+        if self._left > 0:  # it ended early: only the end of the connection tells the client so
+            self._response.force_close()
+        return self._response
+
+
+def error_response(error: QuorepoError) -> web.Response:
+    """An error before a POST was answered, as text that git shows."""
+    headers = {}
+    if error.http_status == 401:
+        headers["WWW-Authenticate"] = _REALM
+    if isinstance(error, Unavailable):
+        headers["Retry-After"] = "1"
+    return _text(error.http_status, str(error), headers)
+
+
+def _text(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:
+    return web.Response(
+        status=status, text=f"{message}\n", headers={**_NO_CACHE, **(headers or {})}
+    )
+
+
+def _version(request: web.Request) -> int:
+    return protocol_version(request.headers.get("Git-Protocol", ""))
+
+
+class _Body(AsyncIterator[bytes]):
+    """A request's body as it comes, inflated by aiohttp when it is gzip. The reader bounds the
+    total."""
+
+    def __init__(self, content: StreamReader, *, is_old_gzip: bool = False) -> None:
+        self._content = content
+        self._inflater = zlib.decompressobj(wbits=31) if is_old_gzip else None
+
+    def at_hand(self) -> bytes | None:
+        """The rest, when all of it has arrived: a small request is here with its headers."""
+        if self._inflater is not None or not self._content.is_eof():
+            return None
+        try:
+            return self._content.read_nowait()
+        except web.RequestPayloadError as error:
+            raise _unreadable(error) from error
+
+    async def __anext__(self) -> bytes:
+        try:
+            while True:
+                if self._inflater is not None and self._inflater.unconsumed_tail:
+                    piece = self._inflater.unconsumed_tail
+                elif self._content.at_eof():
+                    break
+                else:
+                    piece = await self._content.readany()
+                if self._inflater is not None:
+                    piece = self._inflater.decompress(piece, _INFLATED_BYTES_MAX)
+                if piece:
+                    return piece
+        except web.RequestPayloadError as error:
+            raise _unreadable(error) from error
+        except zlib.error as error:
+            raise InvalidArgument(f"the request body is no gzip: {error}") from error
+        if self._inflater is not None and not self._inflater.eof:
+            raise InvalidArgument("the request body ends in the middle of its gzip")
+        raise StopAsyncIteration
+
+
+def _unreadable(error: web.RequestPayloadError) -> InvalidArgument:
+    return InvalidArgument(f"the request body can't be read: {error}")

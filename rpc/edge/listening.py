@@ -1,0 +1,29 @@
+"""Waiting for a port: an edge that starts right after another one was killed may be too early."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import time
+from collections.abc import Awaitable, Callable
+from typing import TypeVar
+
+_TIMEOUT_S = 5.0
+_RETRY_S = 0.1
+_T = TypeVar("_T")
+
+
+async def when_free(listen: Callable[[], Awaitable[_T]]) -> _T:
+    """Returns the result of `listen` once its address is free.
+
+    Raises:
+        OSError: it can't be listened at, or is still in use after a few seconds.
+    """
+    deadline = time.monotonic() + _TIMEOUT_S
+    while True:
+        try:
+            return await listen()
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE or time.monotonic() > deadline:
+                raise
+        await asyncio.sleep(_RETRY_S)

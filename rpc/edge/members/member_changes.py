@@ -1,0 +1,461 @@
+"""Changes of the members for the API: plans a change, refuses or records it, and reports its
+progress.
+
+Owns what has to be known before a change is recorded in the directory. The leaders carry it out
+(cluster/members/membership.py); a change that was recorded goes on without this node.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import time
+from collections.abc import Callable, Iterable, Sequence
+from typing import TypeVar
+
+from quorepo.cluster.state.commands import COMMAND_VERSION
+from quorepo.cluster.state.members import (
+    ChangeRow,
+    ConfigurationRow,
+    Intentions,
+    JoinTokenRow,
+    change_by_id,
+    changes,
+    configurations,
+    intentions,
+    join_tokens,
+)
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.rows import NodeRow
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.config.config_types import NODE_NAME
+from quorepo.rpc.edge.access.visits import current_visit
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.members.membership_plan import (
+    add_plan,
+    demote_plan,
+    drain_plan,
+    forget_plan,
+    promote_plan,
+    removal_way_out,
+    remove_plan,
+    replace_plan,
+    transfer_plan,
+)
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.record import current_change
+from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
+from quorepo.storage.emptying import emptying
+from quorepo.storage.errors import InvalidArgument, NotFound, Rejected, Unavailable
+from quorepo.v1 import cluster_pb2
+
+T = TypeVar("T")
+
+GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
+_REQUEST_ID_BYTES = 16
+_STATUS_TIMEOUT_S = 4.0
+_IDENTIFY_TIMEOUT_S = 3.0
+_PROPOSE_TIMEOUT_S = 10.0
+_TRANSFER_TIMEOUT_S = 5.0
+_READ_TIMEOUT_S = 5.0
+_TOKEN_ID_CHARS_MIN = 8
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Asked:
+    """The user that asks for a change, and whether the change is forced."""
+
+    actor: str
+    request_id: bytes = b""
+    dry_run: bool = False
+    force: bool = False
+    confirm_cluster: str = ""
+
+    def __post_init__(self) -> None:
+        """Raises InvalidArgument: the request id is none."""
+        if self.request_id and len(self.request_id) != _REQUEST_ID_BYTES:
+            raise InvalidArgument(
+                f"a request id has {_REQUEST_ID_BYTES} bytes, not {len(self.request_id)}"
+            )
+
+
+class Members:
+    """The edge's side of membership. Its errors are those of the tree."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._readers = {group: StateReader(edge.reads.layout(group)) for group in GROUPS}
+
+    def close(self) -> None:
+        """Closes the readers."""
+        for reader in self._readers.values():
+            reader.close()
+
+    # ---- what there is
+
+    async def status(self) -> core_pb2.CoreStatus:
+        """Every reachable node's picture, as one. Raises Unavailable."""
+        return await self._edge.core.status(_STATUS_TIMEOUT_S)
+
+    async def intentions(self) -> Intentions:
+        """What the directory of this node wants of the members."""
+        return await self._read(GROUP_DIRECTORY, intentions)
+
+    async def change(self, change_id: bytes) -> ChangeRow:
+        """A change by its id; without one, the running change or the newest. Raises NotFound."""
+        row: ChangeRow | None
+        if change_id:
+            row = await self._read(GROUP_DIRECTORY, lambda c: change_by_id(c, change_id))
+        else:
+            newest = await self._read(GROUP_DIRECTORY, lambda c: changes(c, 1))
+            row = newest[0] if newest else None
+        if row is None:
+            which = f"no change {change_id.hex()}" if change_id else "no change"
+            raise NotFound(f"there was {which} of the members", next_step="quorepo cluster history")
+        return row
+
+    async def history(
+        self, limit: int
+    ) -> tuple[list[ChangeRow], dict[int, list[ConfigurationRow]]]:
+        """The newest changes, and the newest configurations of each group."""
+        await self._confirm()
+        rows = await self._read(GROUP_DIRECTORY, lambda c: changes(c, limit))
+        found = {g: await self._read(g, lambda c: configurations(c, limit)) for g in GROUPS}
+        return rows, found
+
+    # ---- join tokens
+
+    async def join_tokens(self) -> list[JoinTokenRow]:
+        """The tokens that the directory knows, the newest first."""
+        await self._confirm()
+        return await self._read(GROUP_DIRECTORY, join_tokens)
+
+    async def revoke(self, token_id: str, asked: Asked) -> JoinTokenRow:
+        """Revokes an unused token. A repeat returns only the id, since nothing of the token is
+        kept. Raises NotFound, Rejected.
+        """
+        if await self._kept(asked) is not None:
+            return JoinTokenRow(_digest_start(token_id), "", 0, "", 0, "", 0)
+        found = [r for r in await self.join_tokens() if r.token_digest.hex().startswith(token_id)]
+        if len(found) != 1 or len(token_id) < _TOKEN_ID_CHARS_MIN:
+            raise NotFound(
+                f"{token_id[:80]!r} is not the id of one join token; nothing was changed",
+                next_step="quorepo node token list",
+            )
+        if found[0].used_by:
+            node = found[0].used_by.partition("@")[0]
+            raise Rejected(
+                f"the join token was used by {found[0].used_by!r}; nothing was changed",
+                next_step=f"if that node must not be a member: quorepo node remove {node}",
+            )
+        revoke = log_pb2.RevokeJoinToken(token_digest=found[0].token_digest)
+        await self._propose(asked, revoke_join_token=revoke)
+        return found[0]
+
+    # ---- changes
+
+    async def add(
+        self, node: str, peer_address: str, keep_learner: bool, asked: Asked
+    ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
+        """A new node. Raises Rejected when it can't be."""
+        _check_name(node)
+        if (known := await self._repeated(asked)) is not None:
+            return cluster_pb2.MembershipPlan(action="add", node=node), known
+        status = await self._confirmed_status()
+        found = await self._edge.core.identify_node(node, peer_address, _IDENTIFY_TIMEOUT_S)
+        plan = add_plan(status, node, found.replica_id, keep_learner=keep_learner)
+        if not plan.impossible:
+            plan.impossible.extend(_newcomer_problems(status, found))
+            plan.newcomer_silent = bool(found.problem)
+        begin = log_pb2.BeginMembershipChange(
+            kind=log_pb2.MEMBERSHIP_KIND_ADD,
+            node=node,
+            replica_id=found.replica_id,
+            peer_address=found.peer_address,
+            keep_learner=keep_learner,
+            level=found.level,
+        )
+        return await self._begin(status, plan, begin, asked)
+
+    async def promote(
+        self, node: str, asked: Asked
+    ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
+        """A learner that was kept one."""
+        _check_name(node)
+        if (known := await self._repeated(asked)) is not None:
+            return cluster_pb2.MembershipPlan(action="promote", node=node), known
+        status = await self._confirmed_status()
+        plan = promote_plan(status, node)
+        begin = log_pb2.BeginMembershipChange(
+            kind=log_pb2.MEMBERSHIP_KIND_PROMOTE, node=node, replica_id=_replica_id(status, node)
+        )
+        return await self._begin(status, plan, begin, asked)
+
+    async def demote(
+        self, node: str, asked: Asked
+    ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
+        """Also keeps a learner that is still catching up from getting the vote."""
+        _check_name(node)
+        if (known := await self._repeated(asked)) is not None:
+            return cluster_pb2.MembershipPlan(action="demote", node=node), known
+        status = await self._confirmed_status()
+        begin = log_pb2.BeginMembershipChange(
+            kind=log_pb2.MEMBERSHIP_KIND_DEMOTE,
+            node=node,
+            replica_id=_replica_id(status, node),
+            keep_learner=True,
+        )
+        return await self._begin(status, demote_plan(status, node), begin, asked)
+
+    async def remove(
+        self, node: str, asked: Asked
+    ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
+        """Removes a member, dead or alive, or the record of a member that a recovery removed."""
+        _check_name(node)
+        if (known := await self._repeated(asked)) is not None:
+            return cluster_pb2.MembershipPlan(action="remove", node=node), known
+        status = await self._confirmed_status()
+        replica_id = _replica_id(status, node)
+        if not replica_id and (row := await self._removed_before(status, node)) is not None:
+            replica_id = row.replica_id
+            found = await self._edge.core.identify_node(node, row.peer_address, _IDENTIFY_TIMEOUT_S)
+            plan = forget_plan(status, node, found)
+        else:
+            plan = remove_plan(status, node)
+        begin = log_pb2.BeginMembershipChange(
+            kind=log_pb2.MEMBERSHIP_KIND_REMOVE, node=node, replica_id=replica_id
+        )
+        return await self._begin(status, plan, begin, asked)
+
+    async def _removed_before(self, status: core_pb2.CoreStatus, node: str) -> NodeRow | None:
+        """What the directory still has of a node whose replica is on record as removed."""
+        rows = await self._edge.reads.in_thread(self._readers[GROUP_DIRECTORY].nodes)
+        removed = {r for group in status.groups for r in group.removed_replica_ids}
+        return next((r for r in rows if r.name == node and r.replica_id in removed), None)
+
+    async def replace(
+        self, node: str, peer_address: str, asked: Asked
+    ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
+        """A member that comes back on an empty disk."""
+        _check_name(node)
+        if (known := await self._repeated(asked)) is not None:
+            return cluster_pb2.MembershipPlan(action="replace", node=node), known
+        status = await self._confirmed_status()
+        address = peer_address or _peer_address(status, node)
+        found = await self._edge.core.identify_node(node, address, _IDENTIFY_TIMEOUT_S)
+        is_kept = (await self.intentions()).keeps_learner(_replica_id(status, node))
+        plan = replace_plan(status, node, found.replica_id, keep_learner=is_kept)
+        if not plan.impossible:
+            plan.impossible.extend(_newcomer_problems(status, found))
+            plan.newcomer_silent = bool(found.problem)
+        begin = log_pb2.BeginMembershipChange(
+            kind=log_pb2.MEMBERSHIP_KIND_REPLACE,
+            node=node,
+            replica_id=found.replica_id,
+            former_replica_id=_replica_id(status, node),
+            keep_learner=is_kept,
+            peer_address=found.peer_address,
+            level=found.level,
+        )
+        return await self._begin(status, plan, begin, asked)
+
+    async def cancel(self, change_id: bytes, asked: Asked) -> ChangeRow:
+        """Takes a running change back. Raises NotFound, Rejected.
+
+        A promotion adds and removes no replica, so it ends where it is: as done, which the oldest
+        program applies too. The learner is then like any other, and votes once it has caught up
+        (cluster/members/membership_steps.py); no other change waits for that any more. A demotion
+        ends where it is too.
+        """
+        if (kept := await self._kept(asked)) is not None:
+            return await self.change(kept.membership.change_id)
+        await self._confirm()
+        row = await self.change(change_id)
+        if row.ended:
+            raise Rejected(
+                f"the change of node {row.node!r} has ended already; nothing was changed",
+                next_step=f"quorepo node remove {row.node}",
+            )
+        if row.kind == log_pb2.MEMBERSHIP_KIND_REMOVE:
+            raise Rejected(
+                f"the removal of node {row.node!r} can't be taken back; nothing was changed",
+                next_step=removal_way_out(await self.status()),
+            )
+        end = log_pb2.MEMBERSHIP_END_CANCEL if row.comes else log_pb2.MEMBERSHIP_END_DONE
+        ends = log_pb2.EndMembershipChange(change_id=row.change_id, end=end)
+        await self._propose(asked, end_membership_change=ends)
+        return await self.change(row.change_id)
+
+    async def drain(self, node: str, draining: bool, asked: Asked) -> cluster_pb2.MembershipPlan:
+        """Marks a node to be drained, or takes the mark back."""
+        _check_name(node)
+        if await self._kept(asked) is not None:
+            return cluster_pb2.MembershipPlan(action="drain" if draining else "undrain", node=node)
+        plan = drain_plan(await self._confirmed_status(), node, draining=draining)
+        if asked.dry_run:
+            return plan
+        _refuse(plan, asked, "")
+        mark = log_pb2.SetNodeDraining(node=node, draining=draining)
+        try:
+            await self._propose(asked, set_node_draining=mark)
+        except NotFound as error:  # the groups know it, the directory does not yet
+            raise NotFound(
+                f"node {node!r} was added, but has never run as a member; nothing was changed",
+                next_step="start it, then try again; or: quorepo node cancel",
+            ) from error
+        return plan
+
+    async def transfer(
+        self, groups: Sequence[int], to_node: str, asked: Asked
+    ) -> tuple[cluster_pb2.MembershipPlan, list[cluster_pb2.LeaderTransfer]]:
+        """Hands leaderships over."""
+        unknown = [group for group in groups if group not in GROUPS]
+        if unknown:
+            raise NotFound(f"there is no group {unknown[0]}", next_step="quorepo status")
+        plan = transfer_plan(await self.status(), groups or GROUPS, to_node)
+        if asked.dry_run:
+            return plan, []
+        _refuse(plan, asked, "")
+        transfers = []
+        for group in groups or GROUPS:
+            answer = await self._edge.core.transfer_leader(group, to_node, _TRANSFER_TIMEOUT_S)
+            transfers.append(
+                cluster_pb2.LeaderTransfer(
+                    group=group,
+                    from_node=answer.from_node,
+                    to_node=answer.to_node,
+                    problem=answer.problem,
+                )
+            )
+        return plan, transfers
+
+    # ---- within
+
+    async def _begin(
+        self,
+        status: core_pb2.CoreStatus,
+        plan: cluster_pb2.MembershipPlan,
+        begin: log_pb2.BeginMembershipChange,
+        asked: Asked,
+    ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
+        running = (await self.intentions()).running
+        if running is not None:
+            removal = running.kind == log_pb2.MEMBERSHIP_KIND_REMOVE
+            way_out = removal_way_out(status) if removal else "wait for it, or: quorepo node cancel"
+            plan.impossible.append(
+                f"another change is under way: node {running.node!r} (change "
+                f"{running.change_id.hex()}); {way_out}"
+            )
+        if asked.dry_run:
+            return plan, None
+        _refuse(plan, asked, status.cluster_id)
+        begin.forced = asked.force
+        level = 7 if begin.kind == log_pb2.MEMBERSHIP_KIND_DEMOTE else 0
+        result = await self._propose(asked, level=level, begin_membership_change=begin)
+        return plan, await self.change(result.membership.change_id)
+
+    async def _repeated(self, asked: Asked) -> ChangeRow | None:
+        """The change that this very request began before."""
+        if not asked.request_id or asked.dry_run:
+            return None
+        await self._kept(asked)  # waits for the read index, and refuses another caller's id
+        return await self._read(GROUP_DIRECTORY, lambda c: change_by_id(c, asked.request_id))
+
+    async def _kept(self, asked: Asked) -> log_pb2.Result | None:
+        """What became of this very request, if it was applied before."""
+        if not asked.request_id or asked.dry_run:
+            return None
+        await self._confirm()
+        result = await self._edge.reads.kept(GROUP_DIRECTORY, asked.request_id, None)
+        return None if result is None or result.HasField("rejection") else result
+
+    async def _propose(self, asked: Asked, **kind: object) -> log_pb2.Result:
+        request_id = asked.request_id or new_request_uuid().bytes
+        if (change := current_change()) is not None:
+            change.request_id = request_id
+        command = log_pb2.Command(
+            version=COMMAND_VERSION,
+            request_id=request_id,
+            first_seen_ms=made_at_ms(request_id) or time.time_ns() // 1_000_000,
+            actor=asked.actor,
+            **kind,  # type: ignore[arg-type]
+        )
+        if (visit := current_visit()) is not None:
+            visit.about_to_propose(command)
+        return await self._edge.core.propose(GROUP_DIRECTORY, command, _PROPOSE_TIMEOUT_S)
+
+    async def _confirm(self) -> None:
+        await self._edge.core.read_index(GROUPS, _READ_TIMEOUT_S)
+
+    async def _confirmed_status(self) -> core_pb2.CoreStatus:
+        """A plan must not rest on the stale state of an isolated node. Without a majority it is
+        made anyway, and says so."""
+        with contextlib.suppress(Unavailable):  # the arithmetic shows it
+            await self._confirm()
+        return await self.status()
+
+    async def _read(self, group: int, function: Callable[..., T]) -> T:
+        return await self._edge.reads.in_thread(lambda: self._readers[group].read(function))
+
+
+def _refuse(plan: cluster_pb2.MembershipPlan, asked: Asked, cluster_id: str) -> None:
+    """Raises Rejected for a plan that must not be carried out."""
+    arithmetic = "; ".join(f"group {g.group}: {g.arithmetic}" for g in plan.groups)
+    if plan.impossible:
+        raise Rejected(f"{'; '.join(plan.impossible)}; nothing was changed", next_step="")
+    if not plan.refusals:
+        return
+    if not asked.force:
+        raise Rejected(
+            f"{'; '.join(plan.refusals)} ({arithmetic}); nothing was changed",
+            next_step="bring the other nodes back first; or, to do it all the same, --force",
+        )
+    if asked.confirm_cluster != cluster_id or not cluster_id:
+        raise Rejected(
+            f"--force needs the cluster's name, which is {cluster_id}; nothing was changed",
+            next_step="repeat it and type the cluster's name",
+        )
+
+
+def _check_name(node: str) -> None:
+    if not NODE_NAME.fullmatch(node):
+        raise InvalidArgument(f"{node[:80]!r} is no name of a node", next_step="quorepo node list")
+
+
+def _newcomer_problems(
+    status: core_pb2.CoreStatus, found: core_pb2.IdentifyNodeResponse
+) -> Iterable[str]:
+    removed = {r for group in status.groups for r in group.removed_replica_ids}
+    if not found.problem and found.level < status.cluster_level:
+        yield (
+            f"node {found.node!r} runs an older quorepo (level {found.level}), and this cluster is "
+            f"at level {status.cluster_level}: install the newer one there first"
+        )
+    if found.problem:
+        yield f"{found.problem}; start it first: quorepo serve on that machine"
+    elif found.replica_id in removed:
+        yield (
+            f"replica {found.replica_id!r} was removed from this cluster for good; "
+            f"{emptying(found.node)}, and start it again"
+        )
+    elif found.cluster_id and found.cluster_id != status.cluster_id:
+        yield (
+            f"node {found.node!r} belongs to cluster {found.cluster_id}; "
+            f"{emptying(found.node)}, and start it again"
+        )
+
+
+def _digest_start(token_id: str) -> bytes:
+    """As many whole bytes of a token's digest as its id tells. Raises InvalidArgument."""
+    try:
+        return bytes.fromhex(token_id[: len(token_id) // 2 * 2])
+    except ValueError:
+        raise InvalidArgument(f"{token_id[:80]!r} is not the id of a join token") from None
+
+
+def _replica_id(status: core_pb2.CoreStatus, node: str) -> str:
+    return next((r.replica_id for g in status.groups for r in g.replicas if r.node == node), "")
+
+
+def _peer_address(status: core_pb2.CoreStatus, node: str) -> str:
+    return next((r.peer_address for g in status.groups for r in g.replicas if r.node == node), "")

@@ -1,0 +1,66 @@
+"""What an archive of a repository's files is to hold, for the API and for `git archive --remote`.
+
+Must not know who asks, nor how the bytes travel.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import Sequence
+
+from quorepo.rpc.edge.reads import objects
+from quorepo.rpc.edge.reads.history import tree_of
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.history import streams
+from quorepo.storage.history.archive_files import Export, may_substitute
+from quorepo.storage.history.commit_names import Refs
+from quorepo.storage.history.history_source import History
+from quorepo.storage.packs.patience import TooMuchWork
+
+_FEW_REFS = 1000
+_LOOKED_AT_TREES_MAX = 5000
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Archive:
+    """The files of `revision` below `folder`, those at or below `paths` if there are any.
+
+    `kind` is one of `storage/history/archive.py`'s. The attributes of the whole revision hold. With
+    `is_own_tree` the folder is a tree without a commit, as in `git archive REVISION:FOLDER`.
+    """
+
+    revision: bytes
+    folder: bytes
+    kind: str
+    prefix: bytes
+    paths: Sequence[bytes] = ()
+    is_own_tree: bool = False
+
+    def stream(self, history: History, view: RepositoryView, bytes_max: int) -> streams.Archive:
+        """Resolves the revision. Raises NotFound, InvalidArgument."""
+        commit, tree = tree_of(history, view, self.revision, self.folder)
+        for path in self.paths:
+            objects.entry_at(history, tree, path)
+        moment = objects.commit_of(view, commit).commit_time if commit else 0
+        comment = commit.hex() if commit else ""
+        if view.is_preview:  # attributes would let a pusher hide files from a callback
+            export = None
+        elif self.is_own_tree:
+            export = Export(tree)
+        else:
+            root = tree_of(history, view, self.revision, b"")[1] if self.folder else tree
+            export = Export(root, self.folder, commit, _refs(view, root))
+        return streams.Archive(
+            tree, self.kind, self.prefix, int(moment), comment, bytes_max, self.paths, export
+        )
+
+
+def _refs(view: RepositoryView, tree: bytes) -> Refs:
+    """The refs that `export-subst` may name. A worker gets many refs only if it may use them."""
+    if len(view.refs) > _FEW_REFS:
+        with contextlib.suppress(TooMuchWork):
+            if not may_substitute(History(view.packs, budget=_LOOKED_AT_TREES_MAX), tree):
+                return Refs()
+    seen = view.git_view()
+    return Refs(list(seen.refs), seen.head, seen.detached_head)

@@ -1,0 +1,227 @@
+"""Keeps from a fork's users the objects that no ref of the fork ever reached.
+
+Owns this process's short walks, and the answers of workers to questions that needed a long walk.
+`storage/git/fork_reach.py` has the walk. Must not know gRPC.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import threading
+from collections import OrderedDict
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import TYPE_CHECKING, TypeVar
+
+from quorepo.cluster.state.fork_lookups import pushed_packs, ref_values
+from quorepo.cluster.state.reader import StateReader
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.git.commit_graph import is_at_hand
+from quorepo.storage.git.commit_reader import CommitReader
+from quorepo.storage.git.fork_reach import FindReached, Reach, RefValues
+from quorepo.storage.packs.packfile import BLOB, TREE
+from quorepo.storage.packs.patience import (
+    Patience,
+    TooMuchWork,
+    at_once,
+    charge,
+    give_up,
+    is_limited,
+)
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.context import EdgeContext
+
+
+_STEPS_MAX = 1500  # commits that one question passes in this process: 10 to 20 ms
+_WALKED_MAX = 20_000  # commits of one fork that this process keeps
+_ANSWERS_MAX = 100_000  # of workers, about one fork
+_FORKS_CACHED_MAX = 256
+_IDS_CACHED_MAX = 300_000  # of all forks together; about 150 bytes each
+
+_T = TypeVar("_T")
+
+
+class NeedsLongWalk(Exception):
+    """Only a worker can tell whether `oids` are reached: run the read in `with_long_walks`."""
+
+    def __init__(self, oids: Collection[bytes]) -> None:
+        super().__init__()
+        self.oids = oids
+
+
+class _Fork:
+    """What this process knows of one fork in one epoch."""
+
+    def __init__(self) -> None:
+        self.lock = threading.Lock()
+        self.counter: int | None = None  # `values` are complete up to this revision
+        self.values: set[bytes] = set()
+        self.reach = Reach()
+        # By object: None if a worker found it reached, else the counter up to which it is not.
+        self.answers: dict[bytes, int | None] = {}
+
+
+class Forks:
+    """One per edge. Its methods block, unless they run below `at_once`."""
+
+    def __init__(self, readers: Mapping[int, StateReader]) -> None:
+        self._readers = readers
+        self._forks: OrderedDict[tuple[str, tuple[int, int]], _Fork] = OrderedDict()
+        self._lock = threading.Lock()
+
+    def values(self, view: RepositoryView) -> RefValues | None:
+        """The ids from which a worker walks; None for a repository that is no fork."""
+        if not view.row.forked_from:
+            return None
+        with self._current(view) as fork:
+            return RefValues(_epoch(view), list(fork.values))
+
+    def reached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+        """Those of these stored objects that a ref reaches or reached. Raises NeedsLongWalk."""
+        known = self._fork(view).reach.found
+        if all(oid in known for oid in oids):
+            return set(oids)
+        reader, steps = CommitReader(view.packs), itertools.count()
+
+        def spend() -> None:
+            charge(0)
+            if next(steps) >= _STEPS_MAX:
+                raise TooMuchWork
+
+        with self._current(view) as fork:
+            verdicts = {oid: _verdict(fork, view, reader, oid, spend) for oid in oids}
+        if open_oids := [oid for oid, verdict in verdicts.items() if verdict is None]:
+            give_up()
+            raise NeedsLongWalk(open_oids)
+        return {oid for oid, verdict in verdicts.items() if verdict}
+
+    def remember(self, view: RepositoryView, asked: Collection[bytes], reached: set[bytes]) -> None:
+        """Keeps a worker's answer."""
+        with self._current(view) as fork:
+            if len(fork.answers) > _ANSWERS_MAX:
+                fork.answers.clear()
+            for oid in asked:
+                known = fork.answers.get(oid, 0)
+                is_reached = oid in reached or known is None
+                fork.answers[oid] = None if is_reached else max(known or 0, view.row.counter)
+
+    def _fork(self, view: RepositoryView) -> _Fork:
+        key = view.repository_id, _epoch(view)
+        with self._lock:
+            forks = self._forks
+            if key not in forks:
+                sizes = [len(one.reach.found) + len(one.answers) for one in forks.values()]
+                while len(forks) >= _FORKS_CACHED_MAX or sum(sizes) > _IDS_CACHED_MAX:
+                    forks.popitem(last=False)
+                    del sizes[0]
+                forks[key] = _Fork()
+            forks.move_to_end(key)
+            return forks[key]
+
+    @contextlib.contextmanager
+    def _current(self, view: RepositoryView) -> Iterator[_Fork]:
+        """The fork, locked, with the values of its refs up to the view's revision."""
+        fork = self._fork(view)
+        if not fork.lock.acquire(blocking=not is_limited()):
+            raise TooMuchWork
+        try:
+            if fork.counter is None or fork.counter < view.row.counter:
+                give_up()
+                values = self._readers[view.group].read(
+                    lambda state: ref_values(state, view.history_id, fork.counter)
+                )
+                if view.is_apart:  # the state does not have its refs
+                    values.update(filter(None, (*view.refs.values(), view.row.detached_head)))
+                fork.values |= values
+                fork.reach.add(values)
+                fork.counter = view.row.counter
+            yield fork
+        finally:
+            fork.lock.release()
+
+
+def _epoch(view: RepositoryView) -> tuple[int, int]:
+    return view.row.incarnation, view.row.prune_epoch
+
+
+def _verdict(
+    fork: _Fork, view: RepositoryView, reader: CommitReader, oid: bytes, spend: Callable[[], None]
+) -> bool | None:
+    """Whether the object is reached; None: that needs a long walk."""
+    unreached_until = fork.answers.get(oid, -1)
+    if unreached_until is None or oid in fork.reach.found:
+        return True
+    if unreached_until >= view.row.counter:
+        return False
+    if (
+        len(fork.reach.found) - len(fork.values) < _WALKED_MAX
+        and reader.objects.object_type(oid) not in (TREE, BLOB)
+        and is_at_hand(reader.objects)
+    ):
+        with contextlib.suppress(TooMuchWork):
+            return fork.reach.has(reader, oid, spend)
+    return None
+
+
+async def with_long_walks(edge: EdgeContext, view: RepositoryView, read: Callable[[], _T]) -> _T:
+    """Runs `read` in a reader thread, and again after a worker has decided what it left open.
+
+    Raises:
+        LimitExceeded: a walk took longer than limits.worker_timeout_s.
+        Unavailable: too many wait for a worker.
+    """
+    while True:
+        try:
+            return await edge.reads.in_thread(read)
+        except NeedsLongWalk as need:
+            oids = list(need.oids)
+        await _ask_worker(edge, view, oids)
+
+
+async def _ask_worker(edge: EdgeContext, view: RepositoryView, oids: list[bytes]) -> None:
+    reads = edge.reads
+    async with edge.questions.one() as workers:
+        values, repository = await reads.in_thread(
+            lambda: (reads.forks.values(view), view.describe())
+        )
+        assert values is not None
+        timeout_s = edge.config.limits.worker_timeout_s
+        reached = await workers.run(FindReached(values, oids), repository, timeout_s)
+    edge.metrics.questions.labels(FindReached.name, "worker").inc()
+    await reads.in_thread(lambda: reads.forks.remember(view, oids, reached))
+
+
+async def unreached(edge: EdgeContext, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+    """The commits and tags among `oids` that a fork stores and its refs never reached."""
+    if not view.row.forked_from or not oids:
+        return set()
+
+    def find() -> set[bytes]:
+        packs, guarded = view.packs, set()
+        for oid in oids:
+            charge(0)
+            if oid in packs and packs.object_type(oid) not in (TREE, BLOB):
+                guarded.add(oid)
+        return guarded - edge.reads.forks.reached(view, guarded)
+
+    with contextlib.suppress(TooMuchWork):
+        return at_once(find, Patience())
+    return await with_long_walks(edge, view, find)
+
+
+async def unusable(edge: EdgeContext, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+    """The `unreached` objects that may not become the value of a ref, because no writer of the fork
+    sent them. A restore and a push in parts send their objects first and set refs later."""
+    found = await unreached(edge, view, oids)
+    if not found:
+        return found
+    digests = await edge.reads.in_group(
+        view.group, lambda state: pushed_packs(state, view.repository_id)
+    )
+
+    def unsent() -> set[bytes]:
+        packs = [pack for pack in view.packs.packs if pack.digest in digests]
+        return {oid for oid in found if all(pack.find(oid) is None for pack in packs)}
+
+    return await edge.reads.in_thread(unsent)

@@ -1,0 +1,107 @@
+"""Finds the repository at a path on the event loop, without waiting.
+
+Most reads ask for a repository that did not change since the last one. Whether that is so is a
+question of microseconds (`cluster/state/changes.py`, and where something did change
+`cluster/state/glance.py`), where a transaction in a thread costs a fifth of a whole call. Must not
+know what is read of a repository.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from quorepo.cluster.state.changes import Changes
+from quorepo.cluster.state.glance import Glance, Moment
+from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
+from quorepo.internal.v1 import log_pb2
+
+_REMEMBERED_MAX = 10_000  # paths; about 500 bytes each
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Found:
+    """What a path names."""
+
+    path: PathRow
+    row: RepositoryRow
+
+
+class _Known(NamedTuple):
+    number: int | None  # of changes, before all of this was read
+    directory: Moment
+    group: Moment
+    found: Found
+
+
+class Glances:
+    """The groups of a node, for the thread of the event loop."""
+
+    def __init__(
+        self, glances: Mapping[int, Glance], directory: int, changes: Changes | None = None
+    ) -> None:
+        """`glances` by group id; `directory` is the group that has the paths. `changes`: where the
+        core counts; None: the states are asked every time."""
+        self._glances = glances
+        self._changes = changes
+        self._directory = directory
+        self._remembered: dict[str, _Known] = {}
+
+    def close(self) -> None:
+        """Closes the state files."""
+        for glance in self._glances.values():
+            glance.close()
+
+    def result(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
+        """The kept answer to a request. Raises TooMuchWork: ask a reader."""
+        return self._glances[group].result(request_id, scope)
+
+    def changed(
+        self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
+    ) -> dict[bytes, bytes | None] | None:
+        """See `Glance.changed`."""
+        return self._glances[group].changed(repository_id, counter, request_id, limit)
+
+    def lost_races(
+        self, group: int, repository_id: str, ref: bytes, age_ms: int, limit: int
+    ) -> list[bytes]:
+        """See `Glance.lost_races`."""
+        return self._glances[group].lost_races(repository_id, ref, age_ms, limit)
+
+    def snapshot(self, found: Found, refs_max: int) -> RepositorySnapshot | None:
+        """The whole repository, if its refs are within the limit. None as for `look`."""
+        return self._glances[found.path.group].snapshot(found.row.repository_id, refs_max)
+
+    def look(self, path: str) -> Found | None:
+        """What a normalized path names in this node's state as it is now. None: nothing, or it
+        cannot be told without waiting; ask a reader.
+        """
+        known = self._remembered.get(path)
+        number = None if self._changes is None else self._changes.number
+        if known is not None and number is not None and number == known.number:
+            return known.found
+        now = self._glances[self._directory].moment()
+        if now is None:
+            return None
+        directory = self._glances[self._directory]
+        is_same = known is not None and known.directory == now
+        row = known.found.path if known is not None and is_same else directory.path(path)
+        glance = None if row is None else self._glances.get(row.group)
+        # Take the moment before the row, so that the row can only be newer.
+        group_now = None if glance is None else glance.moment()
+        if row is None or glance is None or group_now is None:
+            self._remembered.pop(path, None)
+            return None
+        if known is not None and known.group == group_now and known.found.path == row:
+            found = known.found
+        else:
+            repository = glance.repository(row.repository_id)
+            if repository is None or repository.deleted:
+                self._remembered.pop(path, None)
+                return None
+            found = Found(row, repository)
+        if len(self._remembered) >= _REMEMBERED_MAX:
+            self._remembered.clear()
+        self._remembered[path] = _Known(number, now, group_now, found)
+        return found

@@ -1,0 +1,330 @@
+"""Runs questions about history: small questions in this process, the others in a worker.
+
+Owns that choice, the files through which large answers come from a worker, and what a revision of
+a request names. Must not know gRPC. What a question means is `quorepo.storage.history`'s matter.
+
+A question begins in a reader thread with a budget; most end there, in about a millisecond. One that
+needs more is asked again in a worker process, so nothing holds up this process. A large answer is
+written to a file, so a slow client holds a file and not a worker; the client's leaving ends both.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import contextlib
+import functools
+import threading
+import uuid
+from collections.abc import AsyncGenerator, Callable
+from pathlib import Path
+from typing import IO, TypeVar
+
+from msgspec.structs import replace
+
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.reads import objects
+from quorepo.rpc.edge.reads.forks import with_long_walks
+from quorepo.rpc.edge.reads.read_deadlines import took_too_long
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
+from quorepo.storage.history import revisions
+from quorepo.storage.history.blame import BlameInterrupted, BlameState
+from quorepo.storage.history.history_jobs import Question
+from quorepo.storage.history.history_source import Caches, History
+from quorepo.storage.history.streams import (
+    PART_HEADER,
+    Blame,
+    Diff,
+    Part,
+    PartList,
+    Stream,
+    WriteStream,
+    decode_part,
+)
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
+from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.workers.jobs import Job
+
+# Commits and trees looked at on the event loop, before a reader thread is asked.
+_BUDGET_AT_ONCE = 150
+_BUDGET = 1500  # commits and trees looked at in this process: 10 to 20 ms
+_STREAMED_HERE_BYTES_MAX = 1024 * 1024
+_REPOSITORIES_CACHED_MAX = 16
+_CACHED_MAX = 30_000  # commits, and pairs of tree entries, of one repository: about 12 MB
+
+_T = TypeVar("_T")
+_Answer = TypeVar("_Answer")
+
+
+def head_of(view: RepositoryView) -> bytes | None:
+    """The object that HEAD leads to; None when its branch does not exist yet."""
+    return view.row.detached_head or view.refs.get(view.head)
+
+
+def resolve(history: History, view: RepositoryView, text: bytes) -> bytes:
+    """The raw id of what a revision of a request names.
+
+    Raises:
+        InvalidArgument, NotFound
+    """
+    # Each `^` and `~` looks at an object; the generations of `~N` are counted as they are passed.
+    history.spend(text.count(b"^") + text.count(b"~"))
+
+    def lookup(name: bytes) -> bytes | None:
+        return head_of(view) if name == b"HEAD" else view.refs.get(name)
+
+    try:
+        # Short ids would let a caller find objects that only its hidden refs reach.
+        return revisions.resolve(history, text, lookup, may_abbreviate=not view.hides_refs)
+    except NotFound as error:
+        raise NotFound(f"{error.message}, in repository {view.path!r}") from None
+
+
+def commit_named(history: History, view: RepositoryView, revision: bytes) -> bytes:
+    """The commit that a revision names, tags followed. Raises NotFound, InvalidArgument."""
+    return revisions.peel(history, resolve(history, view, revision), COMMIT)[0]
+
+
+def tree_of(
+    history: History, view: RepositoryView, revision: bytes, folder: bytes
+) -> tuple[bytes | None, bytes]:
+    """Returns the commit that a revision names, if any, and the tree of a folder in it.
+
+    Raises:
+        InvalidArgument: no folder, or the revision names a blob.
+        NotFound
+    """
+    oid, kind = revisions.peel(history, resolve(history, view, revision))
+    if kind == BLOB:
+        raise history.wrong_kind(oid, kind, TREE)
+    commit, root = history.root_of(oid, kind)
+    if not folder:
+        return commit, root
+    entry = objects.entry_at(history, root, folder)
+    if entry.type != TREE:
+        raise InvalidArgument(f"path {entry.path!r} is no folder")
+    return commit, entry.oid
+
+
+class HistoryReads:
+    """Asks on behalf of the services. One per edge."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._caches: collections.OrderedDict[str, Caches] = collections.OrderedDict()
+        self._lock = threading.Lock()
+        self._folder = edge.config.node.data_dir / "tmp"
+
+    def history(self, view: RepositoryView, budget: int | None = None) -> History:
+        """What a view shows, with the caches of its repository. Opens pack indexes: call it off the
+        event loop. Naming an object of a fork can raise NeedsLongWalk; the methods below handle it.
+        """
+        with self._lock:
+            caches = self._caches.get(view.repository_id)
+            if caches is None or len(caches.commits) + caches.tree_entries // 2 > _CACHED_MAX:
+                caches = self._caches[view.repository_id] = Caches()
+            self._caches.move_to_end(view.repository_id)
+            while len(self._caches) > _REPOSITORIES_CACHED_MAX:
+                self._caches.popitem(last=False)
+        reached = functools.partial(self._edge.reads.forks.reached, view)
+        return History(view.packs, caches, budget, reached if view.row.forked_from else None)
+
+    async def read(
+        self,
+        view: RepositoryView,
+        function: Callable[[History], _T],
+        *,
+        small: bool = False,
+        budget: int | None = None,
+    ) -> _T:
+        """Runs a read that needs no worker. With `small` it is tried on the event loop first, and
+        moves to a reader thread if it is too large; part of `function` then runs twice. Raises
+        TooMuchWork when it looks at more than `budget` commits and trees there."""
+        if small:
+            with contextlib.suppress(TooMuchWork):
+                return self._at_once(view, function)
+        return await with_long_walks(self._edge, view, lambda: function(self.history(view, budget)))
+
+    def _at_once(self, view: RepositoryView, function: Callable[[History], _T]) -> _T:
+        """Runs on the event loop, where a millisecond is acceptable; a hand-over to a thread and
+        back would cost a fifth of that. Raises TooMuchWork."""
+        return at_once(lambda: function(self.history(view, _BUDGET_AT_ONCE)), Patience())
+
+    async def ask(
+        self,
+        view: RepositoryView,
+        kind: type[Question[_Answer]],
+        prepare: Callable[[History], Question[_Answer]],
+        finish: Callable[[History, _Answer], _T],
+        timeout_s: float,
+        timeout_limit: str = "read_timeout_s",
+    ) -> _T:
+        """The answer to a question of `storage/history/questions.py`.
+
+        `prepare` makes the question, `finish` the result of its answer; both read objects. They
+        run here when the answer is small, in a reader thread when it is not, or first here and then
+        once more there: what they leave behind must be the same then.
+
+        Raises:
+            LimitExceeded, DeadlineExceeded: it took longer than `timeout_s`, which is
+                `timeout_limit`, a key of `[api]`, or what the caller's deadline left of it.
+            Unavailable: too many wait already.
+        """
+
+        def small(history: History) -> _T:
+            return finish(history, prepare(history).answer(history))
+
+        if kind.starts_in == "loop":
+            with contextlib.suppress(TooMuchWork):
+                found_at_once = self._at_once(view, small)
+                self._edge.metrics.questions.labels(kind.label, "edge").inc()
+                return found_at_once
+
+        def quickly() -> tuple[Question[_Answer], _T | None]:
+            question = prepare(self.history(view))
+            if kind.starts_in == "worker":
+                return question, None
+            try:
+                found = question.answer(self.history(view, _BUDGET))
+            except TooMuchWork:
+                return question, None
+            return question, finish(self.history(view), found)
+
+        question, result = await with_long_walks(self._edge, view, quickly)
+        where = "worker" if result is None else "edge"
+        self._edge.metrics.questions.labels(kind.label, where).inc()
+        if result is None:
+            found = await self._run(question, kind.label, view, timeout_s, timeout_limit)
+            result = await self.read(view, lambda history: finish(history, found))
+        return result
+
+    async def stream(
+        self,
+        view: RepositoryView,
+        kind: type[Stream],
+        prepare: Callable[[History], Stream],
+        timeout_s: float,
+    ) -> AsyncGenerator[Part, None]:
+        """The parts of an answer of `storage/history/streams.py`; raises what `ask` raises. Close
+        it: that ends the work. `prepare` has run when the first part comes.
+        """
+        begun: BlameState | None = None
+
+        def attempt(history: History, stream: Stream) -> list[Part] | None:
+            """None: it is too much work here. The next attempt resumes an interrupted blame."""
+            nonlocal begun
+            if not isinstance(stream, Diff | Blame):
+                return None
+            out = PartList(_STREAMED_HERE_BYTES_MAX)
+            try:
+                stream.write(history, out)
+            except TooMuchWork as error:
+                if isinstance(error, BlameInterrupted):
+                    begun = error.state
+                return None
+            return out.parts
+
+        def resumed(stream: Stream) -> Stream:
+            return replace(stream, begun=begun) if isinstance(stream, Blame) else stream
+
+        def quickly() -> list[Part] | Stream:
+            stream = prepare(self.history(view))
+            return attempt(self.history(view, _BUDGET), resumed(stream)) or resumed(stream)
+
+        found: list[Part] | Stream | None = None
+        if kind in (Diff, Blame):
+            with contextlib.suppress(TooMuchWork):
+                found = self._at_once(view, lambda history: attempt(history, prepare(history)))
+        if found is None:
+            found = await with_long_walks(self._edge, view, quickly)
+        where = "edge" if isinstance(found, list) else "worker"
+        self._edge.metrics.questions.labels(kind.label, where).inc()
+        if isinstance(found, list):
+            for part in found:
+                yield part
+            return
+        async with contextlib.aclosing(self._from_worker(view, found, timeout_s)) as parts:
+            async for part in parts:
+                yield part
+
+    async def _from_worker(
+        self, view: RepositoryView, stream: Stream, timeout_s: float
+    ) -> AsyncGenerator[Part, None]:
+        out = self._folder / f"read-{uuid.uuid4().hex}.parts"
+        grown = _Grown()
+        job = asyncio.create_task(
+            self._run(
+                WriteStream(stream, out),
+                stream.label,
+                view,
+                timeout_s,
+                "read_timeout_s",
+                grown.told,
+            ),
+            name=f"history {stream.label}",
+        )
+        job.add_done_callback(lambda _: grown.event.set())
+        try:
+            async with contextlib.aclosing(_parts(out, job, grown)) as parts:
+                async for part in parts:
+                    yield part
+        finally:
+            job.cancel()
+            await asyncio.gather(job, return_exceptions=True)
+            out.unlink(missing_ok=True)
+
+    async def _run(
+        self,
+        job: Job[_T],
+        label: str,
+        view: RepositoryView,
+        timeout_s: float,
+        timeout_limit: str,
+        progress: Callable[[str], None] | None = None,
+    ) -> _T:
+        async with self._edge.questions.one() as workers:
+            repository = await self._edge.reads.in_thread(view.describe)
+            try:
+                return await workers.run(job, repository, timeout_s, progress)
+            except LimitExceeded as error:
+                if error.limit != "limits.worker_timeout_s":
+                    raise
+                what = f"the question {label!r}"
+                api = self._edge.config.api
+                raise took_too_long(api, what, timeout_s, timeout_limit) from None
+
+
+class _Grown:
+    """How much of a file can be read."""
+
+    def __init__(self) -> None:
+        self.size = 0
+        self.event = asyncio.Event()
+
+    def told(self, text: str) -> None:
+        self.size = int(text)
+        self.event.set()
+
+
+async def _parts(path: Path, job: asyncio.Task[None], grown: _Grown) -> AsyncGenerator[Part, None]:
+    """The parts of a file as it grows. Raises what the job raises."""
+    position = 0
+    with contextlib.ExitStack() as stack:
+        file: IO[bytes] | None = None
+        while True:
+            await grown.event.wait()
+            grown.event.clear()
+            is_finished = job.done()
+            if is_finished:
+                job.result()
+            if file is None and grown.size:
+                # From the page cache: a thread per chunk costs more than it saves.
+                file = stack.enter_context(path.open("rb"))
+            while file is not None and position < grown.size:
+                kind, size = PART_HEADER.unpack(file.read(PART_HEADER.size))
+                body = file.read(size)
+                position += PART_HEADER.size + size
+                yield decode_part(kind, body)
+            if is_finished:
+                return

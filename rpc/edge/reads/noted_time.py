@@ -1,0 +1,46 @@
+"""A moment in a small file, so that the next edge knows when this node last heard a majority."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+from pathlib import Path
+
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+MAJORITY_SEEN = "majority-seen"  # in the data directory: the node has all writes from before
+_DIGITS = 16  # the file is overwritten in place and never cut
+
+
+class NotedTime:
+    """The file may hold an earlier time than the last write, but never a later time."""
+
+    def __init__(self, file: Path) -> None:
+        self._file = file
+
+    def read(self) -> int:
+        """Unix ms; 0 if nothing was noted. Blocks."""
+        try:
+            return int(self._file.read_bytes())
+        except (OSError, ValueError):
+            return 0
+
+    async def write(self, time_ms: int) -> None:
+        """Writes in place, which works on a full disk. A failure is only logged."""
+        try:
+            await asyncio.to_thread(self._write, time_ms)
+        except OSError as error:
+            log.warning(
+                "cannot record when a majority was last seen",
+                extra=fields(path=str(self._file), error=str(error)),
+            )
+
+    def _write(self, time_ms: int) -> None:
+        file = os.open(self._file, os.O_WRONLY | os.O_CREAT, 0o600)
+        try:
+            os.pwrite(file, b"%0*d\n" % (_DIGITS, time_ms), 0)
+        finally:
+            os.close(file)

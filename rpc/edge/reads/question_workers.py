@@ -1,0 +1,47 @@
+"""Shares workers among clients' questions, so that a slow question never blocks all others.
+
+Owns how many answer at a time. One worker of the node, if there are several, is left to pushes and
+fetches. A question that has waited a second for the other workers gets its own process, unless its
+caller already has such a process. So one user's slow questions, such as regular expressions, cannot
+take all capacity. Must not know what is asked.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Final
+
+from quorepo.rpc.edge.access.visits import user_served
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.workers.shares import Places
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+_OWN_PROCESSES: Final = 2  # at a time; each costs half a second of CPU, and 20 MB
+_PATIENCE_S: Final = 1.0
+
+
+class QuestionWorkers:
+    """One per edge."""
+
+    def __init__(self, workers: WorkerPool, count: int, queue_max: int, limits: StorageLimits):
+        """`workers` are the node's, `count` of them; at most `queue_max` questions wait."""
+        self._workers = workers
+        self._limits = limits
+        self._places = Places(
+            max(1, count - 1), queue_max, "questions wait for a worker", _OWN_PROCESSES, _PATIENCE_S
+        )
+
+    @contextlib.asynccontextmanager
+    async def one(self) -> AsyncIterator[WorkerPool]:
+        """Waits for a worker for one question. Raises Unavailable if too many wait already."""
+        async with self._places.place(user_served()) as is_extra:
+            if not is_extra:
+                yield self._workers
+                return
+            own = WorkerPool(1, self._limits, 1)
+            try:
+                await own.start()
+                yield own
+            finally:
+                await own.close()

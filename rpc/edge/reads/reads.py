@@ -1,0 +1,397 @@
+"""The read path: path -> repository -> one consistent picture of it, linearizable by default.
+
+Owns the read index before a read, the cache of pictures by revision and the peeled values of tags.
+Must not know HTTP, gRPC or how a picture is sent to a client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from collections.abc import Callable, Collection, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from sqlite3 import Connection
+from typing import Literal, TypeVar
+
+from quorepo.cluster.core_calls import NO_MAJORITY_STEP
+from quorepo.cluster.state.changes import Changes
+from quorepo.cluster.state.glance import Glance
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.visits import current_visit, opened
+from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core
+from quorepo.rpc.edge.core_client.rejections import foreign_request
+from quorepo.rpc.edge.reads.forks import Forks
+from quorepo.rpc.edge.reads.glances import Glances
+from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.view_cache import ViewCache
+from quorepo.rpc.edge.shared_rounds import Rounds
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import NotFound, RepositoryNotFound, Unavailable
+from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
+from quorepo.storage.packs.patience import TooMuchWork
+
+GROUP_DIRECTORY = 0
+GROUP_STORAGE = 1
+READ_INDEX_TIMEOUT_S = 10.0  # how long a read waits for a leader before it gives up
+
+Consistency = Literal["linearizable", "local"]
+
+_PEELED_MAX = 262_144  # entries, about 100 bytes each
+_VIEW_COST_MAX = 1_000_000  # refs and packs of all cached pictures together
+_HELD_OPEN = 4  # times limits.open_packs_max: packs that cached pictures hold open together
+_READER_THREADS = 4
+_APART_CACHE_BYTES_MAX = 8 * 1024 * 1024
+_RENEWED_AT_ONCE_MAX = 500  # refs, and packs: at most a millisecond, mostly a third of one
+
+_T = TypeVar("_T")
+
+
+class Reads:
+    """Finds repositories on this node's disk, after the read index unless asked otherwise."""
+
+    def __init__(
+        self,
+        core: Core,
+        readers: Mapping[int, StateReader],
+        layouts: Mapping[int, GroupLayout],
+        pack_cache: PackCache,
+        hidden_prefixes: tuple[bytes, ...] = (),
+        changes: Changes | None = None,
+    ) -> None:
+        """`readers` and `layouts` by group id; the directory's reader is `readers[0]`.
+        `hidden_prefixes` are those of refs that git clients may not see. `changes`: see `Glances`.
+        """
+        self._core = core
+        self.changes = changes
+        self.groups = sorted(readers)
+        self._readers = readers
+        self.forks = Forks(readers)
+        self._rounds: Rounds[None, None] = Rounds(self._ask_core)
+        self._layouts = layouts
+        self._pack_cache = pack_cache
+        self._hidden = hidden_prefixes
+        self._peeled = PeeledCache(_PEELED_MAX)
+        self._tables = {
+            group: RefTables(reader, layouts[group], pack_cache, self._peeled)
+            for group, reader in readers.items()
+        }
+        held_open_max = _HELD_OPEN * pack_cache.open_packs_max
+        self._views = ViewCache(_VIEW_COST_MAX, held_open_max)
+        self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
+        glances = {group: Glance(layouts[group]) for group in readers}
+        self._glances = Glances(glances, GROUP_DIRECTORY, changes)
+        # A reader thread calls this with every new picture.
+        self.on_new_view: Callable[[RepositoryView], None] = lambda view: None
+        self._threads = ThreadPoolExecutor(_READER_THREADS, thread_name_prefix="reads")
+
+    def close(self) -> None:
+        """Ends the reader threads."""
+        self._threads.shutdown(wait=True, cancel_futures=True)
+        self._glances.close()
+
+    async def let_removed_packs_go(self) -> None:
+        """Runs for ever and closes deleted packs, because only closing frees their disk space."""
+
+        def look() -> None:
+            if removed := self._pack_cache.let_removed_go():
+                self._views.let_go(removed)
+
+        while True:
+            await asyncio.sleep(REMOVED_PACKS_S)
+            await self.in_thread(look)
+
+    def layout(self, group: int) -> GroupLayout:
+        """Where a group's files lie on this node."""
+        return self._layouts[group]
+
+    async def confirm(self, timeout_s: float = READ_INDEX_TIMEOUT_S) -> None:
+        """Waits until this node's state is at least as new as every write acknowledged so far.
+
+        Raises:
+            Unavailable: no leader that a majority confirms within `timeout_s`, or no core.
+        """
+        try:
+            await self._rounds.ask(None, timeout_s)
+        except BehindFullDisk:
+            raise
+        except (Unavailable, TimeoutError) as error:
+            why = error.message if isinstance(error, Unavailable) else "no answer"
+            raise Unavailable(
+                f"no leader could confirm this request within {timeout_s:g} s ({why})",
+                next_step=NO_MAJORITY_STEP,
+            ) from error
+
+    async def _ask_core(self, waiting: Sequence[None], timeout_s: float) -> Sequence[None]:
+        await self._core.read_index(sorted(self._readers), timeout_s)
+        return waiting
+
+    async def applied(self) -> dict[int, int]:
+        """Index of the last log entry in this node's state, by group."""
+        return await self.in_thread(
+            lambda: {group: reader.applied_index() for group, reader in self._readers.items()}
+        )
+
+    async def has_applied(self, wanted: Mapping[int, int]) -> bool:
+        """Is this node's state at least as new, in each of these groups?"""
+        applied = await self.applied()
+        return all(applied.get(group, -1) >= index for group, index in wanted.items())
+
+    def look(self, path: str) -> RepositoryView | None:
+        """What a change of refs has to know of the repository at a normalized path: its row and
+        its objects. The refs, which may be many and change with every call, are not read: `refs`
+        is empty. Blocks; this node's state, so `confirm` first.
+        """
+        path_row = self._directory.path(path)
+        reader = None if path_row is None else self._readers.get(path_row.group)
+        if path_row is None or reader is None:
+            return None
+        # In this order: packs that were removed since leave a prune epoch that apply refuses.
+        row = reader.repository(path_row.repository_id)
+        if row is None or row.deleted:
+            return None
+        packs = reader.packs(row.repository_id)
+        return RepositoryView(
+            path_row,
+            RepositorySnapshot(row, [], packs, generation=0, applied_index=0),
+            self._layouts[path_row.group],
+            self._pack_cache,
+            self._peeled,
+            self._tables[path_row.group],
+            self._hidden,
+        )
+
+    def snapshot(self, group: int, repository_id: str) -> RepositorySnapshot:
+        """A repository as this node has it now. Blocks. Raises NotFound."""
+        return self._readers[group].snapshot(repository_id)
+
+    def apart(
+        self, path: PathRow, snapshot: RepositorySnapshot, layout: GroupLayout
+    ) -> RepositoryView:
+        """A view of files outside the store, which shares no cache with other views."""
+        packs, peeled = PackCache(cache_bytes_max=_APART_CACHE_BYTES_MAX), PeeledCache(_PEELED_MAX)
+        tables = RefTables(self._readers[path.group], layout, packs, peeled)
+        view = RepositoryView(path, snapshot, layout, packs, peeled, tables, self._hidden)
+        view.is_apart = True
+        return view
+
+    def log_time_ms(self) -> int:
+        """A time (Unix ms) before which this node has all acknowledged writes. Blocks."""
+        return min(reader.log_time_ms() for reader in self._readers.values())
+
+    def newest_log_time_ms(self) -> int:
+        """The latest time that a majority's clocks are known to have reached. Blocks."""
+        return max(reader.log_time_ms() for reader in self._readers.values())
+
+    async def in_thread(self, function: Callable[[], _T]) -> _T:
+        """Runs a blocking read of SQLite or of packs off the event loop."""
+        return await asyncio.get_running_loop().run_in_executor(self._threads, function)
+
+    async def open(self, path: str, *, consistency: Consistency = "linearizable") -> RepositoryView:
+        """The repository at a normalized path.
+
+        Raises:
+            NotFound: there is none.
+            Unavailable: not linearizable now; see `confirm`.
+        """
+        view = await self.find(path, consistency=consistency)
+        if view is None:
+            raise RepositoryNotFound(path)
+        return view
+
+    async def find(
+        self, path: str, *, consistency: Consistency = "linearizable"
+    ) -> RepositoryView | None:
+        """The repository at a path; None if its path row or its row is missing, or it is
+        deleted."""
+        if consistency == "linearizable":
+            await self.confirm()
+        view, under_way = self.at_hand(path), self._finding.get(path)
+        if view is None and under_way is not None:
+            # The shared read may have begun too early for this caller, but it is usually current.
+            await asyncio.wait((under_way,))
+            view = self.at_hand(path)
+        if view is not None:
+            return view
+        finding = self._finding.get(path)  # one that began after this call
+        if finding is None:
+            finding = asyncio.create_task(self.in_thread(lambda: self._find(path)), name="find")
+            self._finding[path] = finding
+            finding.add_done_callback(lambda task: self._found(path, task))
+        view = await asyncio.shield(finding)
+        if view is not None:
+            opened(path, view.repository_id)
+        return view
+
+    def _found(self, path: str, finding: asyncio.Task[RepositoryView | None]) -> None:
+        del self._finding[path]
+        if not finding.cancelled():
+            finding.exception()  # all who waited for it may have left
+
+    def at_hand(self, path: str) -> RepositoryView | None:
+        """The picture that is remembered, if it is what this node's state shows now. That of a
+        small repository is renewed here: a thread would take three times as long."""
+        found = self._glances.look(path)
+        view = None if found is None else self._views.get(found.row.repository_id)
+        if found is None or view is None:
+            return None
+        opened(path, found.row.repository_id)
+        if view.path == path and view.row == found.row:
+            view.let_healed_packs_close()
+            return view
+        if len(view.pack_rows) > _RENEWED_AT_ONCE_MAX:
+            return None
+        snapshot = self._glances.snapshot(found, _RENEWED_AT_ONCE_MAX)
+        return None if snapshot is None else self._made(found.path, snapshot)
+
+    async def kept(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
+        """What apply said to a request, as far as this node's state keeps it.
+
+        Args:
+            scope: the repository id; None: of any.
+
+        Raises:
+            Rejected: another caller has used the id for a request that is not the current visit's.
+        """
+        try:
+            kept = self._glances.result(group, request_id, scope)
+        except TooMuchWork:
+            kept = await self.in_thread(lambda: self._readers[group].result_of(request_id, scope))
+        if kept is not None and (visit := current_visit()) and visit.is_foreign(kept):
+            raise foreign_request()
+        return kept
+
+    def changed(
+        self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
+    ) -> dict[bytes, bytes | None] | None:
+        """The old values of the first refs that a request changed; None if that needs waiting."""
+        return self._glances.changed(group, repository_id, counter, request_id, limit)
+
+    def lost_races(self, view: RepositoryView, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
+        """The ids of requests, through any node, that lost the race for a ref. Looks at the
+        repository's last `limit` requests within `age_ms`. None if that needs waiting."""
+        return self._glances.lost_races(view.group, view.repository_id, ref, age_ms, limit)
+
+    async def named_before(
+        self, view: RepositoryView, oids: Collection[bytes], age_s: float
+    ) -> list[bytes]:
+        """The `oids` that a visible ref pointed to in the last `age_s` seconds before it moved.
+        Deleted refs do not count."""
+        reader = self._readers[view.group]
+        found = await self.in_thread(
+            lambda: reader.named_since(view.repository_id, oids, int(age_s * 1000))
+        )
+        return sorted({oid for name, oid in found if view.resolve(name) is not None})
+
+    async def path_row(self, path: str) -> PathRow | None:
+        """The reservation of a path on this node, whether or not its repository exists."""
+        row = await self.in_thread(lambda: self._directory.path(path))
+        if row is not None:
+            opened(path, row.repository_id)
+        return row
+
+    async def creator(self, repository_id: str) -> str:
+        """The actor that created a repository; empty if this node does not know it."""
+
+        def look() -> str:
+            for row in self._directory.paths_of(repository_id):
+                return self._readers[row.group].creator(repository_id)
+            return ""
+
+        return await self.in_thread(look)
+
+    async def named_alike(self, path: str) -> list[str]:
+        """The paths of other repositories that differ from this one in case alone, as far as this
+        node knows."""
+
+        def look() -> list[str]:
+            return [other for other in self._directory.paths_alike(path) if self.look(other)]
+
+        return await self.in_thread(look)
+
+    async def views(
+        self, after: str, limit: int, prefix: str = ""
+    ) -> tuple[list[RepositoryView], str]:
+        """Existing repositories in order of their paths, from this node's state.
+
+        Returns:
+            At most `limit` of them with a path after `after`, and the `after` that continues the
+            listing; "" at the end.
+        """
+        return await self.in_thread(lambda: self._list(after, limit, prefix))
+
+    async def views_of(self, rows: Sequence[PathRow], limit: int) -> list[RepositoryView]:
+        """The first `limit` repositories that exist at these paths."""
+        views = (view for row in rows if (view := self._view(row)) is not None)
+        return await self.in_thread(lambda: list(itertools.islice(views, limit)))
+
+    async def in_group(self, group: int, function: Callable[[Connection], _T]) -> _T:
+        """What `function` reads from one group's state, in a reader thread."""
+        return await self.in_thread(lambda: self._readers[group].read(function))
+
+    async def in_every_group(self, lookup: Callable[[Connection], list[_T]]) -> list[_T]:
+        """The rows that a lookup finds in the states of all groups."""
+        readers = self._readers.values()
+        return await self.in_thread(lambda: [row for each in readers for row in each.read(lookup)])
+
+    @property
+    def _directory(self) -> StateReader:
+        return self._readers[GROUP_DIRECTORY]
+
+    def _find(self, path: str) -> RepositoryView | None:
+        row = self._directory.path(path)
+        return None if row is None else self._view(row)
+
+    def _list(self, after: str, limit: int, prefix: str) -> tuple[list[RepositoryView], str]:
+        found: list[RepositoryView] = []
+        while len(found) < limit:
+            rows = self._directory.paths(after, limit - len(found), prefix)
+            if not rows:
+                return found, ""
+            found.extend(view for row in rows if (view := self._view(row)) is not None)
+            after = rows[-1].path
+        return found, after
+
+    def _view(self, path_row: PathRow) -> RepositoryView | None:
+        reader = self._readers.get(path_row.group)
+        if reader is None:
+            return None
+        row = reader.repository(path_row.repository_id)
+        if row is None or row.deleted:
+            return None
+        cached = self._views.get(row.repository_id)
+        if cached is not None and cached.row == row and cached.path == path_row.path:
+            cached.let_healed_packs_close()
+            return cached
+        tables = self._tables[path_row.group]
+        known = None if cached is None else cached.stored
+        found: RepositorySnapshot | tuple[RepositoryRow, list[PackRow], StoredTable] | None
+        found = tables.brought_up_to_date(row.repository_id, known)
+        if found is None:
+            try:
+                found = reader.snapshot(row.repository_id)
+            except NotFound:
+                return None  # deleted since the row was read
+        return self._made(path_row, found)
+
+    def _made(
+        self,
+        path_row: PathRow,
+        found: RepositorySnapshot | tuple[RepositoryRow, list[PackRow], StoredTable],
+    ) -> RepositoryView:
+        view = RepositoryView(
+            path_row,
+            found,
+            self._layouts[path_row.group],
+            self._pack_cache,
+            self._peeled,
+            self._tables[path_row.group],
+            self._hidden,
+            self._views.get(path_row.repository_id),
+            self._views.opened,
+        )
+        self._views.put(view)
+        self.on_new_view(view)
+        return view

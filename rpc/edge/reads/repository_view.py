@@ -1,0 +1,222 @@
+"""A repository at one revision, as reads see it.
+
+Owns what is read of it at most once: its packs, its refs and their encodings. Must not know HTTP,
+gRPC, nor when a newer one takes its place (`reads.py`).
+
+A picture is read in one SQLite transaction that is closed before anything is streamed; it names
+the packs that exist at its revision, so what lies in a folder decides nothing.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import threading
+from collections.abc import Callable, Mapping, Set
+
+from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable, table_of
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.git.advertise import RefsView
+from quorepo.storage.git.ref_table import RefMap, RefTable
+from quorepo.storage.git.ref_table_file import RefsOrigin
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_set import (
+    PackCache,
+    PackSet,
+    PackSetDescription,
+    describe,
+    healed_ns,
+)
+from quorepo.storage.packs.packfile import PackFile
+from quorepo.storage.packs.patience import give_up
+
+
+class RepositoryView:
+    """One repository at one revision. Immutable; shared between requests."""
+
+    def __init__(
+        self,
+        path: PathRow,
+        snapshot: RepositorySnapshot | tuple[RepositoryRow, list[PackRow], StoredTable],
+        layout: GroupLayout,
+        pack_cache: PackCache,
+        peeled: PeeledCache,
+        tables: RefTables,
+        hidden_prefixes: tuple[bytes, ...] = (),
+        before: RepositoryView | None = None,
+        on_open: Callable[[RepositoryView], None] = lambda view: None,
+    ) -> None:
+        """`before` is the picture that this picture replaces. `on_open` is called when this picture
+        opens packs, in the thread that needed them."""
+        self.path = path.path
+        self.group = path.group
+        self.row: RepositoryRow
+        self.stored: StoredTable | None = None
+        # In the order of the names.
+        self.refs: Mapping[bytes, bytes]
+        if isinstance(snapshot, RepositorySnapshot):
+            self.row, packs = snapshot.repository, snapshot.packs
+            self.refs = dict(snapshot.refs)
+            self._generation = snapshot.generation
+        else:
+            self.row, packs, self.stored = snapshot
+            self.refs = RefMap(self.stored.table)
+        self.pack_rows: tuple[PackRow, ...] = tuple(packs)
+        self.layout = layout
+        self._pack_cache = pack_cache
+        self._peeled = peeled
+        self._tables = tables
+        self._hidden = hidden_prefixes
+        self._lock = threading.Lock()
+        self._packs: PackSet | None = None
+        self._packs_healed_ns = 0  # before they were opened
+        self._on_open = on_open
+        # Kept until this picture's packs are open, because most packs are the same.
+        self._packs_before: PackSet | None = (
+            None if before is None else before._packs or before._packs_before
+        )
+        self._refs_view: RefsView | None = None
+        self._git_view: RefsView | None = None
+        self._encoded: dict[str, bytes] = {}
+        self.is_preview = False  # of a change that a callback is asked about
+        self.is_being_opened = False  # rpc/edge/reads/opened.py's
+        self.hides_refs = False  # from a caller of the API
+        self.is_apart = False  # a preview, which the state does not have
+        self.history_id = self.row.repository_id  # of the repository whose past refs count
+
+    @property
+    def repository_id(self) -> str:
+        """The id that never changes and is never reused."""
+        return self.row.repository_id
+
+    @property
+    def revision(self) -> log_pb2.Revision:
+        """Which revision this is."""
+        return log_pb2.Revision(incarnation=self.row.incarnation, counter=self.row.counter)
+
+    @property
+    def object_format(self) -> ObjectFormat:
+        """SHA-1 or SHA-256."""
+        return self.row.object_format
+
+    @property
+    def head(self) -> bytes:
+        """Full name of the branch that HEAD points to; it may not exist yet. Empty: detached."""
+        return self.row.head if self.row.detached_head is None else b""
+
+    @property
+    def pack_digests(self) -> list[bytes]:
+        """The names of the packs that make up this revision, the oldest first."""
+        return [pack.digest for pack in self.pack_rows]
+
+    @property
+    def packs(self) -> PackSet:
+        """All objects at this revision. Opens pack indexes: call it off the event loop."""
+        packs = self._packs
+        if packs is not None:  # who has the lock may hold it for long
+            return packs
+        give_up()
+        with self._lock:
+            packs = self._packs
+            if packs is None:
+                self._packs_healed_ns = healed_ns(self.layout)
+                packs = self._packs = self._pack_cache.open(
+                    self.layout, self.repository_id, self.pack_digests, self.object_format
+                )
+                self._packs_before = None
+                self._on_open(self)
+            return packs
+
+    @property
+    def holds_packs(self) -> bool:
+        """Whether this picture holds packs open."""
+        return self._packs is not None or self._packs_before is not None
+
+    def holds_any(self, packs: Set[PackFile]) -> bool:
+        """Whether this picture holds any of these packs open."""
+        held = self._packs or self._packs_before
+        return held is not None and not packs.isdisjoint(held.packs)
+
+    def let_packs_close(self) -> None:
+        """Releases the open packs; the next reader opens them again."""
+        self._packs = self._packs_before = None
+        self.is_being_opened = False
+
+    def let_healed_packs_close(self) -> None:
+        """Releases the packs if a damaged pack was replaced since they were opened. Running reads
+        keep their packs."""
+        if self._packs is not None and self._packs_healed_ns != healed_ns(self.layout):
+            self.let_packs_close()
+
+    def describe(self) -> PackSetDescription:
+        """How this picture is named to a worker process."""
+        return describe(self.layout, self.repository_id, self.pack_digests, self.object_format)
+
+    def refs_view(self) -> RefsView:
+        """All refs, tags peeled. Reads packs: call it off the event loop."""
+        if self._refs_view is None:
+            table = self._table()
+            self._refs_view = RefsView(
+                head=self.head or None,
+                detached_head=self.row.detached_head,
+                refs=table,
+                object_format=self.object_format,
+            )
+        return self._refs_view
+
+    @property
+    def knows_refs(self) -> bool:
+        """Whether `refs_view` is there already: then it reads nothing."""
+        return self._refs_view is not None
+
+    @property
+    def knows_git_view(self) -> bool:
+        """Whether `git_view` is there already."""
+        return self._git_view is not None
+
+    def git_view(self) -> RefsView:
+        """The refs that git clients may see; fetches are answered from nothing else. Reads packs:
+        call it off the event loop.
+        """
+        if self._git_view is None:
+            view = self.refs_view()
+            if self._hidden:
+                head = None if is_hidden(self.head, self._hidden) else view.head
+                refs = view.table.without(self._hidden)
+                view = dataclasses.replace(view, head=head, refs=refs)
+            self._git_view = view
+        return self._git_view
+
+    def _table(self) -> RefTable:
+        packs = self.packs
+        with self._lock:
+            if self.stored is None:
+                row = self.row
+                table = table_of(self.refs.items(), packs, self._peeled, self.object_format)
+                origin = RefsOrigin(
+                    row.repository_id, row.incarnation, row.counter, self._generation
+                )
+                self.stored = self._tables.saved(StoredTable(origin, table, len(table)))
+                self.refs = RefMap(table)
+            return self.stored.table
+
+    def encoded(self, key: str, encode: Callable[[RefsView], bytes]) -> bytes:
+        """`encode(git_view)`, remembered under `key` for the life of this picture."""
+        if key not in self._encoded:
+            self._encoded[key] = encode(self.git_view())
+        return self._encoded[key]
+
+    def has_encoded(self, key: str) -> bool:
+        """Whether `encoded` of this key is remembered: then nothing of this picture is slow."""
+        return key in self._encoded
+
+    def resolve(self, name: bytes) -> bytes | None:
+        """The object id of a ref by its full name, or of HEAD; None where a git client sees
+        none.
+        """
+        if name == b"HEAD" and self.row.detached_head is not None:
+            return self.row.detached_head
+        name = self.head if name == b"HEAD" else name
+        return None if is_hidden(name, self._hidden) else self.refs.get(name)

@@ -1,0 +1,86 @@
+"""The newest pictures of repositories that were read lately, and which of them hold packs open.
+
+Owns how many are kept, and how many packs stay open for them. Must not know how one is made.
+"""
+
+from __future__ import annotations
+
+import collections
+import threading
+from collections.abc import Set
+
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.packs.packfile import PackFile
+
+# Repositories whose packs stay open however many they are: many commits a second to a few of them
+# leave many packs until those are consolidated, and each commit would open all of them again.
+_HELD_OPEN_MIN = 8
+
+
+class ViewCache:
+    """The newest picture of each recently read repository, bounded by refs and packs in total."""
+
+    def __init__(self, cost_max: int, open_packs_max: int) -> None:
+        """`cost_max`: refs and packs of all pictures together, and 100 for each. `open_packs_max`:
+        packs that all pictures together hold open, but for those of the last few."""
+        self._cost_max = cost_max
+        self._cost = 0
+        self._views: collections.OrderedDict[str, RepositoryView] = collections.OrderedDict()
+        # How many packs of which repository are held open.
+        self._open: collections.OrderedDict[str, int] = collections.OrderedDict()
+        self._open_packs = 0
+        self._open_packs_max = open_packs_max
+        self._lock = threading.Lock()
+
+    def get(self, repository_id: str) -> RepositoryView | None:
+        """The repository's latest picture, if it is still cached."""
+        with self._lock:
+            view = self._views.get(repository_id)
+            if view is not None:
+                self._views.move_to_end(repository_id)
+                if repository_id in self._open:
+                    self._open.move_to_end(repository_id)
+            return view
+
+    def put(self, view: RepositoryView) -> None:
+        """Keeps a picture in place of the one before, and drops old ones to make room."""
+        with self._lock:
+            self._drop(view.repository_id)
+            self._views[view.repository_id] = view
+            self._cost += _cost(view)
+            while self._cost > self._cost_max and len(self._views) > 1:
+                self._drop(next(iter(self._views)))
+            if view.holds_packs:
+                self._hold(view)
+
+    def opened(self, view: RepositoryView) -> None:
+        """Notes that `view` holds packs open, and closes the least recently used packs."""
+        with self._lock:
+            if self._views.get(view.repository_id) is view:
+                self._hold(view)
+
+    def let_go(self, packs: Set[PackFile]) -> None:
+        """Makes every picture release these packs."""
+        with self._lock:
+            for repository_id in [id_ for id_ in self._open if self._views[id_].holds_any(packs)]:
+                self._close(repository_id)
+
+    def _drop(self, repository_id: str) -> None:
+        view = self._views.pop(repository_id, None)
+        if view is not None:
+            self._cost -= _cost(view)
+        self._open_packs -= self._open.pop(repository_id, 0)
+
+    def _hold(self, view: RepositoryView) -> None:
+        self._open_packs += len(view.pack_rows) - self._open.pop(view.repository_id, 0)
+        self._open[view.repository_id] = len(view.pack_rows)
+        while self._open_packs > self._open_packs_max and len(self._open) > _HELD_OPEN_MIN:
+            self._close(next(iter(self._open)))
+
+    def _close(self, repository_id: str) -> None:
+        self._open_packs -= self._open.pop(repository_id)
+        self._views[repository_id].let_packs_close()
+
+
+def _cost(view: RepositoryView) -> int:
+    return 100 + len(view.refs) + len(view.pack_rows)

@@ -1,0 +1,328 @@
+"""The record of changes: one line for each request that changes something or is refused.
+
+A line names the user, the address, the refs with their old and new values, and the outcome. Every
+protocol (git over HTTP and SSH, gRPC) begins a `Change` when a request arrives and ends it with the
+answer. Inner code adds what only it knows (the request id, the old values of refs) through
+`current_change()`. So no service writes a line of its own. Must not know any protocol.
+
+Part of it comes from clients and stays text (`storage/logs.py` quotes it). Secrets never get here:
+no credential, no value of a push option, no URL of an import.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextvars
+import logging
+import re
+import time
+from collections.abc import Callable, Collection, Mapping, Sequence
+from types import TracebackType
+from typing import Any, Self
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.rights import Identity
+from quorepo.rpc.edge.writes.push_checks import Change as RefChange
+from quorepo.storage.errors import (
+    AppliedBefore,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    QuorepoError,
+    Rejected,
+    StorageFull,
+    Unauthenticated,
+    Unavailable,
+)
+from quorepo.storage.logs import Work, current_work, forget_work, request_text, work_for
+
+log = logging.getLogger("quorepo.rpc.record")  # users filter by this name (docs/logs.md)
+
+REFS_MAX = 10  # named in one line; the rest is counted
+_TEXT_CHARACTERS_MAX = 1000  # of a path or a ref name, which may be as long as a message
+_WHY_CHARACTERS_MAX = 300
+_REASONS_MAX = 3
+_BARE = re.compile(r'[^\s"]+')
+_OK = log_pb2.REF_STATUS_OK
+_AGENT_CHARACTERS_MAX = 80
+_NOT_APPLIED = (Unavailable, StorageFull, DeadlineExceeded)  # the same request may succeed later
+
+
+class Refs(list[dict[str, Any]]):
+    """Refs with their ids: objects in JSON, `NAME OLD..NEW, …` in text.
+
+    An empty id means that the ref is absent on that side; None means unknown.
+    """
+
+    def add(
+        self, name: bytes, old: bytes | None, new: bytes | None, *, refused: bool = False
+    ) -> None:
+        """Adds a ref. The ids are as in the log: empty where the ref is absent."""
+        text = name[:_TEXT_CHARACTERS_MAX].decode("utf-8", "backslashreplace")
+        ref: dict[str, Any] = {
+            "name": text,
+            "old": None if old is None else old.hex(),
+            "new": None if new is None else new.hex(),
+        }
+        if refused:
+            ref["refused"] = True
+        self.append(ref)
+
+    def __str__(self) -> str:
+        return ", ".join(map(_ref_text, self))
+
+
+def _ref_text(ref: Mapping[str, Any]) -> str:
+    """git allows no space in a name; one that was refused may hold any, and is quoted."""
+    name: str = ref["name"]
+    if _BARE.fullmatch(name) is None:
+        name = '"' + name.replace("\\", "\\\\").replace('"', '\\"') + '"'
+    old, new = ("?" if ref[key] is None else ref[key] for key in ("old", "new"))
+    return f"{name} {old}..{new}{' refused' if 'refused' in ref else ''}"
+
+
+class Change(Work):
+    """One request that may change something, from its arrival to its line.
+
+    Inside its `with` block, `current_change()` returns it. It records an exception that leaves the
+    block, and ends with the block.
+    """
+
+    __slots__ = (
+        "_changes",
+        "_former",
+        "_held",
+        "_is_ended",
+        "_refused",
+        "_results",
+        "_started",
+        "_token",
+        "action",
+        "agent",
+        "client",
+        "details",
+        "forced",
+        "has_parts",
+        "identity",
+        "is_proposed",
+        "is_read",
+        "names",
+        "on_end",
+        "outcome",
+        "path",
+        "reason",
+        "refs_count",
+        "refs_refused",
+        "request",
+        "via",
+        "why",
+    )
+
+    def __init__(self, action: str, via: str, client: str, agent: str = "") -> None:
+        """`via` is the protocol; `client` the address, without a port."""
+        super().__init__()
+        self.action, self.via, self.client, self.agent = action, via, client, agent
+        self.identity: Identity | None = None
+        self.path = ""
+        self.refs_count = self.refs_refused = 0
+        self.names: Sequence[bytes] = ()  # of refs, where no more than that is known of them
+        self._changes: Sequence[RefChange] = ()
+        self._refused: Collection[int] = ()
+        self._results: Sequence[log_pb2.RefResult] | None = None
+        self._former: Mapping[bytes, bytes | None] | None = None
+        self.forced = False  # wanted whatever was there
+        self.outcome, self.reason, self.why = "applied", "", ""
+        self.details: dict[str, object] = {}
+        self.request: Any = None  # the door's own, for what it tells at the end
+        self.is_read = False  # it turned out to change nothing: only a refusal is told
+        self.has_parts = False  # that have lines of their own
+        self.is_proposed = False  # what it wants may be, or come, in the log
+        self.on_end: Callable[[Change], None] | None = None  # tells the audit
+        self._started = time.monotonic()
+        self._held = 1
+        self._is_ended = False
+        self._token: contextvars.Token[Work | None] | None = None
+
+    def __enter__(self) -> Self:
+        self._token = work_for(self)
+        return self
+
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> None:
+        if error is not None:
+            self.failed(error)
+        self.end()
+        assert self._token is not None
+        forget_work(self._token)  # a connection serves its next request in the same task
+
+    def part(self, request: Any) -> Change:
+        """The record of one of several requests that came in one call."""
+        part = Change(self.action, self.via, self.client, self.agent)
+        part.identity, part.request, part.on_end = self.identity, request, self.on_end
+        return part
+
+    # ---- what became of it
+
+    def failed(self, error: BaseException) -> None:
+        """Records the error that ended the request."""
+        if isinstance(error, asyncio.CancelledError | ConnectionError):
+            outcome = "unknown" if self.is_proposed else "not_applied"
+            self.settle(outcome, "CANCELLED", "the client went away")
+        elif not isinstance(error, QuorepoError):
+            self.settle("unknown", QuorepoError.reason, "internal error, see the lines about it")
+        else:
+            self.settle(outcome_of(error), error.reason, _why(error))
+            if not self.request_id and (known := error.metadata.get("request_id")):
+                self.details["request"] = known
+
+    def settle(self, outcome: str, reason: str = "", why: str = "") -> None:
+        """How it ended: applied, partial, unchanged, refused, not_applied or unknown."""
+        self.outcome, self.reason, self.why = outcome, reason, why[:_WHY_CHARACTERS_MAX]
+
+    def asked(self, changes: Sequence[RefChange], refused: Collection[int] = ()) -> None:
+        """Which refs a client wants to move, and which of them, by position, it may not."""
+        self._changes, self._refused, self._results = changes, refused, None
+        self.refs_count, self.refs_refused = len(changes), len(refused)
+
+    def decided(self, changes: Sequence[RefChange], refused: Mapping[int, str]) -> None:
+        """Records the reasons for the refused refs, by position."""
+        self.asked(changes, refused)
+        self._settle_by_refs()
+        self.why = "; ".join(sorted(set(refused.values()))[:_REASONS_MAX])[:_WHY_CHARACTERS_MAX]
+
+    def transacted(
+        self,
+        changes: Sequence[RefChange],
+        results: Sequence[log_pb2.RefResult],
+        former: Mapping[bytes, bytes | None] | None,
+    ) -> None:
+        """Records apply's verdicts. `former` has the old values of the refs that had no expected
+        value; None if they are unknown."""
+        self._changes, self._results, self._former = changes, results, former
+        self.refs_count = len(changes)
+        self.refs_refused = len(results) - [ref.status for ref in results].count(_OK)
+        self._settle_by_refs()
+
+    @property
+    def knows_refs(self) -> bool:
+        """Whether the request's refs have been recorded."""
+        return self.refs_count > 0
+
+    def _told_refs(self) -> Refs:
+        """The first refs, as far as is known now."""
+        refs, results = Refs(), self._results
+        for name in self.names[:REFS_MAX]:
+            refs.add(name, None, None)
+        for position, change in enumerate(self._changes[:REFS_MAX]):
+            self.forced = self.forced or change.any_old
+            old: bytes | None = None if change.any_old else change.expected or b""
+            is_refused = position in self._refused if results is None else False
+            if results is not None:
+                status = results[position].status
+                is_refused = status != _OK
+                if status == log_pb2.REF_STATUS_STALE:
+                    old = results[position].actual_old_oid
+                elif change.any_old and not is_refused and self._former is not None:
+                    old = self._former.get(change.name) or b""
+            refs.add(change.name, old, change.new or b"", refused=is_refused)
+        return refs
+
+    def _settle_by_refs(self) -> None:
+        if not self.refs_refused:
+            self.settle("applied")
+        elif self.refs_refused < self.refs_count:
+            self.settle("partial", "REFS_REFUSED")
+        else:
+            self.settle("refused", "REFS_REFUSED")
+
+    # ---- its end
+
+    def hold(self) -> None:
+        """The line waits for one more `end`: work goes on that does not need the client."""
+        self._held += 1
+
+    def follow(self, task: asyncio.Task[Any]) -> None:
+        """Holds the line until `task` ends, even if the client does not wait for it."""
+        self.hold()
+        task.add_done_callback(self._followed)
+
+    def _followed(self, task: asyncio.Task[Any]) -> None:
+        if self._held == 1:  # nobody waits any more: what was told of the client is not the end
+            self._settle_by_refs()
+            error = asyncio.CancelledError() if task.cancelled() else task.exception()
+            if error is not None:
+                self.failed(error)
+            self.details["abandoned"] = True
+        self.end()
+
+    def end(self) -> None:
+        """Writes the line, once, behind the answer that is on its way."""
+        self._held -= 1
+        if self._held or self._is_ended:
+            return
+        self._is_ended = True
+        if self.has_line and log.isEnabledFor(logging.INFO):
+            log.info("change", extra={"fields": self.line()})
+        if self.on_end is not None:
+            self.on_end(self)
+
+    @property
+    def has_line(self) -> bool:
+        """Whether this outcome is logged here; `rpc/edge/access/refused_logins.py` logs logins."""
+        if self.has_parts or self.reason == Unauthenticated.reason:
+            return False
+        return not (self.is_read and self.outcome in ("applied", "unchanged"))
+
+    def line(self) -> dict[str, object]:
+        """The line's fields, beginning with those that every line has."""
+        identity = self.identity
+        told: dict[str, object] = {
+            "action": self.action,
+            "outcome": self.outcome,
+            "user": "" if identity is None else identity.user,
+            "role": "" if identity is None or identity.is_replicated else identity.role,
+            "via": self.via,
+            "client": self.client,
+            "path": self.path[:_TEXT_CHARACTERS_MAX],
+            "request": request_text(self.request_id),
+            "seconds": round(time.monotonic() - self._started, 4),
+        }
+        if self.reason:
+            told["reason"] = self.reason
+        if self.why:
+            told["why"] = self.why
+        if self.refs_count:
+            told["refs"] = refs = self._told_refs()
+            if self.refs_count > len(refs):
+                told["refs_more"] = self.refs_count - len(refs)
+            if self.refs_refused:
+                told["refs_refused"] = self.refs_refused
+        if self.forced:
+            told["forced"] = True
+        if self.agent:
+            told["agent"] = self.agent[:_AGENT_CHARACTERS_MAX]
+        told.update(self.details)
+        return told
+
+
+def current_change() -> Change | None:
+    """The request that this task works for, if it is one that may change something."""
+    work = current_work()
+    return work if isinstance(work, Change) else None
+
+
+def outcome_of(error: QuorepoError) -> str:
+    """What an error says of the request that ended with it."""
+    if isinstance(error, AppliedBefore):
+        return "applied"
+    if isinstance(error, OutcomeUnknown) or not isinstance(error, Rejected):
+        return "unknown"
+    return "not_applied" if isinstance(error, _NOT_APPLIED) else "refused"
+
+
+def _why(error: QuorepoError) -> str:
+    """A message about a credential may quote it."""
+    return "" if isinstance(error, Unauthenticated) else error.message

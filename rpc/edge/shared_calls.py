@@ -1,0 +1,72 @@
+"""Simultaneous requests for the same thing share one call.
+
+Owns who waits for a running call and when it is cancelled. Must not know what is called.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Hashable
+from typing import Generic, TypeVar
+
+_T = TypeVar("_T")
+
+Tell = Callable[[str], None]
+
+
+class _Running(Generic[_T]):
+    def __init__(self) -> None:
+        self.task: asyncio.Task[_T] | None = None
+        self.listeners: list[Tell] = []
+
+    def tell(self, text: str) -> None:
+        for listener in self.listeners:
+            listener(text)
+
+
+class SharedCalls(Generic[_T]):
+    """Calls under way, by key. Used on one event loop."""
+
+    def __init__(self) -> None:
+        self._running: dict[Hashable, _Running[_T]] = {}
+
+    def __len__(self) -> int:
+        return len(self._running)
+
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._running
+
+    async def run(self, key: Hashable, call: Callable[[Tell], Awaitable[_T]], listener: Tell) -> _T:
+        """Returns the result of the running call for `key`; starts `call` if none runs.
+
+        `call` gets a function that sends progress to all waiters. The call is cancelled only when
+        its last waiter is cancelled. Raises what the call raises.
+        """
+        running = self._running.get(key)
+        if running is None:
+            running = self._running[key] = _Running()
+            running.task = asyncio.create_task(self._call(key, call, running))
+        assert running.task is not None
+        running.listeners.append(listener)
+        try:
+            return await asyncio.shield(running.task)
+        finally:
+            running.listeners.remove(listener)
+            if not running.listeners and not running.task.done():
+                # A later caller starts a new call, and does not share the cancellation.
+                self._forget(key, running)
+                running.task.cancel()
+                # The last waiter awaits the end, so the call's files are gone when this returns.
+                await asyncio.wait({running.task})
+
+    async def _call(
+        self, key: Hashable, call: Callable[[Tell], Awaitable[_T]], running: _Running[_T]
+    ) -> _T:
+        try:
+            return await call(running.tell)
+        finally:
+            self._forget(key, running)
+
+    def _forget(self, key: Hashable, running: _Running[_T]) -> None:
+        if self._running.get(key) is running:
+            del self._running[key]

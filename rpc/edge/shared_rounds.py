@@ -1,0 +1,74 @@
+"""Callers that have the same question at the same time share one call.
+
+An answer is valid only for callers that arrived before the question was asked: a read index covers
+what was acknowledged until then. So all callers that arrive during a round share the next round.
+Under load an answer costs a share of a call, and a lone caller pays nothing extra. Must not know
+what is asked.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Generic, TypeVar
+
+_Item = TypeVar("_Item")
+_Answer = TypeVar("_Answer")
+
+
+class Rounds(Generic[_Item, _Answer]):
+    """Rounds of one question; lives in one event loop."""
+
+    def __init__(
+        self, ask: Callable[[Sequence[_Item], float], Awaitable[Sequence[_Answer]]]
+    ) -> None:
+        """`ask(items, timeout_s)` asks for all of them; one answer for each, in their order."""
+        self._ask = ask
+        self._is_under_way = False  # a second one would only share out those who come meanwhile
+        # deadline, item, who waits
+        self._waiting: list[tuple[float, _Item, asyncio.Future[_Answer]]] = []
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def ask(self, item: _Item, timeout_s: float) -> _Answer:
+        """The answer of a question that was asked after this call.
+
+        Raises:
+            TimeoutError: not within `timeout_s`.
+            Exception: what the question raised.
+        """
+        loop = asyncio.get_running_loop()
+        answered: asyncio.Future[_Answer] = loop.create_future()
+        self._waiting.append((loop.time() + timeout_s, item, answered))
+        self._begin()
+        async with asyncio.timeout(timeout_s):
+            return await answered
+
+    def _begin(self) -> None:
+        if not self._waiting or self._is_under_way:
+            return
+        waiting, self._waiting = self._waiting, []
+        self._is_under_way = True
+        task = asyncio.get_running_loop().create_task(self._round(waiting), name="round")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _round(self, waiting: Sequence[tuple[float, _Item, asyncio.Future[_Answer]]]) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            # The round uses the latest deadline; the other waiters time out by themselves.
+            patience_s = max(deadline for deadline, _, _ in waiting) - loop.time()
+            answers = await self._ask([item for _, item, _ in waiting], max(0.001, patience_s))
+            for (_, _, answered), answer in zip(waiting, answers, strict=True):
+                if not answered.done():
+                    answered.set_result(answer)
+        except asyncio.CancelledError:
+            raise
+        except BaseException as error:  # noqa: BLE001 - it belongs to those who wait
+            for _, _, answered in waiting:
+                if not answered.done():
+                    answered.set_exception(error)
+        finally:
+            self._is_under_way = False
+            for _, _, answered in waiting:
+                answered.cancel()  # of those that have no answer: the loop ends
+            self._begin()

@@ -1,0 +1,100 @@
+"""Serves a fetch of protocol 0 or 1 in one connection, with the code that serves HTTP.
+
+Over HTTP a client repeats its wants and haves in every request; over SSH it does not. So this
+module repeats them, and drops from each answer what the client already got (upload-pack.c of git,
+`stateless_rpc`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from quorepo.rpc.common.stateful import DONE
+from quorepo.rpc.edge.reply import Bytes, Reply
+from quorepo.rpc.edge.ssh.ssh_client import Client
+from quorepo.storage.git.pktline import FLUSH, read_all
+
+_Answer = Callable[[bytes, Reply], Awaitable[object]]
+
+
+async def serve_stateful(client: Client, reply: Reply, answer: _Answer) -> None:
+    """Serves one fetch whose refs were advertised. `answer(body, reply)` answers one request.
+
+    Raises:
+        InvalidArgument, Unavailable, ConnectionError
+    """
+    wants = await client.section()
+    if wants in (b"", FLUSH):
+        return
+    lines = [packet for packet in read_all(wants) if isinstance(packet, bytes)]
+    deepens = any(line.startswith(b"deepen") for line in lines)
+    told: set[bytes] = set()
+    if deepens:  # the client waits to hear where its history will be cut off
+        news = _News(reply, told, skips_section=False)
+        await answer(wants, news)
+        if news.is_refusal:
+            return
+    haves = b""
+    while request := await client.section(or_done=True):
+        is_done = request.endswith(DONE)
+        haves += request[: -len(DONE if is_done else FLUSH)]
+        body = wants + haves + (DONE if is_done else FLUSH)
+        news = _News(reply, told, skips_section=deepens)
+        await answer(body, news)
+        if is_done or news.is_refusal:
+            return
+
+
+class _News:
+    """A `Reply` without the acknowledgments at its beginning that were `told` before."""
+
+    def __init__(self, reply: Reply, told: set[bytes], *, skips_section: bool) -> None:
+        """`skips_section`: it begins with what was told of the shallow commits."""
+        self._reply = reply
+        self._told = told
+        self._skips_section = skips_section
+        self._begun = False
+        self.is_refusal = False  # an ERR packet, which ends the conversation
+
+    def announce(self, size: int) -> None:
+        """Does nothing: SSH needs no length."""
+
+    async def write(self, data: Bytes) -> bool:
+        if data and not self._begun:
+            self._begun = True
+            data = self._without_old(bytes(data))
+        return await self._reply.write(data)
+
+    async def write_last(self, data: Bytes) -> None:
+        await self.write(data)
+
+    def close_after(self) -> None:
+        self._reply.close_after()
+
+    def abort(self) -> None:
+        self._reply.abort()
+
+    def _without_old(self, data: bytes) -> bytes:
+        position = 0
+        self.is_refusal = _is(b"ERR ", data, position)
+        if self._skips_section and not self.is_refusal:
+            while data[position : position + 4] != FLUSH:
+                position = _end(data, position)
+            position += len(FLUSH)
+        news = []
+        while _is(b"ACK ", data, position):
+            start, position = position, _end(data, position)
+            line = data[start:position]
+            if line not in self._told or line.endswith(b" ready\n"):
+                news.append(line)
+            self._told.add(line)
+        return b"".join(news) + data[position:]
+
+
+def _is(word: bytes, data: bytes, position: int) -> bool:
+    """Whether a packet that begins with `word` stands there."""
+    return data[position + 4 : position + 4 + len(word)] == word
+
+
+def _end(data: bytes, position: int) -> int:
+    return position + int(data[position : position + 4], 16)

@@ -1,0 +1,161 @@
+"""The client of an SSH session: what it sends, cut into requests, and where answers go.
+
+Owns the bridge from asyncssh's streams to `Incoming` and `Reply`. Must not know what is served.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Callable
+from typing import Protocol
+
+from quorepo.rpc.common.stateful import Commands, Sections, look_at
+from quorepo.rpc.edge.reply import Bytes
+from quorepo.rpc.edge.writes.uploads import Incoming
+from quorepo.storage.errors import InvalidArgument
+
+_READ_BYTES = 256 * 1024
+_WRITE_BYTES = 128 * 1024  # encrypted at a time, while nothing else happens in this process
+
+
+class Streams(Protocol):
+    """Both directions of a session. Raises ConnectionError when the client is gone."""
+
+    async def read(self, bytes_max: int) -> bytes:
+        """What was received; b"" when the client has closed its end."""
+
+    async def send(self, data: bytes) -> None:
+        """Returns once more may be sent."""
+
+
+class SshReply:
+    """A `Reply` into the session. Nothing marks its end but what git says in it."""
+
+    def __init__(
+        self, streams: Streams, idle_timeout_s: float, on_bytes: Callable[[int], None]
+    ) -> None:
+        """A client that takes nothing for `idle_timeout_s` is given up."""
+        self._streams = streams
+        self._idle_timeout_s = idle_timeout_s
+        self._on_bytes = on_bytes
+        self.is_last = False  # nothing can follow this answer
+
+    def announce(self, size: int) -> None:
+        """Does nothing: SSH needs no length."""
+
+    async def write(self, data: Bytes) -> bool:
+        """Sends bytes; waits while the client is slow. Raises ConnectionError when it is gone."""
+        view = memoryview(data)
+        for start in range(0, len(view), _WRITE_BYTES):
+            try:
+                async with asyncio.timeout(self._idle_timeout_s):
+                    await self._streams.send(bytes(view[start : start + _WRITE_BYTES]))
+            except TimeoutError as error:
+                raise ConnectionResetError("the client takes nothing") from error
+        self._on_bytes(len(view))
+        return True
+
+    async def write_last(self, data: Bytes) -> None:
+        """Like `write`, because more answers may follow."""
+        await self.write(data)
+
+    def close_after(self) -> None:
+        """What the client still sends can't be told from its next request."""
+        self.is_last = True
+
+    def abort(self) -> None:
+        """The client sees the session end in the middle of a packet."""
+        self.is_last = True
+
+
+async def _once(body: bytes) -> AsyncIterator[bytes]:
+    yield body
+
+
+def whole(body: bytes, idle_timeout_s: float) -> Incoming:
+    """A request that has been received."""
+    return Incoming(_once(body), idle_timeout_s)
+
+
+class Client:
+    """What git sends in one session."""
+
+    def __init__(
+        self,
+        streams: Streams,
+        idle_timeout_s: float,
+        request_bytes_max: int,
+        on_bytes: Callable[[int], None],
+    ) -> None:
+        """See `limits.request_idle_s` and `limits.fetch_request_bytes_max`."""
+        self._idle_timeout_s = idle_timeout_s
+        self._incoming = Incoming(_pieces(streams), idle_timeout_s, on_bytes)
+        self._sections = Sections(request_bytes_max)
+
+    async def section(self, *, or_done: bool = False) -> bytes:
+        """The next request up to its flush, or to `done`; b"" when the client has ended.
+
+        Raises:
+            InvalidArgument: it is too long, no pkt-line, or broken off.
+            Unavailable: the client sent nothing for the idle timeout.
+        """
+        while (section := self._sections.take(or_done=or_done)) is None:
+            if not (piece := await self._incoming.read()):
+                if self._sections.is_begun:
+                    raise InvalidArgument("protocol error: the request was broken off")
+                return b""
+            self._sections.feed(piece)
+        return section
+
+    async def wait(self) -> None:
+        """Waits for the client without a limit, since its own hooks may take any time."""
+        if not self._sections.is_begun:
+            await self._incoming.wait()
+
+    async def push(self, commands: bytes) -> Incoming:
+        """The push that begins with these commands, once its pack begins to arrive: a client counts
+        and compresses before, and holds no place here meanwhile."""
+        announced = look_at(commands)
+        if announced.has_options:
+            commands += await self.section()
+        if announced.creates:
+            await self.wait()
+        return Incoming(self._push(commands, announced), self._idle_timeout_s)
+
+    async def _push(self, commands: bytes, announced: Commands) -> AsyncIterator[bytes]:
+        yield commands
+        if not announced.creates:
+            return
+        sha256 = b"object-format=sha256" in announced.capabilities
+        end = _PackEnd("sha256" if sha256 else "sha1")
+        piece = self._sections.take_rest() or await self._incoming.read()
+        while piece:
+            yield piece
+            if end.is_behind(piece):
+                return
+            piece = await self._incoming.read()
+
+
+class _PackEnd:
+    """Finds the end of a pack: the hash of everything before it.
+
+    git closes its end then, other clients leave it open and wait for the report.
+    """
+
+    def __init__(self, algorithm: str) -> None:
+        self._hash = hashlib.new(algorithm, usedforsecurity=False)
+        self._tail = b""  # may be the trailer
+
+    def is_behind(self, piece: bytes) -> bool:
+        """Whether the pack ends with this piece."""
+        held = self._tail + piece
+        size = self._hash.digest_size
+        self._hash.update(held[:-size])
+        self._tail = held[-size:]
+        return self._hash.digest() == self._tail
+
+
+async def _pieces(streams: Streams) -> AsyncIterator[bytes]:
+    while piece := await streams.read(_READ_BYTES):
+        yield piece

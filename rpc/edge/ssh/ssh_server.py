@@ -1,0 +1,298 @@
+"""The SSH server of an edge: connections, logins by key, and sessions.
+
+Owns listening, logins and their limits, the log line of each command. Must not know git's protocol.
+Nothing but git's commands is served: no shell, no files, no forwarding.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import time
+import warnings
+from collections.abc import Iterator
+
+from quorepo.cluster.peer.sockets import host_to_bind
+from quorepo.rpc.common.stateful import ARCHIVE, TRANSFERS, parse_command
+from quorepo.rpc.config.config_types import split_address
+from quorepo.rpc.edge.access.rights import Identity
+from quorepo.rpc.edge.access.visits import Visit
+from quorepo.rpc.edge.audit.witness import AuditedVisit
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.fetch.advertisement import RECEIVE_PACK
+from quorepo.rpc.edge.listening import when_free
+from quorepo.rpc.edge.record import Change
+from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+from quorepo.rpc.edge.ssh.ssh_session import GitCommand
+from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
+from quorepo.storage.logs import fields
+from quorepo.storage.names import normalize_path
+
+with warnings.catch_warnings():
+    warnings.simplefilter("ignore")  # cryptography's, of DSA, which is not used here
+    import asyncssh
+
+
+log = logging.getLogger(__name__)
+
+_KEEPALIVE_S = 60  # an unreachable client is given up after three times that
+_FAILED = 128  # as git's own commands end
+
+
+async def start_ssh(edge: EdgeContext, address: str) -> SshServer:
+    """Serves git over SSH as the configuration has it.
+
+    Raises:
+        ConfigError: the host key or the users' keys can't be used.
+        OSError: the address is in use.
+    """
+    key, keys = load_ssh_credentials(edge.config)
+    server = SshServer(edge, address, key)
+    await server.start()
+    log.info(
+        "ssh serving", extra=fields(address=address, host_key=server.fingerprint, keys=len(keys))
+    )
+    return server
+
+
+class SshServer:
+    """Serves git at `listen.ssh`."""
+
+    def __init__(self, edge: EdgeContext, address: str, host_key: bytes) -> None:
+        """`host_key`: see credentials.py."""
+        self.edge = edge
+        self.logging_in: set[_Connection] = set()
+        self.running: set[asyncio.Task[None]] = set()
+        self.connections: set[asyncssh.SSHServerConnection] = set()
+        self._address = address
+        self._acceptor: asyncssh.SSHAcceptor | None = None
+        self._host_key = asyncssh.import_private_key(host_key)
+
+    @property
+    def fingerprint(self) -> str:
+        """The host key's fingerprint, as `ssh` shows it."""
+        return self._host_key.get_fingerprint()
+
+    async def start(self) -> None:
+        """Begins to listen. Raises OSError."""
+        logging.getLogger("asyncssh").setLevel(logging.WARNING)  # its lines repeat ours
+        host, port = split_address(self._address)
+        section = self.edge.config.ssh
+
+        async def listen() -> asyncssh.SSHAcceptor:
+            return await asyncssh.create_server(
+                lambda: _Connection(self),
+                host_to_bind(host) or "",  # asyncssh takes no None
+                port,
+                reuse_address=True,
+                server_host_keys=[self._host_key],
+                login_timeout=section.login_s,
+                max_startups=None,  # `_Connection` keeps to ssh.logins_max, and counts refusals
+                keepalive_interval=_KEEPALIVE_S,
+                encoding=None,
+                compression_algs=["none"],  # packs are compressed
+                agent_forwarding=False,
+                allow_pty=False,
+                line_editor=False,
+                gss_host=None,
+            )
+
+        self._acceptor = await when_free(listen)
+
+    async def stop(self, grace_s: float) -> None:
+        """Stops accepting connections, and gives running commands at most `grace_s` to end."""
+        if self._acceptor is None:
+            return
+        self._acceptor.close()
+        if self.running:
+            await asyncio.wait(set(self.running), timeout=grace_s)
+        for connection in list(self.connections):  # one without a command may stay for days
+            connection.abort()
+
+
+class _Streams:
+    """Wraps asyncssh's streams, and raises their errors as ConnectionError."""
+
+    def __init__(self, stdin: asyncssh.SSHReader[bytes], stdout: asyncssh.SSHWriter[bytes]) -> None:
+        self._stdin = stdin
+        self._stdout = stdout
+
+    async def read(self, bytes_max: int) -> bytes:
+        with _gone():
+            return await self._stdin.read(bytes_max)
+
+    async def send(self, data: bytes) -> None:
+        with _gone():
+            self._stdout.write(data)
+            await self._stdout.drain()
+
+
+@contextlib.contextmanager
+def _gone() -> Iterator[None]:
+    """asyncssh's errors are no ConnectionError."""
+    try:
+        yield
+    except asyncssh.Error as error:
+        raise ConnectionResetError(str(error)) from error
+
+
+class _Connection(asyncssh.SSHServer):
+    """What asyncssh asks about one connection."""
+
+    def __init__(self, server: SshServer) -> None:
+        self._server = server
+        self._offered: Identity | None = None  # whose key was shown last
+        self._visit: Visit | None = None  # of the whole connection
+        self._connection: asyncssh.SSHServerConnection | None = None
+        self._peer = ""
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
+        self._connection = conn
+        self._server.connections.add(conn)
+        self._peer = str((conn.get_extra_info("peername") or ("",))[0])
+        if len(self._server.logging_in) >= self._server.edge.config.ssh.logins_max:
+            self._count("busy")
+            self._server.edge.refused_logins.tell("ssh", self._peer, why="busy: ssh.logins_max")
+            conn.abort()
+            return
+        self._server.logging_in.add(self)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        if self._connection is not None:
+            self._server.connections.discard(self._connection)
+        if self._visit is not None:
+            self._server.edge.guard.visits.discard(self._visit)
+        if self in self._server.logging_in:
+            self._server.logging_in.discard(self)
+            self._count("refused")
+            why = str(exc or "no key of a user")
+            self._server.edge.refused_logins.tell("ssh", self._peer, why=why)
+        for task in self._tasks:
+            task.cancel()  # a client that went away ends the work for it
+
+    def public_key_auth_supported(self) -> bool:
+        return True
+
+    async def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
+        """The key alone decides who it is: git's users all log in as `git`. Called for each key
+        that a client offers, and again right before its signature is checked.
+
+        asyncssh goes from the return through that check to `auth_completed` without suspending.
+        So nothing here may wait after `_offered` is set, or another key could take its place.
+        """
+        try:
+            self._offered = await self._server.edge.guard.logins.by_key(key.public_data)
+        except Unauthenticated:
+            return False
+        except Unavailable as error:
+            assert self._connection is not None
+            self._connection.send_auth_banner(f"quorepo: {error}\n")
+            return False
+        return True
+
+    def auth_completed(self) -> None:
+        assert self._offered is not None
+        assert self._connection is not None
+        guard = self._server.edge.guard
+        self._visit = Visit(guard, self._offered, close=self._connection.abort)
+        guard.visits.add(self._visit)
+        self._server.logging_in.discard(self)
+        self._count("ok")
+
+    def session_requested(self) -> asyncssh.SSHServerSessionFactory:
+        return self._session
+
+    async def _session(
+        self,
+        stdin: asyncssh.SSHReader[bytes],
+        stdout: asyncssh.SSHWriter[bytes],
+        stderr: asyncssh.SSHWriter[bytes],
+    ) -> None:
+        task, channel = asyncio.current_task(), stdin.channel
+        assert task is not None
+        assert isinstance(channel, asyncssh.SSHServerChannel)
+        self._tasks.add(task)
+        self._server.running.add(task)
+        status = _FAILED
+        try:
+            status = await self._serve(stdin, stdout, stderr)
+        except ConnectionError as error:
+            log.debug("ssh client is gone", exc_info=error)
+        finally:
+            self._tasks.discard(task)
+            self._server.running.discard(task)
+            if not channel.is_closing():
+                channel.exit(status)
+
+    async def _serve(
+        self,
+        stdin: asyncssh.SSHReader[bytes],
+        stdout: asyncssh.SSHWriter[bytes],
+        stderr: asyncssh.SSHWriter[bytes],
+    ) -> int:
+        """Serves one command; gives its exit status."""
+        assert self._visit is not None
+        edge, identity, started = self._server.edge, self._visit.identity, time.monotonic()
+        channel = stdin.channel
+        asked = channel.get_command()
+        if asked is None:
+            stderr.write(f"Hello {identity.user}: there is no shell here, only git.\n".encode())
+            return 1
+        result, command, change = "cancelled", None, None
+        agent = str(channel.get_extra_info("client_version", ""))[:80]
+        try:
+            version = channel.get_environment_bytes().get(b"GIT_PROTOCOL", b"")
+            if identity.voucher is not None:  # a guest's rights depend on the repository
+                _service, path = parse_command(asked, (*TRANSFERS, ARCHIVE))
+                identity = await identity.voucher.renewed(normalize_path(path))
+            command = GitCommand(
+                edge,
+                identity,
+                asked,
+                version.decode("ascii", "replace"),
+                agent,
+                lambda line: stderr.write(line.encode()),
+            )
+            if command.service == RECEIVE_PACK:
+                change = Change("push", "ssh", self._peer, agent)
+                change.identity, change.path = identity, command.path
+            identity = edge.guard.logins.again(identity)  # the connection may be days old
+            visit = AuditedVisit(edge, identity, command.service, "ssh", self._peer, change)
+            with change or contextlib.nullcontext(), visit:
+                result = await command.run(_Streams(stdin, stdout))
+        except QuorepoError as error:
+            if command is None and isinstance(error, Unauthenticated):  # a guest, at this path
+                edge.refused_logins.tell("ssh", self._peer)
+            result = error.reason
+            edge.metrics.errors.labels(result).inc()
+            stderr.write(f"quorepo: {error}\n".encode())
+        except ConnectionError:
+            raise
+        except FatalError as error:
+            edge.on_fatal(error)
+            raise
+        except Exception as error:  # the client gets an answer  # noqa: BLE001
+            result = QuorepoError.reason
+            told = edge.failed(log, "ssh command failed", command.path if command else "", error)
+            stderr.write(f"quorepo: {told}\n".encode())
+        finally:
+            # A push has a line of its own.
+            log.log(
+                logging.DEBUG if change is not None and change.has_line else logging.INFO,
+                "ssh command",
+                extra=fields(
+                    service=command.service if command else "",
+                    path=command.path if command else "",
+                    user=identity.user,
+                    result=result,
+                    seconds=round(time.monotonic() - started, 4),
+                    client=self._peer,
+                    agent=agent,
+                ),
+            )
+        return 0 if result == "ok" else _FAILED
+
+    def _count(self, result: str) -> None:
+        self._server.edge.metrics.ssh_logins.labels(result).inc()

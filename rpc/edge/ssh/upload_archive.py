@@ -1,0 +1,92 @@
+"""`git archive --remote=ssh://…`: the files of a ref, as git's upload-archive sends them.
+
+Owns the client's options and the framing (builtin/upload-archive.c, builtin/archive.c). Like git's
+own server by default, it accepts refs but no other commits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.reads import objects
+from quorepo.rpc.edge.reads.archives import Archive
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reply import Reply
+from quorepo.storage.errors import InvalidArgument, NotFound
+from quorepo.storage.git.fetch_answer import sideband
+from quorepo.storage.git.pktline import FLUSH, PktLineReader, encode
+from quorepo.storage.history import streams
+from quorepo.storage.history.archive import FORMATS
+
+_BAND_DATA = 1
+_PACKET_BYTES_MAX = 65_520
+_KINDS = {**{kind: kind for kind in FORMATS}, "tgz": "tar.gz"}
+_PLACES = (b"", b"refs/", b"refs/tags/", b"refs/heads/")  # gitrevisions(7)
+
+
+async def send_archive(edge: EdgeContext, path: str, request: bytes, reply: Reply) -> None:
+    """Answers the arguments of a client.
+
+    Raises:
+        NotFound, InvalidArgument, LimitExceeded, Unavailable: nothing was sent yet.
+    """
+    view = await edge.reads.open(path)
+    archive = _parse(_arguments(request), view)
+    history, api = HistoryReads(edge), edge.config.api
+    stream = await history.read(
+        view, lambda read: archive.stream(read, view, api.archive_bytes_max)
+    )
+    parts = history.stream(view, streams.Archive, lambda _: stream, api.read_timeout_s)
+    async with contextlib.aclosing(parts):
+        begin = encode(b"ACK\n") + FLUSH
+        async for part in parts:
+            assert isinstance(part, bytes)
+            await reply.write(begin + sideband(part, _BAND_DATA, _PACKET_BYTES_MAX))
+            begin = b""
+    await reply.write(begin + FLUSH)
+
+
+def _arguments(request: bytes) -> list[bytes]:
+    reader = PktLineReader()
+    reader.feed(request)
+    found = []
+    while isinstance(packet := reader.next_packet(), bytes):
+        word, _, argument = packet.rstrip(b"\n").partition(b" ")
+        if word != b"argument":
+            raise InvalidArgument("git archive sends arguments only")
+        found.append(argument)
+    return found
+
+
+def _parse(arguments: Sequence[bytes], view: RepositoryView) -> Archive:
+    kind, prefix, names = "tar", b"", list[bytes]()
+    for argument in arguments:
+        option, _, value = argument.partition(b"=")
+        if names or not argument.startswith(b"-"):
+            names.append(argument)
+        elif option == b"--format":
+            kind = _KINDS.get(value.decode("ascii", "replace"), "")
+        elif option == b"--prefix":
+            prefix = value
+        elif option not in (b"-v", b"--verbose") and not argument[1:].isdigit():
+            raise InvalidArgument(f"git archive --remote has no {argument[:64]!a} here")
+    if not kind:
+        raise InvalidArgument(f"the formats of archives are {', '.join(sorted(_KINDS))}")
+    if not names:
+        raise InvalidArgument("git archive needs a ref")
+    ref, colon, folder = names[0].partition(b":")
+    oid = next((found for place in _PLACES if (found := view.resolve(place + ref))), None)
+    if oid is None:
+        raise NotFound(f"no such ref: {ref[:200].decode('utf-8', 'backslashreplace')}")
+    paths = [objects.normal_path(name) for name in names[1:] if name != b"--"]
+    return Archive(
+        oid.hex().encode(),
+        objects.normal_path(folder),
+        kind,
+        prefix,
+        paths,
+        is_own_tree=bool(colon),
+    )

@@ -1,0 +1,300 @@
+"""Prune: every replica removes the objects that no ref has reached during the grace time.
+
+Owns when a repository is looked at, and the steps:
+
+    look     what refs and young packs lead to, in a worker; the rest is dead
+    build    a pack of what lives in the packs that hold dead objects
+    prove    every replica checks it, at whatever revision it is at by then
+    order    the command, for the revision of this moment; again when a push came in between
+
+The log refuses a prune when any transaction came since the revision it was computed from: the new
+transaction may need what was dead. In a repository that is pushed to all the time the first three
+steps are always overtaken. But they need not be repeated: what they found stays true of everything
+that was there, and only what came since has to be looked at. Each replica does that in milliseconds
+(cluster/packs/replacements.py), so the last step is short and is tried many times. Must not know
+HTTP or gRPC, nor what is in a pack.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+import random
+from collections.abc import Callable
+from sqlite3 import Connection
+
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.recovery_schema import repository_cut, retention_horizon_ms
+from quorepo.cluster.state.rows import PackRow, PackUse, PruneRoots
+from quorepo.cluster.state.undo_lookups import log_time_ms
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.core_client.rejections import NeededAgain, PacksChanged, check_result
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.upkeep.history_cuts import HistoryWasCut
+from quorepo.rpc.edge.upkeep.pack_switch import (
+    Outcome,
+    Progress,
+    build,
+    command_at,
+    counted,
+    prove,
+    silent,
+    switched,
+)
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.repository_paths import object_format_message
+from quorepo.rpc.edge.writes.verification import pack_addition
+from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.upkeep.upkeep_jobs import (
+    Prune,
+    Retain,
+)
+from quorepo.storage.upkeep.upkeep_plan import turn_of
+from quorepo.storage.verify.ingest import IngestResult
+
+log = logging.getLogger(__name__)
+
+_BUILDS_MAX = 3
+_PAUSE_S_MAX = 0.1  # between two attempts to order it; of random length, as pushes come
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Built:
+    """A prune that is ready to be ordered."""
+
+    roots: PruneRoots
+    before_ms: int  # log time: objects that arrived or were reachable since then stay
+    removed: list[PackRow]
+    result: IngestResult | None  # None: nothing of them is left
+    dropped: int
+
+
+class Pruning:
+    """Prunes repositories, on demand and by themselves."""
+
+    def __init__(self, edge: EdgeContext, storage: StateReader) -> None:
+        self._edge = edge
+        self._storage = storage
+        self._looked_s: dict[str, float] = {}  # when repositories were looked at, Unix time
+        # Revisions at which everything was old and nothing dead: they stay that way.
+        self._clean: dict[str, int] = {}
+
+    async def prune(
+        self, path: str, origin: Origin, *, grace_s: float | None, progress: Progress = silent
+    ) -> Outcome:
+        """Removes objects that nothing has led to for `grace_s` seconds of log time.
+
+        None means storage.prune_grace_s, which a restore starts again.
+
+        Raises:
+            HistoryWasCut: the grace time is longer than the history that is left.
+            NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
+            Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
+        """
+        return await self._prune(path, origin, grace_s, progress)
+
+    def is_due(self, use: PackUse, leads_since_s: float) -> bool:
+        """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
+        a time of its own, so that a start or a new leader does not trigger a check of all of them.
+        """
+        settings = self._edge.config.storage
+        if not settings.prune or self._clean.get(use.repository_id) == use.counter:
+            return False
+        last_s = max(leads_since_s, self._looked_s.get(use.repository_id, 0.0))
+        interval_s = settings.prune_interval_s
+        return turn_of(use.repository_id, self._now_s(), interval_s) > turn_of(
+            use.repository_id, last_s, interval_s
+        )
+
+    async def look_after(self, use: PackUse, path: str, origin: Origin) -> None:
+        """Prunes a repository if enough of it is dead. Raises as `prune`."""
+        settings = self._edge.config.storage
+        started_s = self._now_s()
+        await self._prune(
+            path,
+            origin,
+            None,
+            silent,
+            dead_part=settings.dead_fraction_max,
+            bytes_max=settings.consolidation_bytes_max,
+        )
+        self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
+
+    def forget(self, known: Callable[[str], bool]) -> None:
+        """Drops what is remembered of repositories that are not `known` any more."""
+        for table in (self._looked_s, self._clean):
+            for repository_id in [one for one in table if not known(one)]:
+                del table[repository_id]
+
+    def _now_s(self) -> float:
+        return self._edge.clock_ms() / 1000
+
+    def _horizon_ms(self, state: Connection, grace_s: float | None) -> int:
+        if grace_s is not None:
+            return log_time_ms(state) - int(grace_s * 1000)
+        grace_ms = int(self._edge.config.storage.prune_grace_s * 1000)
+        return retention_horizon_ms(state, log_time_ms(state), grace_ms)
+
+    # ---- the steps
+
+    async def _prune(
+        self,
+        path: str,
+        origin: Origin,
+        grace_s: float | None,
+        progress: Progress,
+        dead_part: float = 0.0,
+        bytes_max: int = 0,
+    ) -> Outcome:
+        with counted(self._edge, "prune", path) as run:
+            for _ in range(_BUILDS_MAX):
+                async with self._edge.upkeep_lock:
+                    view = await self._edge.reads.open(path)
+                    built = await self._build(view, grace_s, progress, dead_part, bytes_max)
+                    if built is None:
+                        count = len(view.pack_rows)
+                        run.outcome = Outcome(view.row.revision, count, count)
+                        return run.outcome
+                    try:
+                        await self._prove(view, built, origin, progress)
+                        run.outcome = await self._order(view, built, origin)
+                        return run.outcome
+                    except (PacksChanged, NeededAgain) as error:
+                        log.info("prune starts over", extra=fields(error=str(error)))
+                        self._edge.metrics.upkeep_retries.labels("prune").inc()
+            raise Unavailable(
+                "the packs change faster than they are pruned", next_step="try again later"
+            )
+
+    async def _build(
+        self,
+        view: RepositoryView,
+        grace_s: float | None,
+        progress: Progress,
+        dead_part: float,
+        bytes_max: int,
+    ) -> _Built | None:
+        """None when nothing is dead, or too little."""
+        repository_id = view.repository_id
+        before_ms = await asyncio.to_thread(
+            self._storage.read, lambda state: self._horizon_ms(state, grace_s)
+        )
+        roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
+        if roots is None or roots.deleted:
+            raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
+        old = [row for row in roots.packs if row.arrived_ms < before_ms]
+        if not old:
+            return None
+        cut = await asyncio.to_thread(
+            self._storage.read, lambda state: repository_cut(state, repository_id)
+        )
+        if cut is not None and cut.time_ms >= before_ms:
+            raise HistoryWasCut(view.path, cut.time_ms, "prune later, or with a shorter --grace")
+        all_bytes = sum(row.pack_bytes for row in roots.packs)
+        digests = [row.digest for row in roots.packs]
+        repository = describe(view.layout, repository_id, digests, view.object_format)
+        new_bytes = sum(row.pack_bytes for row in old)  # at most
+        if bytes_max:
+            disk = self._edge.disk
+            room = max(1, disk.free_bytes() - disk.reserve_bytes)
+            new_bytes = bytes_max = min(bytes_max, room, new_bytes)
+        job = Prune(
+            frozenset(row.digest for row in old),
+            Retain(roots.tips, roots.recent),
+            view.layout.new_upload(),
+            dead_bytes_min=max(1, int(dead_part * all_bytes)),
+            bytes_max=bytes_max,
+        )
+        answer = await build(self._edge, job, repository, new_bytes, progress)
+        dead_bytes = answer.dead_bytes
+        self._edge.metrics.upkeep_dead_bytes.inc(dead_bytes)
+        log.info(
+            "looked for dead objects",
+            extra=fields(
+                repository=repository_id, dead_bytes=dead_bytes, of_bytes=all_bytes,
+                worth_it=bool(answer.removed),
+            ),
+        )  # fmt: skip
+        if not dead_bytes and not roots.recent and len(old) == len(roots.packs):
+            self._clean[repository_id] = roots.counter
+        if not answer.removed:
+            return None
+        rows = [row for row in old if row.digest in answer.removed]
+        return _Built(roots, before_ms, rows, answer.pack, answer.dropped)
+
+    async def _prove(
+        self, view: RepositoryView, built: _Built, origin: Origin, progress: Progress
+    ) -> None:
+        """Every replica that can be reached has the new pack, and has checked the prune once."""
+        progress("Replicas check the new pack")
+        if built.result is not None:
+            pack = pack_addition(built.result)
+        else:
+            # No pack is added, so a removed pack, which every replica has, represents the command.
+            # The largest is chosen, because a peer's time to answer depends on the size.
+            row = max(built.removed, key=lambda row: row.pack_bytes)
+            pack = log_pb2.PackAddition(
+                digest=row.digest,
+                index_digest=row.index_digest,
+                pack_bytes=row.pack_bytes,
+                index_bytes=row.index_bytes,
+            )
+        command = self._command(view, built, origin, built.roots.counter)
+        await prove(self._edge, self._storage, view, pack, command.prune.removed, command)
+
+    async def _order(self, view: RepositoryView, built: _Built, origin: Origin) -> Outcome:
+        """Raises PacksChanged: it has to be built again. Unavailable: overtaken every time."""
+        attempts_max = self._edge.config.storage.prune_attempts_max
+        removed = {row.digest for row in built.removed}
+        for _ in range(attempts_max):
+            row = await asyncio.to_thread(self._storage.repository, view.repository_id)
+            if row is None or row.deleted:
+                raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
+            command = self._command(view, built, origin, row.counter)
+            try:
+                applied = check_result(
+                    await self._edge.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
+                )
+                return switched(
+                    self._edge,
+                    command,
+                    applied,
+                    built.roots.packs,
+                    list(command.prune.removed),
+                    built.result,
+                    built.dropped,
+                )
+            except PacksChanged:
+                rows = await asyncio.to_thread(self._storage.packs, view.repository_id)
+                if row.prune_epoch != built.roots.prune_epoch or not removed <= {
+                    one.digest for one in rows
+                }:
+                    raise
+                self._edge.metrics.prune_attempts_overtaken.inc()
+            await asyncio.sleep(random.uniform(0, _PAUSE_S_MAX))  # noqa: S311
+        raise Unavailable(
+            f"pushes overtook the prune {attempts_max} times (storage.prune_attempts_max)",
+            next_step="try again when there are fewer",
+        )
+
+    def _command(
+        self, view: RepositoryView, built: _Built, origin: Origin, counter: int
+    ) -> log_pb2.Command:
+        """The prune, computed from revision `counter`: built earlier, and proven up to it."""
+        removed = [row.digest for row in built.removed]
+        command = command_at(self._edge, origin, counter, removed)
+        body = command.prune
+        body.repository_id = view.repository_id
+        body.prune_epoch = built.roots.prune_epoch
+        body.object_format = object_format_message(view.object_format)
+        body.computed_from = counter
+        body.unreachable_before_ms = built.before_ms
+        body.removed.extend(removed)
+        if built.result is not None:
+            body.added.append(pack_addition(built.result))
+        return command

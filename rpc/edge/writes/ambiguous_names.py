@@ -1,0 +1,71 @@
+"""Finds the new refs that would share a name with a protected ref. Pure.
+
+Two refs are *rivals* if one name can mean both, such as `main` for a branch and a tag. git and the
+API then take the first in the order of gitrevisions(7), and `git push` may refuse the name.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from quorepo.rpc.edge.access.ref_rules import RefRule
+
+_HEAD, _BRANCHES, _TAGS = b"HEAD", b"refs/heads/", b"refs/tags/"
+_IN_A_CLONE = b"refs/remotes/origin/"
+_PLACES = (  # what git puts before and after a name
+    (b"", b""),
+    (b"refs/", b""),
+    (_TAGS, b""),
+    (_BRANCHES, b""),
+    (b"refs/remotes/", b""),
+    (b"refs/remotes/", b"/HEAD"),
+)
+
+
+def ambiguous(
+    names: Iterable[bytes], exists: Callable[[bytes], bool], head: bytes, rules: Sequence[RefRule]
+) -> Iterator[tuple[bytes, bytes, RefRule]]:
+    """Yields (new name, rival, the rule that protects either). All `rules` protect refs.
+
+    A rival that does not exist counts only where it is sure to come. Otherwise a rule for all tags
+    would forbid every branch.
+    """
+    taken = {_HEAD, head}
+    named = {name: rule for rule in rules for name in rule.literal_names}
+
+    def rule_of(name: bytes) -> RefRule | None:
+        meant = (name, head) if name == _HEAD else (name,)
+        return next((rule for rule in rules if any(map(rule.matches, meant))), None)
+
+    def against(name: bytes, rival: bytes, is_spelled_out: bool) -> RefRule | None:
+        if rival in taken or exists(rival):
+            return rule_of(rival) or rule_of(name)
+        if is_spelled_out:
+            return rule_of(rival)
+        return None if name in named else named.get(rival)
+
+    # Of two new rivals, the protected ref gets the name; of two protected refs, the branch.
+    for name in sorted(names, key=lambda n: (not rule_of(n), not n.startswith(_BRANCHES))):
+        for rival, is_spelled_out in _rivals(name):
+            if rule := against(name, rival, is_spelled_out):
+                yield name, rival, rule
+                break
+        else:
+            taken.add(name)
+
+
+def _rivals(name: bytes) -> Iterator[tuple[bytes, bool]]:
+    """Each with whether the shared name spells out the rival's kind, as `heads/main` does."""
+    for start, end in _PLACES:
+        if not (name.startswith(start) and name.endswith(end)):
+            continue
+        short = name.removeprefix(start).removesuffix(end)
+        for before, after in _PLACES:
+            rival = before + short + after
+            if rival == name or not (rival == _HEAD or rival.startswith(b"refs/")):
+                continue
+            if start == _TAGS and rival.startswith(_IN_A_CLONE):  # a clone has the tags too
+                branch = rival.removeprefix(_IN_A_CLONE)
+                yield branch if branch == _HEAD else _BRANCHES + branch, True
+            has_kind = before == b"refs/" and rival.startswith((_BRANCHES, _TAGS))
+            yield rival, has_kind or not before

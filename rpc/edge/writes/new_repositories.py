@@ -1,0 +1,368 @@
+"""Creates a repository from existing content: all refs and one pack appear at once.
+
+Owns exactly-once for it and the order of the steps, which is that of a push (push.py): verify, copy
+to a majority, propose. Must not know where the pack comes from.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+from quorepo.cluster.state.machine_repositories import head_problem
+from quorepo.cluster.state.reader import StateReader
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.access.access_changes import make_creator_admin
+from quorepo.rpc.edge.access.repeats import check_answer
+from quorepo.rpc.edge.access.rights import Place
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.batches import beside_the_log
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.record import Change, current_change
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.push_checks import Change as RefChange
+from quorepo.rpc.edge.writes.push_checks import early_refusals
+from quorepo.rpc.edge.writes.ref_parts import Room, default_branch
+from quorepo.rpc.edge.writes.repository_paths import object_format_message
+from quorepo.rpc.edge.writes.transactions import (
+    Series,
+    Target,
+    Transactions,
+    Verified,
+    refusal_reasons,
+)
+from quorepo.rpc.edge.writes.unfinished import Unfinished
+from quorepo.rpc.edge.writes.verification import Verifier
+from quorepo.storage.errors import (
+    AlreadyExists,
+    CorruptPack,
+    InvalidArgument,
+    LimitExceeded,
+    NotFound,
+    OutcomeUnknown,
+    Rejected,
+    Unavailable,
+)
+from quorepo.storage.objectformat import ObjectFormat
+
+_BRANCHES = b"refs/heads/"
+# How long a majority may need to take a pack; the same as for a push.
+_REPLICATE_TIMEOUT_S = 10.0
+_REPLICATE_BYTES_PER_S = 1024 * 1024
+_EMPTY_ATTEMPTS = 4  # that a repeat finds; each further one needs another deletion at the path
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Content:
+    """What the new repository shows: refs by full name with raw ids, and where HEAD points."""
+
+    object_format: ObjectFormat
+    refs: Sequence[tuple[bytes, bytes]]
+    head: bytes = b""  # a branch; empty: the likeliest one, see `default_branch`
+
+    @classmethod
+    def with_head_id(
+        cls, object_format: ObjectFormat, refs: Sequence[tuple[bytes, bytes]], head_id: bytes | None
+    ) -> Content:
+        """HEAD from the id alone, guessed as `git clone` does: a branch that has it."""
+        fitting = [name for name, oid in refs if oid == head_id and name.startswith(_BRANCHES)]
+        return cls(object_format, refs, default_branch(fitting))
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Made:
+    """The repository that a request made, now or when it was first sent."""
+
+    path: str
+    revision: log_pb2.Revision
+    repository_id: str
+
+
+class NewRepositories:
+    """Makes repositories out of packs."""
+
+    # `make` reports these steps. After the second step nothing is undone.
+    COPYING = "Copying the pack to a majority of nodes"
+    COMMITTING = "Waiting for a majority to agree"
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
+        self._room = Room.of(edge.config)
+        self._transactions = Transactions(edge)
+        self._unfinished = Unfinished(edge, self._transactions, self._storage)
+
+    def close(self) -> None:
+        """Closes the connection to the state."""
+        self._storage.close()
+        self._unfinished.close()
+
+    async def made_before(self, path: str, origin: Origin) -> Made | None:
+        """What this same request made already; None when it may still make it.
+
+        Raises:
+            AlreadyExists: another request made a repository at the path.
+            Unavailable: that can't be told now.
+            Rejected: the request is another caller's. OutcomeUnknown: see `make_creator_admin`.
+        """
+        if (made := await self.made(origin)) is not None:
+            return await self._repeated(made, origin)
+        if await self._edge.reads.find(path, consistency="local") is not None:
+            raise _exists(path)
+        return None
+
+    def check_room(self) -> None:
+        """Refuses before anything is received: a drained or full node takes no packs.
+
+        Raises:
+            Unavailable, StorageFull
+        """
+        with self._edge.push_slots.take():
+            self._edge.disk.check_new()
+
+    async def made(self, origin: Origin) -> Made | None:
+        """What this request made, as far as the log still keeps it.
+
+        Raises:
+            Unavailable: that can't be told now.
+        """
+        await self._edge.reads.confirm()
+        return await self._edge.reads.in_thread(lambda: self._kept(origin))
+
+    def visible(self, refs: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
+        """The refs that are not hidden here; a push could not have set the others."""
+        hidden = self._edge.config.git.hidden_prefixes
+        return [(name, oid) for name, oid in refs if not is_hidden(name, hidden)]
+
+    async def check_refs(self, content: Content) -> None:
+        """Makes the checks that need no pack.
+
+        Raises:
+            InvalidArgument: no ref, or a bad name. LimitExceeded: too many refs.
+        """
+        limits = self._edge.config.limits
+        if not content.refs:
+            raise InvalidArgument(
+                "there is no branch or tag to make a repository of",
+                next_step="make a branch in the source, and bundle with --all",
+            )
+        if len(content.refs) > limits.refs_per_push_max:
+            raise LimitExceeded(
+                f"{len(content.refs)} refs, limits.refs_per_push_max is {limits.refs_per_push_max}",
+                limit="limits.refs_per_push_max",
+            )
+        refused = await self._edge.reads.in_thread(
+            lambda: early_refusals(_changes(content), {}, None, content.object_format, limits)
+        )
+        for position, reason in refused.items():
+            raise InvalidArgument(f"ref {_shown(content.refs[position][0])}: {reason}")
+
+    async def make(
+        self,
+        path: str,
+        content: Content,
+        pack: Path,
+        origin: Origin,
+        tell: Callable[[str], None],
+    ) -> Made:
+        """Verifies the pack at `pack`, an upload of group `GROUP_STORAGE`, and makes the
+        repository. Until the transaction is proposed, cancelling leaves nothing behind; from then
+        on the work goes on.
+
+        Args:
+            path: normalized. `tell` gets the progress, for people.
+
+        Raises:
+            CorruptPack, InvalidArgument, LimitExceeded, StorageFull, Unavailable, AlreadyExists:
+                nothing was made.
+            OutcomeUnknown: repeat it with the same request id.
+        """
+        await self.check_refs(content)
+        target = Target(path, None, content.object_format)
+        changes = _changes(content)
+        verifier = Verifier(self._edge, changes, tell)
+        with self._edge.push_slots.take(), _naming_shallow_sources():
+            verified = await verifier.verify_upload(target, pack)
+        parts = list(self._room.parts(changes))
+        if len(parts) == 1:
+            place = await self._transactions.place(target, origin)
+        else:
+            target, place = await self._unfinished.place(target, origin)
+            verified = dataclasses.replace(verified, target=target)
+        try:
+            for addition in beside_the_log(verified.packs):
+                tell(self.COPYING)
+                timeout_s = _REPLICATE_TIMEOUT_S + addition.pack_bytes / _REPLICATE_BYTES_PER_S
+                await self._edge.core.replicate_pack(
+                    place.group, place.repository_id, addition, timeout_s
+                )
+        except BaseException:
+            if len(parts) > 1:
+                self._edge.spawn(self._unfinished.drop(place, origin), f"drop {place.path}")
+            raise
+        tell(self.COMMITTING)
+        series = Series(place, final_path=path)
+        work = self._commit(path, series, verified, parts, content, origin, verifier)
+        return await self._edge.finish(work, f"new repository {path}")
+
+    async def make_empty(self, path: str, content: Content, origin: Origin) -> Made:
+        """Makes the repository of a source that has no ref, with the source's HEAD if that can be a
+        branch here. Raises as `make`."""
+        head, hidden = content.head, self._edge.config.git.hidden_prefixes
+        if head_problem(head) or is_hidden(head, hidden):
+            head = b""
+
+        def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
+            command = _empty_step(origin, attempt).command()
+            command.create_repository.repository_id = repository_id
+            command.create_repository.object_format = object_format_message(content.object_format)
+            command.create_repository.default_branch = head
+            return command
+
+        async def create() -> Made:
+            result = await self._edge.repositories.reservations.make(path, origin, command_for)
+            made = Made(path, result.repository.revision, result.repository.repository_id)
+            return await self._repeated(made, origin)
+
+        return await self._edge.finish(create(), f"new repository {path}")
+
+    async def _commit(
+        self,
+        path: str,
+        series: Series,
+        verified: Verified,
+        parts: Sequence[Sequence[RefChange]],
+        content: Content,
+        origin: Origin,
+        verifier: Verifier,
+    ) -> Made:
+        head = content.head or default_branch([name for name, _oid in content.refs])
+        try:
+            if len(parts) > 1:
+                result = await self._unfinished.fill(
+                    path, verified, parts, series, origin, verifier, head
+                )
+            else:
+                result = await self._transactions.commit(
+                    verified,
+                    parts[0],
+                    atomic=True,
+                    origin=origin,
+                    verify=verifier.verify,
+                    series=series,
+                    answer=Transactions.first_answer(path),
+                    must_create=True,
+                    head=head,
+                )
+        except (AlreadyExists, NotFound) as error:
+            if len(parts) > 1 and (made := await self._made_elsewhere(origin)) is not None:
+                return await self._repeated(made, origin)
+            if isinstance(error, NotFound):
+                raise Unavailable(f"{error.message}; nothing was made") from error
+            raise _exists(path) from None
+        for position, reason in refusal_reasons(result, parts[-1], content.object_format).items():
+            raise Rejected(f"ref {_shown(parts[-1][position].name)}: {reason}; nothing was made")
+        if len(parts) > 1 and (record := current_change()) is not None:
+            record.asked(_changes(content))
+        # Prepares a picture for the next reader, and the derived files of a large pack.
+        look = self._edge.reads.find(path, consistency="local")
+        self._edge.spawn(look, f"look at {path}")
+        await make_creator_admin(self._edge, origin, Place(path, series.place.repository_id))
+        return Made(path, result.revision, series.place.repository_id)
+
+    async def _repeated(self, made: Made, origin: Origin) -> Made:
+        """The first attempt may have ended between the repository and its creator's grant."""
+        await check_answer(self._edge, origin, made.repository_id)
+        await make_creator_admin(self._edge, origin, Place(made.path, made.repository_id))
+        return made
+
+    async def _made_elsewhere(self, origin: Origin) -> Made | None:
+        """What this same request made, on its way through another node."""
+        try:
+            return await self.made(origin)
+        except Unavailable as error:
+            raise OutcomeUnknown(
+                f"whether another attempt at this request made it is not known: {error.message}",
+                next_step="repeat it with the same request id",
+            ) from error
+
+    def _kept(self, origin: Origin) -> Made | None:
+        for step in Transactions.steps(origin):
+            for repository_id, kept in self._storage.results_of(step.request_id):
+                if kept.transaction.created and kept.transaction.answer:
+                    told = json.loads(kept.transaction.answer)
+                    if "filled" not in told:
+                        return Made(told["path"], kept.transaction.revision, repository_id)
+        for attempt in range(_EMPTY_ATTEMPTS):
+            step = _empty_step(origin, attempt)
+            for repository_id, kept in self._storage.results_of(step.request_id):
+                if kept.HasField("repository") and (
+                    path := self._unfinished.path_of(repository_id)
+                ):
+                    return Made(path, kept.repository.revision, repository_id)
+        finished = self._unfinished.finished(origin.request_id)
+        return None if finished is None else Made(*finished)
+
+
+@contextlib.contextmanager
+def telling_the_end(edge: EdgeContext, source: str, path: str) -> Iterator[dict[str, object]]:
+    """Counts how a creation ended and adds it to the record of the request, with what is put into
+    the dictionary.
+
+    `source` is "bundle" or "url".
+    """
+    result, also = "failed", dict[str, object](source=source)
+    record = current_change() or Change("import", "", "")
+    record.path = path
+    try:
+        yield also
+        result = "ok"
+        record.settle("applied")
+    except asyncio.CancelledError:
+        result = "cancelled"
+        record.settle("unknown" if record.is_proposed else "not_applied", "CANCELLED", "cancelled")
+        raise
+    except Exception as error:
+        result = "unknown" if isinstance(error, OutcomeUnknown) else "failed"
+        record.failed(error)
+        raise
+    finally:
+        edge.metrics.imports.labels(source, result).inc()
+        record.details.update(also)
+
+
+@contextlib.contextmanager
+def _naming_shallow_sources() -> Iterator[None]:
+    """Only a missing commit shows it: a bundle has no mark, and a shallow clone may be complete."""
+    try:
+        yield
+    except CorruptPack as error:
+        if error.metadata.get("missing_type") != "commit":
+            raise
+        raise CorruptPack(
+            f"the source is shallow: its history lacks commit {error.metadata['missing']}; "
+            "nothing was made",
+            next_step="run `git fetch --unshallow` in the source, or take a complete clone",
+            **error.metadata,
+        ) from error
+
+
+def _empty_step(origin: Origin, attempt: int) -> Origin:
+    return origin.step(f"create empty {attempt}")
+
+
+def _changes(content: Content) -> list[RefChange]:
+    return [RefChange(name, oid, None) for name, oid in content.refs]
+
+
+def _exists(path: str) -> AlreadyExists:
+    return AlreadyExists(f"repository {path!r} exists already; nothing was made")
+
+
+def _shown(name: bytes) -> str:
+    return repr(name[:200].decode("utf-8", "backslashreplace"))

@@ -1,0 +1,86 @@
+"""Where a command of the log comes from. Must not know what the command is."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import time
+from collections.abc import Callable
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.visits import Visit
+from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
+from quorepo.storage.errors import InvalidArgument
+
+_REQUEST_ID_BYTES = 16
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Origin:
+    """Where a command comes from: who asked, as which request, first seen when (Unix ms).
+
+    A repeated request has the same `request_id`, and then the same effect as the first one.
+    """
+
+    actor: str
+    request_id: bytes
+    first_seen_ms: int
+    asked_as: bytes = b""  # of a step: the request that it belongs to, for log lines
+    visit: Visit | None = dataclasses.field(default=None, compare=False)  # None: the node's own
+
+    @classmethod
+    def new(
+        cls,
+        actor: str,
+        request_id: bytes | None = None,
+        clock_ms: Callable[[], int] = lambda: time.time_ns() // 1_000_000,
+        visit: Visit | None = None,
+    ) -> Origin:
+        """A request that this node has just received.
+
+        A repeat is first seen when the request was made, which its id tells (see request_ids.py).
+
+        Raises:
+            InvalidArgument: a given request id is not 16 bytes long.
+        """
+        if request_id is not None and len(request_id) != _REQUEST_ID_BYTES:
+            raise InvalidArgument(f"a request id has 16 bytes, got {len(request_id)}")
+        now_ms = clock_ms()
+        if request_id is None:
+            return cls(actor, new_request_uuid(now_ms).bytes, now_ms, visit=visit)
+        made_ms = made_at_ms(request_id)
+        return cls(actor, request_id, now_ms if made_ms is None else made_ms, visit=visit)
+
+    def step(self, name: str) -> Origin:
+        """The origin of one command among several of this request; the same every time."""
+        digest = hashlib.sha256(self.request_id + b"\0" + name.encode()).digest()
+        return self._as(digest[:_REQUEST_ID_BYTES])
+
+    def attempt(self, number: int) -> Origin:
+        """The origin of one attempt among several at the same change, from 0. The next one may only
+        be made when this one is known to have changed nothing."""
+        return self if number == 0 else self.step(f"attempt {number}")
+
+    def another(self) -> Origin:
+        """The origin of a command of this request that may be done again, by a repeat too."""
+        return self._as(new_request_uuid().bytes)
+
+    def _as(self, request_id: bytes) -> Origin:
+        asked_as = self.asked_as or self.request_id
+        return dataclasses.replace(self, request_id=request_id, asked_as=asked_as)
+
+    def command(self) -> log_pb2.Command:
+        """A command of this request, its kind still to be filled in.
+
+        Raises why the visit was ended, if it was.
+        """
+        command = log_pb2.Command(
+            version=1,
+            request_id=self.request_id,
+            first_seen_ms=self.first_seen_ms,
+            actor=self.actor,
+            asked_as=self.asked_as,
+        )
+        if self.visit is not None:
+            self.visit.about_to_propose(command)
+        return command

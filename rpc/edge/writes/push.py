@@ -1,0 +1,508 @@
+"""One `git push` from its first byte to its report: the write path of rpc/DESIGN.md.
+
+    read index -> parse the commands -> refuse early what must fail -> stream the pack into
+    quarantine -> verify it in a worker -> copy it to a majority -> propose it -> report
+
+Owns that order and what the client is told at each point. Must not know HTTP: bytes come from an
+`Incoming` and go to a `Reply`.
+
+What a client is told is certain or says that it is not: `ng` means that the ref was not changed; a
+ref without a line may have been. Until the transaction is proposed everything may be cancelled and
+leaves nothing behind; from then on the work goes on without the client.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import logging
+from collections.abc import Callable, Mapping
+
+import msgspec
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.access_changes import make_creator_admin
+from quorepo.rpc.edge.access.ref_rules import rules_for
+from quorepo.rpc.edge.access.repeats import own_change
+from quorepo.rpc.edge.access.rights import Identity, Place
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.batches import beside_the_log
+from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
+from quorepo.rpc.edge.fetch.advertisement import check_push_creates
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.record import Change, current_change
+from quorepo.rpc.edge.reply import Liveness, Reply
+from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
+from quorepo.rpc.edge.writes.push_checks import Change as RefChange
+from quorepo.rpc.edge.writes.push_outcome import Outcome, is_fault
+from quorepo.rpc.edge.writes.push_parts import PushParts
+from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecks
+from quorepo.rpc.edge.writes.transactions import Series, Target, Transactions, Verified
+from quorepo.rpc.edge.writes.uploads import Incoming, Upload
+from quorepo.rpc.edge.writes.verification import Verifier
+from quorepo.storage.errors import (
+    CorruptPack,
+    InvalidArgument,
+    LimitExceeded,
+    OutcomeUnknown,
+    QuorepoError,
+    StorageFull,
+    Unavailable,
+)
+from quorepo.storage.git.receive_pack import (
+    KEEPALIVE,
+    Ng,
+    Ok,
+    PushCapabilities,
+    ReceivePackParser,
+    Unknown,
+    push_error,
+    push_progress,
+)
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.verify.fsck_policy import can_be_relaxed
+
+log = logging.getLogger(__name__)
+
+_UNPACKER_ERROR = "unpacker error"  # git's words for refs whose pack was refused
+_SHALLOW = "shallow update not allowed"  # git's words, receive-pack.c update()
+_CLOCK_OFF = (
+    "the clock of this node is off by hours, and the cluster takes nothing that it dates; nothing "
+    "was changed; use another node, and tell its operator: quorepo cluster health"
+)
+# The wait for a majority to take a pack: as long as the wait for a leader, plus a second per MiB.
+_REPLICATE_TIMEOUT_S = 10.0
+_REPLICATE_BYTES_PER_S = 1024 * 1024
+_WARNINGS_MAX = 20
+_NAMED_MAX = 10  # refs in a sentence
+_CHECKED_AT_ONCE_MAX = 100  # refs; of more it takes long enough for others to notice
+_PACK_REFUSALS = (CorruptPack, InvalidArgument, LimitExceeded, StorageFull)
+
+
+async def receive_pack(
+    edge: EdgeContext,
+    identity: Identity,
+    path: str,
+    incoming: Incoming,
+    reply: Reply,
+    request_id: bytes | None = None,
+) -> log_pb2.Revision | None:
+    """Serves the body of one push; everything that goes wrong is part of the answer.
+
+    Args:
+        path: normalized; need not name a repository when the configuration lets pushes create one.
+        request_id: of a client that may repeat the push: it is done once, and answered as the first
+            time.
+
+    Returns:
+        The revision that the repository is at after it; None: there is none, or it is not known.
+
+    Raises:
+        NotFound: no such repository, and this push may not create it. `reply` was not used.
+        ConnectionError, CancelledError: the client is gone.
+    """
+    incoming.expect(edge.config.limits.request_bytes_per_s_min)
+    if await _is_probe(incoming):
+        if (record := current_change()) is not None:
+            record.is_read = True
+        return None
+    push = _Push(edge, identity, path, incoming, reply, request_id)
+    with edge.metrics.phase("total"):
+        await push.run()
+    return push.revision
+
+
+async def _is_probe(incoming: Incoming) -> bool:
+    """git sends a lone flush first when the push is large (remote-curl.c, probe_rpc())."""
+    start = b""
+    while len(start) < 5 and (piece := await incoming.read()):
+        start += piece
+    incoming.push_back(start)
+    return start in (b"", b"0000")
+
+
+class _Push:
+    def __init__(
+        self,
+        edge: EdgeContext,
+        identity: Identity,
+        path: str,
+        incoming: Incoming,
+        reply: Reply,
+        request_id: bytes | None,
+    ) -> None:
+        self._edge = edge
+        self._identity = identity
+        self._path = path
+        self._incoming = incoming
+        self._reply = reply
+        self._origin = edge.origin(identity.user, request_id)
+        self._may_be_repeated = request_id is not None
+        self.revision: log_pb2.Revision | None = None
+        self._outcome = Outcome()
+        self._changes: list[RefChange] = []
+        self._capabilities = PushCapabilities()
+        self._push_options: list[str] = []
+        self._is_shallow = False  # the client's repository ends somewhere
+        self._expects_pack = False
+        self._proposed = False
+        self._error: QuorepoError | None = None  # that ended the push, though not its answer
+        self._record = current_change() or Change("push", "", "")
+        self._record.path = path
+        self._transactions = Transactions(edge)
+
+    async def run(self) -> None:
+        result = "cancelled"
+        try:
+            view, problem = await self._find()
+            self.revision = None if view is None else view.revision
+            target = Target(
+                self._path, view, ObjectFormat.SHA1 if view is None else view.object_format
+            )
+            try:
+                target = await self._parse(target)
+            except (InvalidArgument, LimitExceeded) as error:
+                self._edge.metrics.errors.labels(error.reason).inc()
+                await self._finish(push_error(str(error), self._capabilities))
+                result = "rejected"
+                self._record.failed(error)
+                return
+            self._record.asked(self._changes)
+            await self._handle(target, problem)
+            for message in self._origin.visit.messages if self._origin.visit else ():
+                self._outcome.explanation += f"{message}\n"
+            self._tell_record()
+            result = self._outcome.in_a_word(self._error)
+            await self._finish(self._outcome.report(self._changes, self._capabilities))
+        except QuorepoError as error:
+            result = "failed" if is_fault(error) else "rejected"
+            raise
+        except asyncio.CancelledError:
+            result = "abandoned" if self._proposed else "cancelled"
+            raise
+        finally:
+            self._edge.metrics.pushes.labels(result).inc()
+            self._record.details["bytes"] = self._incoming.received_bytes
+            if self._push_options:  # their values may be secrets
+                self._record.details["push_options"] = len(self._push_options)
+
+    async def _find(self) -> tuple[RepositoryView | None, Unavailable | None]:
+        """The repository as this push sees it. Without a leader: the local view, and the error."""
+        problem = None
+        try:
+            view = await self._edge.reads.find(self._path)
+        except Unavailable as error:
+            problem = error
+            view = await self._edge.reads.find(self._path, consistency="local")
+        if view is None and problem is None:
+            check_push_creates(self._edge, self._path)
+        return view, problem
+
+    async def _parse(self, target: Target) -> Target:
+        """Reads the commands; a repository that the push creates has the client's object format."""
+        limits = self._edge.config.limits
+        parser = ReceivePackParser(
+            target.object_format,
+            is_unborn=target.view is None,
+            refs_per_push_max=limits.refs_per_push_max,
+            ref_name_bytes_max=limits.ref_name_bytes_max,
+            push_options_max=limits.push_options_max,
+            push_options_bytes_max=limits.push_options_bytes_max,
+        )
+        try:
+            while not parser.finished:
+                piece = await self._incoming.read()
+                if not piece:
+                    parser.close()
+                self._incoming.push_back(parser.feed(piece))
+        finally:
+            self._capabilities = parser.capabilities
+        self._changes = [RefChange(c.name, c.new, c.old) for c in parser.commands]
+        self._outcome.count = len(self._changes)
+        self._push_options = list(parser.push_options)
+        if (visit := self._origin.visit) is not None:
+            refs = [(change.name, change.new, change.expected) for change in self._changes]
+            asked = (self._path, refs, self._push_options, parser.capabilities.atomic)
+            visit.note_request(msgspec.msgpack.encode(asked))
+        self._is_shallow = bool(parser.shallow)
+        self._expects_pack = parser.expects_pack
+        self._parts = PushParts(
+            self._edge,
+            self._transactions,
+            self._path,
+            self._changes,
+            self._outcome,
+            self._push_options,
+        )
+        if self._capabilities.atomic:
+            self._parts.check_atomic()
+        return dataclasses.replace(target, object_format=parser.object_format)
+
+    async def _handle(self, target: Target, problem: Unavailable | None) -> None:
+        """Fills in the outcome; raises only when the client is gone."""
+        try:
+            if problem is not None:
+                raise problem
+            if self._may_be_repeated:
+                await self._check_repeat(target)
+                target = await self._parts.tell_again(target, self._origin)
+                self.revision = self._parts.revision or self.revision
+                if not self._outcome.open():
+                    return
+            with self._edge.metrics.phase("check"):
+                if len(self._changes) > _CHECKED_AT_ONCE_MAX:
+                    await self._edge.reads.in_thread(lambda: self._refuse_early(target))
+                else:
+                    self._refuse_early(target)
+                await self._refuse_by_rules(target)
+            if self._outcome.open():
+                if target.view is None:
+                    await self._edge.guard.authorize("create", self._path)
+                with self._edge.push_slots.take():
+                    await self._receive_and_commit(target)
+        except RefsRefused as error:
+            self._refuse(error.reasons)
+        except RequestExpired as error:
+            self._error = error if self._may_be_repeated else Unavailable(_CLOCK_OFF)
+            if self._may_be_repeated:
+                self._unknown(str(error))
+            else:  # its id was made here a moment ago, so nothing can have come of it
+                self._edge.metrics.errors.labels(Unavailable.reason).inc()
+                self._outcome.settle(Ng(_CLOCK_OFF))
+        except OutcomeUnknown as error:
+            self._error = error
+            self._unknown(str(error))
+        except _PACK_REFUSALS as error:
+            self._error = error
+            self._edge.metrics.errors.labels(error.reason).inc()
+            if self._is_shallow and "missing" in error.metadata:
+                # The pack is not at fault: the history that it continues is missing here.
+                self._outcome.settle(Ng(_SHALLOW))
+            else:
+                self._refuse_pack(f"{error}{self._way_out(error)}")
+        except QuorepoError as error:
+            self._error = error
+            self._edge.metrics.errors.labels(error.reason).inc()
+            self._outcome.settle(Ng(str(error)))
+        except ConnectionError:
+            raise
+        except Exception as error:  # whatever it is, the client gets a report  # noqa: BLE001
+            self._failed(error)
+
+    def _refuse_early(self, target: Target) -> None:
+        view = target.view
+        positions = self._outcome.open()
+        refused = early_refusals(
+            [self._changes[i] for i in positions],
+            {} if view is None else view.refs,
+            None if view is None else view.head,
+            target.object_format,
+            self._edge.config.limits,
+            hidden_prefixes=self._edge.config.git.hidden_prefixes,
+        )
+        for index, reason in refused.items():
+            self._outcome.statuses[positions[index]] = Ng(reason)
+        if refused and self._capabilities.atomic:
+            self._outcome.settle(Ng(ATOMIC_FAILURE))
+        if view is None and not any(self._changes[i].new for i in self._outcome.open()):
+            # The push only deletes refs that do not exist, so it creates no repository.
+            self._outcome.settle(Ok())
+
+    async def _refuse_by_rules(self, target: Target, push_bytes: int = 0) -> None:
+        """Saves the work on a pack that the gate would refuse without reading it."""
+        place = Place(self._path, "" if target.view is None else target.view.repository_id)
+        if rules := rules_for(self._edge.guard, self._identity, place):
+            changes = [self._changes[i] for i in self._outcome.open()]
+            refused = await self._edge.reads.in_thread(
+                lambda: RuleChecks(self._edge, rules, changes).without_objects(push_bytes)
+            )
+            self._refuse(refused)
+
+    def _refuse(self, reasons: Mapping[bytes, str]) -> None:
+        for position in self._outcome.open():
+            if reason := reasons.get(self._changes[position].name):
+                self._outcome.statuses[position] = Ng(reason)
+        if reasons and self._capabilities.atomic:
+            self._outcome.settle(Ng(ATOMIC_FAILURE))
+
+    async def _receive_and_commit(self, target: Target) -> None:
+        changes = [self._changes[i] for i in self._outcome.open()]
+        # No keepalives before the request was read to its end: HTTP/1.1 has no answer before that.
+        alive = Liveness(self._reply, KEEPALIVE if self._capabilities.side_band_64k else b"")
+        say = self._progress(alive)
+        verifier = Verifier(self._edge, changes, say)
+        if self._expects_pack and any(change.new for change in changes):
+            async with Upload(self._edge.reads.layout(_group(target)), self._edge.disk) as upload:
+                with self._edge.metrics.phase("receive"):
+                    await upload.receive(self._incoming, self._edge.config.limits.push_bytes_max)
+                await self._refuse_by_rules(target, upload.size_bytes)
+                if not self._outcome.open():
+                    return
+                async with alive:
+                    refused: dict[bytes, str] | None = None if self._capabilities.atomic else {}
+                    with self._edge.metrics.phase("verify"):
+                        verified = await verifier.verify_upload(target, upload.path, refused)
+                    self._refuse(refused or {})
+                    await self._commit(verified, verifier, say)
+        else:
+            async with contextlib.nullcontext() if self._expects_pack else alive:
+                await self._commit(await verifier.verify(target), verifier, say)
+
+    async def _commit(
+        self,
+        verified: Verified,
+        verifier: Verifier,
+        say: Callable[[str], None],
+    ) -> None:
+        for warning in verifier.warnings[:_WARNINGS_MAX]:
+            self._outcome.explanation += f"warning: {warning}\n"
+        if not self._may_be_repeated:
+            # The pack may have been under way for longer than requests are remembered, and nobody
+            # else has this id.
+            now_ms = self._edge.clock_ms()
+            self._origin = dataclasses.replace(self._origin, first_seen_ms=now_ms)
+        place = await self._transactions.place(verified.target, self._origin)
+        with self._edge.metrics.phase("replicate"):
+            for pack in beside_the_log(verified.packs):
+                say(f"Copying the pack to a majority of nodes ({_size(pack.pack_bytes)})\n")
+                timeout_s = _REPLICATE_TIMEOUT_S + pack.pack_bytes / _REPLICATE_BYTES_PER_S
+                await self._edge.core.replicate_pack(
+                    place.group, place.repository_id, pack, timeout_s
+                )
+        say("Waiting for a majority to agree\n")
+        self._proposed = True
+        series = Series(place)
+        commit = self._set_refs(verified, verifier, series, say)
+        with self._edge.metrics.phase("commit"):
+            # From here on a client that goes away changes nothing any more.
+            await self._edge.finish(commit, f"push {self._path}")
+        if series.is_begun and verified.target.view is None:
+            await self._warn_of_names_alike()
+        if verified.packs:
+            # Prepares a picture for the next reader, and the derived files of a large pack.
+            look = self._edge.reads.find(self._path, consistency="local")
+            self._edge.spawn(look, f"look at {self._path}")
+
+    async def _set_refs(
+        self, verified: Verified, verifier: Verifier, series: Series, say: Callable[[str], None]
+    ) -> None:
+        try:
+            await self._parts.commit(
+                verified,
+                verifier,
+                series,
+                self._origin,
+                say,
+                atomic=self._capabilities.atomic,
+                may_be_repeated=self._may_be_repeated,
+            )
+            self.revision = self._parts.revision
+            if series.is_begun and verified.target.view is None:
+                await self._become_admin(Place(self._path, series.place.repository_id))
+        finally:
+            self._tell_record()  # of all parts, whether or not the client waits for it
+
+    async def _check_repeat(self, target: Target) -> None:
+        """Keeps another caller's report back, and finishes the grant of a push that created."""
+        if self._identity.reads_all:
+            return
+        kept = await self._transactions.kept(self._path, target.view, self._origin)
+        if kept is None:
+            return
+        if target.view is None:  # the caller's right on this path says nothing of that repository
+            own = await own_change(self._edge, self._origin)
+            if own is None or own.transaction != kept:
+                raise foreign_request()
+        elif kept.created:
+            await self._become_admin(Place(self._path, target.view.repository_id))
+
+    async def _become_admin(self, place: Place) -> None:
+        try:
+            await make_creator_admin(self._edge, self._origin, place)
+        except OutcomeUnknown as error:  # the push itself is done
+            self._outcome.explanation += f"warning: {error.message}\n"
+
+    async def _warn_of_names_alike(self) -> None:
+        """Warns of similar paths: a name in the wrong case would create a repository unnoticed."""
+        others: list[str] = []
+        with contextlib.suppress(QuorepoError):  # the push is done, whatever else is known
+            guard = self._edge.guard
+            others = [
+                other
+                for other in await self._edge.reads.named_alike(self._path)
+                if guard.may(self._identity, "read", guard.directory.place(other))
+            ]
+        for other in others[:_WARNINGS_MAX]:
+            self._outcome.explanation += (
+                f"warning: this push made {self._path!r}, and there is {other!r}, which "
+                "differs in upper and lower case alone\n"
+            )
+
+    def _progress(self, alive: Liveness) -> Callable[[str], None]:
+        def say(text: str) -> None:
+            line = text if text.endswith(("\n", "\r")) else text + "\r"
+            alive.say(push_progress(line, self._capabilities))
+
+        return say
+
+    def _unknown(self, reason: str) -> None:
+        self.revision = None
+        self._edge.metrics.errors.labels(OutcomeUnknown.reason).inc()
+        positions = self._outcome.open()
+        names = ", ".join(_text(self._changes[i].name) for i in positions[:_NAMED_MAX])
+        if len(positions) > _NAMED_MAX:
+            names += f" and {len(positions) - _NAMED_MAX} more"
+        self._outcome.explanation += (
+            f"the outcome of this push is not known for {names}: {reason}. "
+            "Pushing again is harmless.\n"
+        )
+        self._outcome.settle(Unknown())
+
+    def _way_out(self, error: QuorepoError) -> str:
+        """Names the setting with which an operator can allow such objects."""
+        message_id = error.metadata.get("message_id", "")
+        if not message_id or not can_be_relaxed(message_id):
+            return ""
+        setting = f'git.fsck = {{ "{self._path}" = {{ {message_id} = "warn" }} }}'
+        return f"; an operator can have it taken: {setting}"
+
+    def _refuse_pack(self, reason: str) -> None:
+        self._outcome.unpack = reason
+        self._outcome.settle(Ng(_UNPACKER_ERROR))
+
+    def _failed(self, error: Exception) -> None:
+        message = self._edge.failed(log, "push failed", self._path, error)
+        if self._proposed:
+            self._error = OutcomeUnknown(message)
+            self._unknown(message)
+        else:
+            self._error = Unavailable(message)
+            self._refuse_pack(message)
+
+    async def _finish(self, answer: bytes) -> None:
+        """Sends the answer once the request has been read: before that, git would not read it."""
+        if not await self._incoming.drain(self._edge.config.limits.push_bytes_max):
+            self._reply.close_after()
+        await self._reply.write(answer)
+
+    def _tell_record(self) -> None:
+        """Records the requested changes and their outcome."""
+        statuses = self._outcome.statuses
+        refused = {i: status.reason for i, status in statuses.items() if isinstance(status, Ng)}
+        self._record.decided(self._changes, refused)
+        if self._error is not None:
+            self._record.failed(self._error)
+
+
+def _group(target: Target) -> int:
+    return GROUP_STORAGE if target.view is None else target.view.group
+
+
+def _size(size_bytes: int) -> str:
+    return f"{size_bytes / 1024 / 1024:.1f} MiB"
+
+
+def _text(name: bytes) -> str:
+    return name.decode("utf-8", "replace")

@@ -1,0 +1,66 @@
+"""What became of each ref of a push, and the report that says so.
+
+Must not know how it came about.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Sequence
+
+from quorepo.rpc.edge.callbacks.callback_sender import CallbackFailed
+from quorepo.rpc.edge.context import TakesNothing
+from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.storage.errors import DamagedPack, QuorepoError, StorageFull, Unavailable
+from quorepo.storage.git.receive_pack import (
+    Ok,
+    PushCapabilities,
+    PushReport,
+    RefStatus,
+    Unknown,
+    push_progress,
+    report_status,
+)
+
+
+def is_fault(error: QuorepoError) -> bool:
+    """Whether a node or the cluster is to blame, and not the push: it breaks no rule."""
+    is_wished = isinstance(error, TakesNothing | CallbackFailed)  # the latter has its own alert
+    return isinstance(error, Unavailable | StorageFull | DamagedPack) and not is_wished
+
+
+@dataclasses.dataclass(slots=True)
+class Outcome:
+    """What the report will say; refs without a status here are still open."""
+
+    count: int = 0  # of the refs
+    unpack: str = "ok"
+    statuses: dict[int, RefStatus] = dataclasses.field(default_factory=dict)
+    explanation: str = ""  # for people, on side-band 2
+
+    def open(self) -> list[int]:
+        """The positions of the refs that have no status yet."""
+        return [i for i in range(self.count) if i not in self.statuses]
+
+    def settle(self, status: RefStatus) -> None:
+        """Gives this outcome to all refs that are still open."""
+        for position in self.open():
+            self.statuses[position] = status
+
+    def in_a_word(self, error: QuorepoError | None) -> str:
+        """For metrics and the log. `error`: what ended the push, if anything did."""
+        kinds = {type(status) for status in self.statuses.values()}
+        if Unknown in kinds:
+            return "unknown"
+        if kinds == {Ok}:
+            return "ok"
+        if Ok in kinds:
+            return "partial"
+        return "failed" if error is not None and is_fault(error) else "rejected"
+
+    def report(self, changes: Sequence[Change], capabilities: PushCapabilities) -> bytes:
+        """The bytes that end the answer to a push."""
+        statuses = [(change.name, self.statuses[i]) for i, change in enumerate(changes)]
+        loud = dataclasses.replace(capabilities, quiet=False)
+        explanation = push_progress(self.explanation, loud) if self.explanation else b""
+        return explanation + report_status(PushReport(self.unpack, statuses), capabilities)

@@ -1,0 +1,225 @@
+"""The refs of one push on their way to the log: in one transaction, or in several where they are
+more than one log entry takes.
+
+Owns the order of the parts, the request id of each, and what a repeated push is told of those that
+were decided before. Must not know the wire protocol, nor where the objects come from.
+
+The first part has the push's own request id, the others have ids derived from it. So a push that is
+sent again finds how far it came, and goes on there. Each part has its own outcome. If a part's
+outcome is unknown, the later refs are not proposed, and the report says so.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterable, Mapping, Sequence
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.writes.push_outcome import Outcome
+from quorepo.rpc.edge.writes.ref_parts import Room, in_order
+from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
+from quorepo.rpc.edge.writes.transactions import (
+    Series,
+    Target,
+    Transactions,
+    Verified,
+    refusal_reason,
+)
+from quorepo.rpc.edge.writes.verification import Verifier
+from quorepo.storage.errors import (
+    CorruptPack,
+    InvalidArgument,
+    LimitExceeded,
+    OutcomeUnknown,
+    QuorepoError,
+    Rejected,
+    StorageFull,
+)
+from quorepo.storage.git.receive_pack import Ng, Ok
+from quorepo.storage.objectformat import ObjectFormat
+
+_NOT_TRIED = "not tried, because the outcome of refs before it is not known; push again"
+_GONE = "its repository was deleted after the first refs of this push were set"
+_OF_PACKS = (CorruptPack, InvalidArgument, LimitExceeded, StorageFull)
+
+
+class PushParts:
+    """Fills in the outcome of the refs of one push."""
+
+    def __init__(
+        self,
+        edge: EdgeContext,
+        transactions: Transactions,
+        path: str,
+        changes: Sequence[Change],
+        outcome: Outcome,
+        push_options: Sequence[str],
+    ) -> None:
+        self._edge = edge
+        self._transactions = transactions
+        self._path = path
+        self._changes = changes
+        self._outcome = outcome
+        self._push_options = push_options
+        self._room = Room.of(edge.config, sum(len(text.encode()) + 8 for text in push_options))
+        self._decided = 0  # parts
+        self.revision: log_pb2.Revision | None = None  # after the last part that is known
+
+    def check_atomic(self) -> None:
+        """Raises LimitExceeded: one entry does not take all refs, so it can't be all or none."""
+        room = self._room
+        if not room.fits(self._changes):
+            many = len(self._changes) > room.refs_max
+            raise LimitExceeded(
+                f"an atomic push of {len(self._changes)} refs does not fit one transaction, see "
+                f"{room.refs_key if many else 'raft.command_bytes_max'}; nothing was changed",
+                limit=room.refs_key if many else "raft.command_bytes_max",
+                next_step="push without --atomic, or fewer refs at a time",
+            )
+
+    # ---- a push that was sent before
+
+    async def tell_again(self, target: Target, origin: Origin) -> Target:
+        """Repeats the first answers for the parts that were decided. Returns the target for the
+        refs that are still open.
+
+        Raises:
+            Rejected: the request id is that of another push.
+        """
+        names: dict[bytes, int] = {}
+        last, more = b"", True
+        while more:
+            step = _step(origin, self._decided)
+            kept = await self._transactions.kept(self._path, target.view, step)
+            if kept is None:
+                break
+            names = names or {change.name: i for i, change in enumerate(self._changes)}
+            self._take(kept, names, target.object_format)
+            self._decided += 1
+            last, more = kept.refs[-1].name, self._goes_on(kept)
+        if not names:
+            return target
+        # Refs that never reached the log were refused, and stay refused.
+        order = in_order(self._changes) if more else []
+        behind = order.index(names[last]) if more else 0
+        self._refuse(order[:behind] if more else range(len(self._changes)), REFUSED_BEFORE)
+        if target.view is not None or not self._outcome.open():
+            return target
+        # Deleted since; or made a moment ago, by the same push on its way through another node.
+        view = await self._edge.reads.find(self._path)
+        if view is None:
+            self._refuse(order, _GONE)
+            return target
+        return await self.tell_again(Target(self._path, view, view.object_format), origin)
+
+    def _goes_on(self, kept: log_pb2.TransactionResult) -> bool:
+        """Whether more parts followed. A part that changed nothing does not record that."""
+        if kept.answer:
+            return bool(json.loads(kept.answer).get("more"))
+        return not self._room.fits(self._changes)
+
+    # ---- the parts
+
+    async def commit(
+        self,
+        verified: Verified,
+        verifier: Verifier,
+        series: Series,
+        origin: Origin,
+        say: Callable[[str], None],
+        *,
+        atomic: bool,
+        may_be_repeated: bool,
+    ) -> None:
+        """Proposes what is open, part by part, each once the one before it is decided.
+
+        Raises:
+            QuorepoError: of the part that it ended with. What is open then has that outcome.
+        """
+        todo = self._outcome.open()
+        total = len(todo)
+        wanted = [self._changes[i] for i in todo]
+        is_cut = not self._room.fits(wanted)
+        if is_cut or _head_follows(verified.target):
+            todo = [todo[i] for i in in_order(wanted)]
+        while todo:
+            if len(todo) < total:
+                say(f"Setting refs: {total - len(todo)} of {total}\r")
+            first = [self._changes[i] for i in todo[: self._room.refs_max]]
+            count = self._room.next_part(first) if is_cut else len(first)
+            part, todo = todo[:count], todo[count:]
+            answer = b""
+            if may_be_repeated:
+                answer = self._transactions.first_answer(self._path, more=bool(todo))
+            changes = first[:count]
+            if series.is_begun:
+                verifier = Verifier(self._edge, changes, say)
+            try:
+                result = await self._transactions.commit(
+                    verified,
+                    changes,
+                    atomic=atomic,
+                    origin=_step(origin, self._decided),
+                    verify=verifier.verify,
+                    series=series,
+                    push_options=self._push_options,
+                    answer=answer,
+                    any_names=True,
+                )
+            except Exception as error:
+                if isinstance(error, OutcomeUnknown) or not isinstance(error, QuorepoError):
+                    self._refuse(todo, _NOT_TRIED)
+                if series.is_begun and isinstance(error, _OF_PACKS):
+                    # The pack was accepted, so the error is not about it; a prune may be the cause.
+                    again = "; push again" if isinstance(error, CorruptPack) else ""
+                    raise Rejected(f"{error}{again}") from error
+                raise
+            self._decided += 1
+            names = {change.name: i for i, change in zip(part, changes, strict=True)}
+            if names.keys() == {ref.name for ref in result.refs}:
+                self._take(result, names, verified.target.object_format)
+                continue
+            # The same push also ran through another node, which split this part differently.
+            names = {change.name: i for i, change in enumerate(self._changes)}
+            self._take(result, names, verified.target.object_format)
+            todo = [i for i in part + todo if i not in self._outcome.statuses]
+
+    def _take(
+        self,
+        result: log_pb2.TransactionResult,
+        names: Mapping[bytes, int],
+        object_format: ObjectFormat,
+    ) -> None:
+        """Records apply's verdicts. `names` has the positions of the refs that they may name.
+
+        Raises:
+            Rejected: it speaks of others.
+        """
+        if any(ref.name not in names for ref in result.refs):
+            raise Rejected("the request id is that of another push; nothing was changed")
+        self.revision = result.revision
+        for ref in result.refs:
+            position = names[ref.name]
+            self._outcome.statuses[position] = (
+                Ok()
+                if ref.status == log_pb2.REF_STATUS_OK
+                else Ng(refusal_reason(self._changes[position], ref, object_format))
+            )
+
+    def _refuse(self, positions: Iterable[int], reason: str) -> None:
+        """Those of them that are still open."""
+        for position in positions:
+            self._outcome.statuses.setdefault(position, Ng(reason))
+
+
+def _head_follows(target: Target) -> bool:
+    """Whether the first branches that are set decide HEAD."""
+    return target.view is None or target.view.head not in target.view.refs
+
+
+def _step(origin: Origin, decided: int) -> Origin:
+    """The origin of the part that follows the given number of parts."""
+    return origin.step(f"part {decided + 1}") if decided else origin

@@ -1,0 +1,131 @@
+"""Changes of refs that do not fit one log entry: which go together, and in which order.
+
+Pure: it must not know how a part is proposed, or what becomes of it. Apply takes one entry at a
+time, so the order decides what a single entry would get right by itself: a ref that stands in the
+way of a new one (`a` of `a/b`) goes before it, and the branch that HEAD of a new repository should
+point to comes first, for HEAD follows the first branches.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator, Sequence
+
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.storage.errors import LimitExceeded
+
+_BRANCHES = b"refs/heads/"
+# What people call the branch that a clone should show, the likeliest first.
+_PREFERRED_HEADS = tuple(_BRANCHES + name for name in (b"main", b"master", b"trunk", b"develop"))
+# An entry's bytes besides its refs: ids, the user, a path of up to 1 KiB, and lengths.
+_OTHER_BYTES = 4096
+# Changes that must be split anyway get parts smaller than a full entry, because reads and other
+# pushes wait while an entry is applied, about 0.1 ms per ref.
+PART_REFS_MAX = 2000
+_UPDATE_BYTES = 16  # of one ref in the entry, beside its name and ids
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Room:
+    """How many changes of refs one log entry takes."""
+
+    refs_max: int
+    refs_key: str  # of the limit, for people
+    bytes_max: int  # of names and ids
+
+    @classmethod
+    def of(cls, config: NodeConfig, other_bytes: int = 0) -> Room:
+        """This node's limits. A low limit on the refs of a push also limits a transaction.
+
+        `other_bytes` is the size of each entry's other content, such as push options.
+        """
+        limits = config.limits
+        refs_max, key = min(
+            (limits.refs_per_transaction_max, "limits.refs_per_transaction_max"),
+            (limits.refs_per_push_max, "limits.refs_per_push_max"),
+            key=lambda limit: limit[0],
+        )
+        return cls(refs_max, key, config.raft.command_bytes_max - _OTHER_BYTES - other_bytes)
+
+    def check_count(self, count: int, what: str) -> None:
+        """Raises LimitExceeded for too many changes. `what` names them, such as "updates"."""
+        if count > self.refs_max:
+            raise LimitExceeded(
+                f"{count} {what}, {self.refs_key} is {self.refs_max}; nothing was changed",
+                limit=self.refs_key,
+                next_step="send them in several requests",
+            )
+
+    def fits(self, changes: Sequence[Change]) -> bool:
+        """Whether one entry takes all of them."""
+        return self._count(changes, self.refs_max) == len(changes)
+
+    def parts(self, changes: Sequence[Change]) -> Iterator[Sequence[Change]]:
+        """All changes as one entry takes them, or in parts, in their order."""
+        if self.fits(changes):
+            yield changes
+            return
+        start = 0
+        while start < len(changes):
+            end = start + self.next_part(changes[start : start + PART_REFS_MAX])
+            yield changes[start:end]
+            start = end
+
+    def next_part(self, changes: Sequence[Change]) -> int:
+        """How many of the first changes go together where not all fit one entry."""
+        return self._count(changes, min(PART_REFS_MAX, self.refs_max))
+
+    def _count(self, changes: Sequence[Change], refs_max: int) -> int:
+        """How many of the first changes one entry takes; at least one, which is judged later."""
+        left = self.bytes_max
+        for count, change in enumerate(changes[:refs_max]):
+            left -= _UPDATE_BYTES + len(change.name)
+            left -= len(change.new or b"") + len(change.expected or b"")
+            if left < 0:
+                return max(1, count)
+        return min(len(changes), refs_max)
+
+
+def in_order(changes: Sequence[Change]) -> list[int]:
+    """The positions of the changes in the order in which they should reach the log.
+
+    The order depends only on the changes, so a repeated request gets the same order.
+    """
+    head = default_branch([c.name for c in changes if c.new is not None and c.expected is None])
+    in_the_way = _in_the_way(changes)
+
+    def rank(position: int) -> int:
+        name = changes[position].name
+        return 0 if name in in_the_way else 1 if name == head else 2
+
+    return sorted(range(len(changes)), key=rank)  # which leaves the others as they are
+
+
+def default_branch(names: Sequence[bytes]) -> bytes:
+    """Where HEAD should point in a repository that begins with these refs; empty: no branch."""
+    branches = [name for name in names if name.startswith(_BRANCHES)]
+    known = set(branches)
+    preferred = (name for name in _PREFERRED_HEADS if name in known)
+    return next(preferred, branches[0] if branches else b"")
+
+
+def _in_the_way(changes: Sequence[Change]) -> set[bytes]:
+    """The refs to delete whose names conflict with a ref to create."""
+    deleted = {change.name for change in changes if change.new is None}
+    if not deleted:
+        return set()
+    created = {c.name for c in changes if c.new is not None and c.expected is None}
+    above_created = {above for name in created for above in _above(name)}
+    return {
+        name
+        for name in deleted
+        if name in above_created or any(above in created for above in _above(name))
+    }
+
+
+def _above(name: bytes) -> Iterator[bytes]:
+    """`refs/heads/a/b` -> `refs/heads/a`, `refs/heads`, `refs`."""
+    while (slash := name.rfind(b"/")) > 0:
+        name = name[:slash]
+        yield name

@@ -1,0 +1,161 @@
+"""Creating, finding, listing and deleting repositories by path.
+
+The order of the steps is that of `reservations.py`. Must not know HTTP or gRPC.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.reads.reads import (
+    Consistency,
+    Reads,
+)
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.push_checks import require_usable_name
+from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
+from quorepo.storage.errors import (
+    AppliedBefore,
+    InvalidArgument,
+    NotFound,
+    OutcomeUnknown,
+    RepositoryNotFound,
+    Unavailable,
+)
+from quorepo.storage.git.refnames import check_ref_name
+from quorepo.storage.names import normalize_path
+from quorepo.storage.objectformat import ObjectFormat
+
+
+class Repositories:
+    """Creates, finds, lists and deletes repositories by path."""
+
+    def __init__(self, core: Core, reads: Reads, retention_s: float = 0.0) -> None:
+        """`retention_s`: how long deleted repositories can be taken back, seconds."""
+        self.reservations = Reservations(core, self.resolve, reads.applied)
+        self._reads = reads
+        self._retention_ms = int(retention_s * 1000)
+
+    async def create(
+        self,
+        path: str,
+        *,
+        origin: Origin,
+        default_branch: bytes = b"",
+        object_format: ObjectFormat = ObjectFormat.SHA1,
+        timeout_s: float = PROPOSE_TIMEOUT_S,
+        check: Callable[[str], Awaitable[None]] | None = None,
+    ) -> RepositoryView:
+        """Creates an empty repository.
+
+        Args:
+            path: as a client writes it, with or without `.git`.
+            default_branch: full ref name that HEAD points to; empty: follows the first push.
+            check: gets the repository's id before the result or an error tells of it.
+
+        Raises:
+            AlreadyExists: the path names a repository, created by another request.
+            InvalidArgument: bad path or branch name.
+            Unavailable: certainly not created.
+            OutcomeUnknown: repeat it with the same request id.
+        """
+        path = normalize_path(path)
+        if default_branch:
+            _check_default_branch(default_branch)
+            require_usable_name(default_branch)
+
+        def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
+            command = origin.step(f"create {attempt}").command()
+            command.create_repository.repository_id = repository_id
+            command.create_repository.object_format = object_format_message(object_format)
+            command.create_repository.default_branch = default_branch
+            return command
+
+        made = await self.reservations.make(path, origin, command_for, timeout_s)
+        if check is not None:
+            await check(made.repository.repository_id)
+        return await self._after_write(path, made.repository.repository_id)
+
+    async def delete(
+        self, path: str, *, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
+    ) -> None:
+        """Deletes a repository; it can be taken back for a while. Its id is never used again.
+
+        Raises:
+            NotFound: there is none.
+            Unavailable: certainly not deleted.
+            OutcomeUnknown: repeat it with the same request id.
+        """
+        path = normalize_path(path)
+        place = await self.resolve(path)
+        if place is None:
+            raise RepositoryNotFound(path)
+        try:
+            await self.reservations.delete(place, self._retention_ms, origin, timeout_s)
+        except NotFound:
+            raise RepositoryNotFound(path) from None
+
+    async def get(self, path: str, *, consistency: Consistency = "linearizable") -> RepositoryView:
+        """The repository at a path as a client writes it.
+
+        Raises:
+            InvalidArgument, NotFound, Unavailable
+        """
+        return await self._reads.open(normalize_path(path), consistency=consistency)
+
+    async def resolve(self, path: str) -> Reservation | None:
+        """What a path names, after the read index; None when it is free.
+
+        A reservation alone is no repository: use `get` to know whether one exists.
+        """
+        path = normalize_path(path)
+        await self._reads.confirm()
+        row = await self._reads.path_row(path)
+        return row and Reservation(path, row.repository_id, row.group)
+
+    async def list(
+        self,
+        *,
+        after: str = "",
+        limit: int = 100,
+        prefix: str = "",
+        consistency: Consistency = "linearizable",
+    ) -> tuple[list[RepositoryView], str]:
+        """Repositories in order of their paths, and `after` of the next page ("" at the end)."""
+        if consistency == "linearizable":
+            await self._reads.confirm()
+        return await self._reads.views(after, limit, prefix)
+
+    async def _after_write(self, path: str, repository_id: str) -> RepositoryView:
+        """The state after a write of this node. Apply may reach this node's disk a moment later."""
+        try:
+            view = await self._reads.find(path)
+        except Unavailable as error:
+            raise OutcomeUnknown(
+                f"created, but no leader confirms it any more ({error.message})",
+                next_step="repeat it with the same request id",
+            ) from error
+        if view is None or view.repository_id != repository_id:
+            raise AppliedBefore(
+                f"this request made repository {path!r} with id {repository_id}, which was renamed "
+                "or deleted since"
+            )
+        return view
+
+
+def object_format_message(object_format: ObjectFormat) -> log_pb2.ObjectFormat.ValueType:
+    """The object format in the words of the log."""
+    if object_format is ObjectFormat.SHA256:
+        return log_pb2.OBJECT_FORMAT_SHA256
+    return log_pb2.OBJECT_FORMAT_SHA1
+
+
+def _check_default_branch(name: bytes) -> None:
+    problem = check_ref_name(name)
+    if problem is None and not name.startswith(b"refs/heads/"):
+        problem = "it is not under refs/heads/"
+    if problem is not None:
+        raise InvalidArgument(f"default branch {name.decode(errors='replace')!r}: {problem}")

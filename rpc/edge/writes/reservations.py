@@ -1,0 +1,298 @@
+"""Paths and repositories: two groups have to agree on one name.
+
+Owns the order of the steps. A path is a row of the directory (group 0), a repository is a row of
+its storage group; it exists for readers only when both do. Every step is idempotent, so a crash
+between two of them is repaired by the next request for the same path:
+
+    create     reserve the path, create the repository   the reservation alone means nothing
+    delete     delete the repository, release the path   the tombstone means "not found"
+    rename     one path for another, in one entry
+    free       bury the repository, release the path     done by the next request for that path
+    take back  bury it, reserve a path, undelete it      as after a creation
+
+Requests may race: a slow deletion may be about to release the path of a repository that was just
+restored. So each step carries the revision of the tombstone that its request saw or made, and both
+groups refuse an older revision (`Overtaken`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import itertools
+import logging
+import random
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import (
+    NotDeleted,
+    Overtaken,
+    RepositoryDeleted,
+    RetentionOver,
+)
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.storage.disk.layout import new_repository_id
+from quorepo.storage.errors import (
+    AlreadyExists,
+    NotFound,
+    OutcomeUnknown,
+    QuorepoError,
+    Unavailable,
+)
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_PAUSE_S = 0.01
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Reservation:
+    """A path that names a repository id, whether or not that repository exists yet."""
+
+    path: str
+    repository_id: str
+    group: int
+
+
+class Reservations:
+    """Gives paths to new repositories, and frees the paths of deleted repositories."""
+
+    def __init__(
+        self,
+        core: Core,
+        holder: Callable[[str], Awaitable[Reservation | None]],
+        applied: Callable[[], Awaitable[Mapping[int, int]]],
+    ) -> None:
+        """`holder(path)` returns the path's reservation from a linearizable read. `applied()`
+        returns this node's last log index by group."""
+        self._core = core
+        self._holder = holder
+        self._applied = applied
+
+    async def reserve(
+        self, path: str, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
+    ) -> Reservation:
+        """Reserves a normalized path for a new repository id, or returns its existing reservation.
+
+        Raises:
+            Unavailable: not reserved, or not known to be: either way nothing exists because of it.
+        """
+        place = Reservation(path, new_repository_id(), GROUP_STORAGE)
+        # One request id for two paths stands for two requests: neither gets the other's answer.
+        return await self._reserve(place, 0, origin.step(path), timeout_s)
+
+    async def make(
+        self,
+        path: str,
+        origin: Origin,
+        command_for: Callable[[str, int], log_pb2.Command],
+        timeout_s: float = PROPOSE_TIMEOUT_S,
+    ) -> log_pb2.Result:
+        """Reserves the path and proposes `command_for(id, attempt)`, which creates the repository.
+        Each attempt must be a separate request.
+
+        Raises:
+            AlreadyExists: the path names a repository, made by another request.
+            Unavailable: certainly not made.
+            OutcomeUnknown: repeat it with the same request id.
+        """
+        async for attempt, left_s in _attempts(timeout_s):
+            place = await self.reserve(path, origin.step(f"reserve {attempt}"), left_s)
+            command = command_for(place.repository_id, attempt)
+            try:
+                return await self._core.propose(place.group, command, left_s)
+            except AlreadyExists:
+                # It may have been taken back meanwhile, to another path.
+                if await self._holder(path) == place:
+                    raise AlreadyExists(f"repository {path!r} exists already") from None
+            except RepositoryDeleted:
+                await self.free(place, origin, left_s)
+        raise _busy(path)
+
+    async def free(
+        self, place: Reservation, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
+    ) -> bool:
+        """Releases the path of a repository that was deleted or never created. Returns False if the
+        repository exists at that path.
+
+        Raises:
+            Unavailable: not freed, or not known to be; asking again is harmless.
+        """
+        try:
+            tombstone = await self._bury(place, origin, timeout_s)
+        except AlreadyExists:
+            return await self._holder(place.path) != place
+        await self._release(place, tombstone, origin.another(), timeout_s)
+        return True
+
+    async def delete(
+        self,
+        place: Reservation,
+        retention_ms: int,
+        origin: Origin,
+        timeout_s: float = PROPOSE_TIMEOUT_S,
+    ) -> None:
+        """Deletes the repository, which can be taken back for `retention_ms`.
+
+        Raises:
+            NotFound: there is none, or its tombstone is all there is.
+            Unavailable: certainly not deleted.
+            OutcomeUnknown: repeat it with the same request id.
+        """
+        command = origin.step("delete").command()
+        command.delete_repository.repository_id = place.repository_id
+        command.delete_repository.path = place.path
+        command.delete_repository.retention_ms = retention_ms
+        result = await self._core.propose(place.group, command, timeout_s)
+        tombstone = result.repository.revision.counter
+        try:
+            await self._release(place, tombstone, origin.step("release"), timeout_s)
+        except QuorepoError as error:  # the repository is deleted anyway
+            log.warning(
+                "path not released; the next request for it will release it",
+                extra=fields(path=place.path, error=str(error)),
+            )
+
+    async def rename(
+        self,
+        place: Reservation,
+        new_path: str,
+        counter: int,
+        origin: Origin,
+        timeout_s: float = PROPOSE_TIMEOUT_S,
+    ) -> log_pb2.Result:
+        """Gives the repository another path. The caller saw it exist at revision `counter`.
+
+        Raises:
+            NotFound: the path does not name the repository, or it was deleted since.
+            AlreadyExists: the new path names another one.
+            Unavailable: certainly not renamed.
+            OutcomeUnknown: repeat it with the same request id.
+        """
+        async for attempt, left_s in _attempts(timeout_s):
+            after_index = (await self._applied())[place.group]
+            command = (origin.step(f"rename {attempt}") if attempt else origin).command()
+            command.rename_path.path = place.path
+            command.rename_path.new_path = new_path
+            command.rename_path.repository_id = place.repository_id
+            command.rename_path.tombstone = counter + 1
+            command.rename_path.after_index = after_index
+            try:
+                return await self._core.propose(GROUP_DIRECTORY, command, left_s)
+            except Overtaken as error:
+                raise NotFound(error.message) from None
+            except AlreadyExists:
+                held = await self._holder(new_path)
+                if held is None or held.repository_id == place.repository_id:
+                    continue
+                if not await self.free(held, origin, left_s):
+                    raise
+        raise _busy(new_path)
+
+    async def take_back(
+        self, place: Reservation, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
+    ) -> log_pb2.Result:
+        """Undeletes the repository and gives it the path.
+
+        Raises:
+            AlreadyExists: the path names another repository.
+            NotDeleted, RetentionOver: and nothing was changed.
+            Unavailable: certainly not taken back.
+            OutcomeUnknown: repeat it with the same request id.
+        """
+        async for _, left_s in _attempts(timeout_s):
+            try:
+                tombstone = await self._bury(place, origin, left_s)
+            except AlreadyExists:
+                raise NotDeleted(f"repository {place.repository_id!r} is not deleted") from None
+            try:
+                held = await self._reserve(place, tombstone, origin.another(), left_s)
+                if held.repository_id != place.repository_id:
+                    if await self.free(held, origin, left_s):
+                        continue
+                    raise AlreadyExists(
+                        f"path {place.path!r} names another repository by now",
+                        next_step="give another path",
+                    )
+                command = origin.command()
+                command.undelete_repository.repository_id = place.repository_id
+                command.undelete_repository.tombstone = tombstone
+                return await self._core.propose(place.group, command, left_s)
+            except Overtaken:
+                continue
+            except (NotDeleted, RetentionOver):
+                await self._release(place, tombstone, origin.another(), left_s)
+                raise
+        raise _busy(place.path)
+
+    async def _bury(self, place: Reservation, origin: Origin, timeout_s: float) -> int:
+        """The revision of the newest tombstone. Raises AlreadyExists: the repository lives."""
+        command = origin.another().command()
+        command.bury_repository.repository_id = place.repository_id
+        result = await self._settle(place.group, command, timeout_s)
+        return result.repository.revision.counter
+
+    async def _reserve(
+        self, place: Reservation, tombstone: int, origin: Origin, timeout_s: float
+    ) -> Reservation:
+        """Returns the path's reservation, which may belong to another repository."""
+        command = origin.command()
+        command.reserve_path.path = place.path
+        command.reserve_path.repository_id = place.repository_id
+        command.reserve_path.group = place.group
+        command.reserve_path.tombstone = tombstone
+        found = (await self._settle(GROUP_DIRECTORY, command, timeout_s)).path
+        return Reservation(place.path, found.repository_id, found.group)
+
+    async def _release(
+        self, place: Reservation, tombstone: int, origin: Origin, timeout_s: float
+    ) -> None:
+        """Frees the path, unless it now names another repository or has a newer tombstone."""
+        command = origin.command()
+        command.release_path.path = place.path
+        command.release_path.repository_id = place.repository_id
+        command.release_path.tombstone = tombstone
+        try:
+            await self._settle(GROUP_DIRECTORY, command, timeout_s)
+        except (NotFound, Overtaken) as error:
+            log.debug("nothing to release", extra=fields(path=place.path, reason=str(error)))
+
+    async def _settle(
+        self, group: int, command: log_pb2.Command, timeout_s: float
+    ) -> log_pb2.Result:
+        """Proposes a step that readers cannot see, so an unknown outcome counts as Unavailable."""
+        try:
+            return await self._core.propose(group, command, timeout_s)
+        except OutcomeUnknown as error:
+            kind = str(command.WhichOneof("kind")).replace("_", " ")
+            raise Unavailable(
+                f"could not {kind} ({error.message})", next_step="try again"
+            ) from error
+
+
+async def _attempts(timeout_s: float) -> AsyncIterator[tuple[int, float]]:
+    """Yields each attempt's number and the seconds left, until the time is over.
+
+    The pauses are random and grow, or two requests could take a path from each other for ever.
+    """
+    ends = time.monotonic() + timeout_s
+    for attempt in itertools.count():
+        if attempt:
+            pause_s = random.uniform(0, min(attempt, 10) * _PAUSE_S)  # noqa: S311
+            await asyncio.sleep(pause_s)
+        if (left_s := ends - time.monotonic()) <= 0 and attempt:
+            return
+        yield attempt, max(left_s, _PAUSE_S)
+
+
+def _busy(path: str) -> Unavailable:
+    """The error after the last attempt."""
+    return Unavailable(
+        f"others create, delete or take back what is at {path!r} at the same time",
+        next_step="try again",
+    )

@@ -1,0 +1,214 @@
+"""Judges ref changes by rules, and words the refusals.
+
+Must not know when rules are asked (`rpc/edge/writes/transaction_gate.py`) or where they come from.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TypeVar
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.access.ref_rules import RefRule
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
+from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.storage.disk.layout import new_repository_id
+from quorepo.storage.errors import PermissionDenied
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.verify.rule_jobs import FindForced, FindLargeFiles, NewPack
+from quorepo.storage.workers.jobs import Job
+
+_T = TypeVar("_T")
+
+_NON_FAST_FORWARD = "non-fast-forward"  # git's words, receive-pack.c update()
+_DELETION = "deletion"  # git says "deletion prohibited"
+_REPLACEMENTS = b"refs/replace/"
+
+
+class RefsRefused(PermissionDenied):
+    """Refs of an all-or-nothing change were refused; `reasons` has them by name."""
+
+    def __init__(self, reasons: Mapping[bytes, str]) -> None:
+        name, reason = next(iter(reasons.items()))
+        more = f", and {len(reasons) - 1} more" if len(reasons) > 1 else ""
+        super().__init__(f"ref {_shown(name)}: {reason}{more}; nothing was changed")
+        self.reasons = reasons
+
+
+def own_bytes(view: RepositoryView | None) -> int:
+    """The size of a repository's packs. A fork got the packs of revision 0 from its source."""
+    return sum(p.pack_bytes for p in view.pack_rows if p.added_counter) if view else 0
+
+
+def is_judged_by_name(change: Change) -> bool:
+    """Whether a rule that does not match the ref may refuse this change, in `by_names`."""
+    return _may_create(change) or change.name.startswith(_REPLACEMENTS)
+
+
+class RuleChecks:
+    """Collects in `refused` the first reason against each change. `expected` is the old value."""
+
+    def __init__(
+        self, edge: EdgeContext, rules: Sequence[RefRule], changes: Sequence[Change]
+    ) -> None:
+        self._edge = edge
+        self._matched = [(rule, [c for c in changes if rule.matches(c.name)]) for rule in rules]
+        self.refused: dict[bytes, str] = {}
+
+    def without_objects(self, push_bytes: int = 0, repository_bytes: int = 0) -> dict[bytes, str]:
+        """Checks what names, ids and these sizes show; 0: not known, or nothing is added."""
+        for rule, changes in self._matched:
+            for change in changes:
+                old, new = change.expected, change.new
+                if not rule.may_push:
+                    self._refuse(change, rule, "pushers", "update by this user")
+                elif new is None:
+                    if old is not None and (rule.no_delete or rule.no_force):
+                        self._refuse(change, rule, "delete", _DELETION)
+                elif rule.no_force and _moves(change) and change.name.startswith(b"refs/tags/"):
+                    self._refuse(change, rule, "force", "moving a tag")
+                elif 0 < rule.max_push_bytes < push_bytes:
+                    what = _over("push", push_bytes, rule.max_push_bytes)
+                    self._refuse(change, rule, "push_bytes", what)
+                elif 0 < rule.max_repository_bytes < repository_bytes:
+                    what = _over("repository", repository_bytes, rule.max_repository_bytes)
+                    self._refuse(change, rule, "repository_bytes", what)
+        return self.refused
+
+    def by_names(
+        self, changes: Sequence[Change], refs: Mapping[bytes, bytes], head: bytes, *, is_new: bool
+    ) -> None:
+        """Checks what these changes would do to protected refs of other names.
+
+        `is_new`: the request brings the repository's first history, so it rewrites none.
+        """
+        rules = [rule for rule, _changes in self._matched if rule.protects]
+        if not rules:
+            return
+        replacements = [change for change in changes if change.name.startswith(_REPLACEMENTS)]
+        if replacements and (rule := _against_replacements(rules, is_new)):
+            for change in replacements:
+                self._refuse(change, rule, "replace", "replacing objects")
+        created = {
+            change.name: change
+            for change in changes
+            if _may_create(change) and change.name not in refs and change.name not in self.refused
+        }
+        hidden = self._edge.config.git.hidden_prefixes
+
+        def exists(name: bytes) -> bool:  # a refusal must not betray a hidden ref
+            return name in refs and not is_hidden(name, hidden)
+
+        for name, rival, rule in ambiguous(created, exists, head, rules):
+            what = f"a name that is ambiguous with {_shown(rival)}"
+            self._refuse(created[name], rule, "ambiguous", what)
+
+    async def with_objects(
+        self,
+        view: RepositoryView | None,
+        object_format: ObjectFormat,
+        packs: Sequence[log_pb2.PackAddition] = (),
+        *,
+        is_new: bool = False,
+    ) -> dict[bytes, str]:
+        """Checks ancestry and files in a worker. `is_new`: no ref of `view` is accepted yet.
+
+        Raises: Unavailable, LimitExceeded, as workers do.
+        """
+        self._packs = [NewPack(pack.digest, pack.pack, pack.index) for pack in packs]
+        layout = self._edge.reads.layout(GROUP_STORAGE)
+        self._objects = (
+            view.describe() if view else describe(layout, new_repository_id(), (), object_format)
+        )
+        await self._check_ancestry()
+        for rule, changes in self._matched:
+            if rule.max_file_bytes:
+                await self._check_files(rule, changes, None if is_new else view)
+        return self.refused
+
+    async def _check_ancestry(self) -> None:
+        moved = {
+            change: rule
+            for rule, changes in reversed(self._matched)
+            for change in changes
+            if rule.no_force and _moves(change) and change.name not in self.refused
+        }
+        if moved:
+            updates = [(change.expected or b"", change.new or b"") for change in moved]
+            forced = await self._run(FindForced(self._packs, updates))
+            for (change, rule), is_forced in zip(moved.items(), forced, strict=True):
+                if is_forced:
+                    self._refuse(change, rule, "force", _NON_FAST_FORWARD)
+
+    async def _check_files(
+        self, rule: RefRule, changes: Sequence[Change], view: RepositoryView | None
+    ) -> None:
+        """History that any ref under the rule has already is accepted. There may be very many such
+        refs, so the old values and the default branch are tried first."""
+        changes = [c for c in changes if c.new and c.new != c.expected]
+        changes = [c for c in changes if c.name not in self.refused]
+        if not changes:
+            return
+        refs, head = (view.refs, view.head) if view else ({}, b"")
+        tips, limit = [change.new or b"" for change in changes], rule.max_file_bytes
+        near = {change.expected for change in changes if change.expected}
+        if head in refs and rule.matches(head):
+            near.add(refs[head])
+        files = await self._run(FindLargeFiles(self._packs, tips, [*near], limit)) if near else []
+        if not near or any(files):
+            every = await self._edge.reads.in_thread(
+                lambda: {oid for name, oid in refs.items() if rule.matches(name)}
+            )
+            if not near or every != near:
+                files = await self._run(FindLargeFiles(self._packs, tips, [*every], limit))
+        for change, file in zip(changes, files, strict=True):
+            if file is not None:
+                what = _over(f"file {_shown(file.path)}", file.size, limit)
+                self._refuse(change, rule, "file_bytes", what)
+
+    async def _run(self, job: Job[_T]) -> _T:
+        timeout_s = self._edge.config.limits.worker_timeout_s
+        return await self._edge.workers.run(job, self._objects, timeout_s)
+
+    def _refuse(self, change: Change, rule: RefRule, check: str, what: str) -> None:
+        if change.name not in self.refused:
+            self.refused[change.name] = f"{what} prohibited by {rule.name}"
+            self._edge.metrics.rule_refusals.labels(check).inc()
+
+
+def _against_replacements(rules: Sequence[RefRule], is_new: bool) -> RefRule | None:
+    """The replaced object does not matter, because a protected branch may gain any object later.
+
+    `no_force` spares only the pushers of its own path: a creator can set rules below that path.
+    """
+    spared = {
+        rule.scope
+        for rule in rules
+        if rule.has_pushers and (rule.is_for_history or rule.matches(_REPLACEMENTS))
+    }
+    for rule in rules:
+        rewrites = rule.no_force and not is_new and rule.scope not in spared
+        if rule.is_for_history and (rewrites or not rule.may_push):
+            return rule
+    return None
+
+
+def _may_create(change: Change) -> bool:
+    return change.new is not None and (change.any_old or change.expected is None)
+
+
+def _moves(change: Change) -> bool:
+    return bool(change.expected and change.new and change.expected != change.new)
+
+
+def _over(what: str, size: int, limit: int) -> str:
+    return f"{what} of {size} bytes (over {limit})"
+
+
+def _shown(name: bytes) -> str:
+    return repr(name[:200].decode("utf-8", "backslashreplace"))

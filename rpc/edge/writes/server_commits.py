@@ -1,0 +1,331 @@
+"""Commits and tags that the server makes: from a look at a ref to the transaction that moves it.
+
+Owns exactly-once for them. A request is a chain of attempts, each under a request id of its own
+that follows from the client's one. Apply keeps what it said to each, with the answer that the
+client is given; the next attempt is made only where the one before is kept as *stale*. So a
+repeated request, on any node, walks the same chain and ends at the same commit. Must not know gRPC.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import json
+import math
+import uuid
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from pathlib import Path
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.batches import beside_the_log
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.reads.opened import are_open
+from quorepo.rpc.edge.reads.read_deadlines import took_too_long
+from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.writes.giving_way import GivingWay
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.writes.transactions import Target, Transactions, Verified
+from quorepo.rpc.edge.writes.turns import Turns
+from quorepo.storage.errors import LimitExceeded, Unavailable
+from quorepo.storage.operations.merging import Answer, CleanMerge, Conflicts
+from quorepo.storage.operations.operation_jobs import (
+    CheckMerge,
+    CommitFiles,
+    Made,
+    MakeTag,
+    Operate,
+    Operation,
+    Refused,
+    make_small,
+)
+from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+
+_TIME_LEFT_S_MIN = 0.01  # with less no attempt is worth its work
+_REPLICATE_TIMEOUT_S = 10.0
+_MADE_AT_ONCE_BYTES_MAX = 16 * 1024  # content of files; it is compressed, and read once more
+_MADE_AT_ONCE_ACTIONS_MAX = 100
+_REPLICATE_BYTES_PER_S = 1024 * 1024
+# Turns of the event loop until a question to the core is sent: this task's, its round's, and the
+# write. A small commit is here whole, and is made without another turn.
+_TURNS_UNTIL_ASKED = 3
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Built:
+    """What one attempt wants: the ref's new value, what it needs, what the client is told."""
+
+    new: bytes | None  # None deletes the ref
+    expected: bytes | None  # None: the ref must not exist
+    answer: Answer
+    packs: Sequence[log_pb2.PackAddition] = ()
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Done:
+    """The first answer to the request, and the verdict on its one ref."""
+
+    answer: Answer
+    result: log_pb2.TransactionResult
+    change: Change
+
+
+Build = Callable[[RepositoryView], Awaitable[Built]]
+LeftS = Callable[[float], float]  # of the caller's time, at most so much
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Early:
+    """An attempt made before this node knew that its picture is the newest."""
+
+    view: RepositoryView
+    built: Built | Exception
+
+    def still_holds(self, now: RepositoryView) -> bool:
+        """Whether the picture that the attempt used is still current, as far as is known."""
+        before = self.view.row
+        return (before.repository_id, before.incarnation, before.counter) == (
+            now.row.repository_id,
+            now.row.incarnation,
+            now.row.counter,
+        )
+
+    def outcome(self) -> Built:
+        """What `build` gave, or raised."""
+        if isinstance(self.built, Exception):
+            raise self.built
+        return self.built
+
+
+def _is_stale(result: log_pb2.TransactionResult) -> bool:
+    """Another writer changed the ref first."""
+    return result.refs[0].status == log_pb2.REF_STATUS_STALE
+
+
+async def _succeeded(confirmed: asyncio.Task[None]) -> bool:
+    """Whether it did; a leader that was not there then may be there now."""
+    try:
+        await confirmed
+    except Unavailable:
+        return False
+    return True
+
+
+class Operations:
+    """Runs operations on one ref each."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        self._transactions = Transactions(edge)
+        api = edge.config.api
+        self._turns = Turns(api.branch_turn_s, api.branch_writers_max)
+        self._giving_way = GivingWay(edge.reads)
+
+    @contextlib.asynccontextmanager
+    async def confirming(self, timeout_s: float) -> AsyncIterator[asyncio.Task[None]]:
+        """Starts the read index for `run` while the rest of the request arrives."""
+        confirmed = asyncio.create_task(self._edge.reads.confirm(timeout_s))
+        confirmed.add_done_callback(lambda task: task.cancelled() or task.exception())
+        try:
+            for _ in range(_TURNS_UNTIL_ASKED):
+                await asyncio.sleep(0)
+            yield confirmed
+        finally:
+            confirmed.cancel()
+
+    async def run(
+        self, path: str, ref: bytes, origin: Origin, build: Build, *, again: bool,
+        confirmed: asyncio.Task[None], timeout_s: float = math.inf,
+    ) -> Done:  # fmt: skip
+        """Does the operation once.
+
+        `again`: retry if the ref moved meanwhile, since the client expects no value. Such requests
+        queue on this node, and none gives up before its time is over. `confirmed` comes from
+        `confirming`. `timeout_s` is the caller's time. Building may take all of it, as far as the
+        limits of workers allow; what is asked of the cluster has its own bounds.
+
+        Raises:
+            NotFound: no such repository. Unavailable, OutcomeUnknown. What `build` raises.
+        """
+        deadline = asyncio.get_running_loop().time() + timeout_s
+
+        def left_s(at_most_s: float) -> float:
+            return max(0.001, min(at_most_s, deadline - asyncio.get_running_loop().time()))
+
+        if not again:
+            return await self._race(path, ref, origin, build, False, confirmed, left_s)
+        branch = path, ref
+        if not self._turns.is_free(branch):
+            # A request queues only if it can run now and is not done yet.
+            await self._confirm(confirmed, left_s)
+            view = await self._edge.reads.open(path, consistency="local")
+            _, result = await self._recorded(origin, 0, view, again)
+            if result is not None:
+                return Done(json.loads(result.answer or b"{}"), result, Change(ref, None, None))
+        async with self._turns.turn(branch, left_s(math.inf)):
+            await self._giving_way.before(branch, left_s(math.inf))
+            return await self._race(path, ref, origin, build, True, confirmed, left_s)
+
+    async def _race(
+        self, path: str, ref: bytes, origin: Origin, build: Build, again: bool,
+        confirmed: asyncio.Task[None], left_s: LeftS,
+    ) -> Done:  # fmt: skip
+        """Retries until an attempt wins the race or the caller's time is over."""
+        early = await self._begin(path, origin, build)
+        attempt = 0
+        while True:
+            with self._edge.metrics.operation_phase("look"):
+                await self._confirm(confirmed if attempt == 0 else None, left_s)
+                view = await self._edge.reads.open(path, consistency="local")
+                attempt, result = await self._recorded(origin, attempt, view, again)
+            change = Change(ref, None, None)
+            if result is None:
+                if early is not None and early.still_holds(view):
+                    view, built = early.view, early.outcome()
+                else:
+                    built = await build(view)
+                change = Change(ref, built.new, built.expected)
+                work = self._commit(view, change, built, origin.attempt(attempt), left_s)
+                # From here on a client that goes away changes nothing any more.
+                result = await self._edge.finish(work, f"operation {path}")
+                if result.refs[0].status == log_pb2.REF_STATUS_OK:
+                    self._giving_way.won((path, ref), change.new)
+            early = None
+            assert result is not None
+            # Prepares the new picture for the next reader, which is often this client.
+            self._edge.spawn(self._edge.reads.find(path, consistency="local"), f"look at {path}")
+            if not (again and _is_stale(result)):
+                return Done(json.loads(result.answer or b"{}"), result, change)
+            self._giving_way.lost(origin.attempt(attempt).request_id)
+            attempt += 1
+            if left_s(math.inf) <= _TIME_LEFT_S_MIN:
+                raise Unavailable(
+                    f"others changed the ref before each of {attempt} attempts, and the time is "
+                    "over; nothing was changed",
+                    next_step="try again with the same request id, and more time",
+                )
+
+    async def _confirm(self, confirmed: asyncio.Task[None] | None, left_s: LeftS) -> None:
+        """Waits until this node's state is new enough; `confirmed` may have shown that already."""
+        if confirmed is None or not await _succeeded(confirmed):
+            await self._edge.reads.confirm(left_s(READ_INDEX_TIMEOUT_S))
+
+    async def _recorded(
+        self, origin: Origin, attempt: int, view: RepositoryView, again: bool
+    ) -> tuple[int, log_pb2.TransactionResult | None]:
+        """Looks at this request's earlier attempts, through any node. Returns (the next attempt,
+        None), or (the attempt that settled the request, its result)."""
+        while True:
+            result = await self._kept(origin.attempt(attempt), view)
+            if result is None or not (again and _is_stale(result)):
+                return attempt, result
+            attempt += 1
+
+    async def _begin(self, path: str, origin: Origin, build: Build) -> _Early | None:
+        """Builds on this node's state while it checks whether that state is current."""
+        view = await self._edge.reads.find(path, consistency="local")
+        if view is None or await self._kept(origin, view) is not None:
+            return None
+        try:
+            return _Early(view, await build(view))
+        except Exception as error:  # it may be of a picture that is too old  # noqa: BLE001
+            return _Early(view, error)
+
+    async def _kept(self, step: Origin, view: RepositoryView) -> log_pb2.TransactionResult | None:
+        reads = self._edge.reads
+        kept = await reads.kept(view.group, step.request_id, view.repository_id)
+        if kept is None or kept.WhichOneof("kind") != "transaction" or not kept.transaction.refs:
+            return None
+        return kept.transaction
+
+    async def _commit(
+        self, view: RepositoryView, change: Change, built: Built, step: Origin,
+        left_s: LeftS,
+    ) -> log_pb2.TransactionResult:  # fmt: skip
+        with self._edge.metrics.operation_phase("replicate"):
+            for pack in beside_the_log(built.packs):
+                await self._edge.core.replicate_pack(
+                    view.group,
+                    view.repository_id,
+                    pack,
+                    left_s(_REPLICATE_TIMEOUT_S + pack.pack_bytes / _REPLICATE_BYTES_PER_S),
+                )
+
+        async def verify(_target: Target) -> Verified:
+            raise Unavailable(
+                "objects were pruned meanwhile", next_step="repeat it with the same request id"
+            )
+
+        with self._edge.metrics.operation_phase("commit"):
+            return await self._transactions.commit(
+                Verified(Target(view.path, view, view.object_format), built.packs),
+                [change],
+                atomic=True,
+                origin=step,
+                verify=verify,
+                timeout_s=left_s(PROPOSE_TIMEOUT_S),
+                answer=json.dumps(built.answer).encode("ascii"),
+            )
+
+    async def make(
+        self, view: RepositoryView, ref: bytes, operation: Operation
+    ) -> Made | Conflicts:
+        """Makes objects, in a worker unless they are small."""
+        with self._edge.metrics.operation_phase("build"), self._edge.push_slots.take():
+            if isinstance(operation, CommitFiles | MakeTag):
+                with contextlib.suppress(TooMuchWork):
+                    return self._make_at_once(view, ref, operation)
+            fsck = self._edge.git.fsck_policy(view.path).overrides
+            job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
+            timeout_s = self._edge.config.limits.worker_timeout_s
+            return await self._edge.workers.run(job, view.describe(), timeout_s)
+
+    def _make_at_once(
+        self, view: RepositoryView, ref: bytes, operation: CommitFiles | MakeTag
+    ) -> Made:
+        """On the event loop: it takes half of what a worker's turns cost. Raises TooMuchWork."""
+        if isinstance(operation, CommitFiles) and (
+            operation.content_file
+            or len(operation.small_content) > _MADE_AT_ONCE_BYTES_MAX
+            or len(operation.actions) > _MADE_AT_ONCE_ACTIONS_MAX
+        ):
+            raise TooMuchWork
+        if not are_open(self._edge, view, with_graph=False):
+            raise TooMuchWork
+        config = self._edge.config
+        fsck = self._edge.git.fsck_policy(view.path)
+        return at_once(
+            lambda: make_small(view.packs, ref, operation, config.limits, fsck), Patience()
+        )
+
+    async def check_merge(
+        self,
+        view: RepositoryView,
+        ours: bytes,
+        theirs: bytes,
+        timeout_s: float,
+        *,
+        allow_unrelated: bool,
+    ) -> CleanMerge | Conflicts | Refused:
+        """Tries a merge. This is a read, so it takes no slot of the writes.
+
+        Raises:
+            LimitExceeded, DeadlineExceeded: it took longer than `timeout_s`, which is
+                api.read_timeout_s, or what the caller's deadline left of it.
+        """
+        try:
+            async with self._edge.questions.one() as workers:
+                fsck = self._edge.git.fsck_policy(view.path).overrides
+                job = CheckMerge(ours, theirs, self._merge_folder(), allow_unrelated, fsck)
+                return await workers.run(job, view.describe(), timeout_s)
+        except LimitExceeded as error:
+            if error.limit != "limits.worker_timeout_s":
+                raise
+            api = self._edge.config.api
+            raise took_too_long(api, "the operation", timeout_s, "read_timeout_s") from None
+
+    def _merge_folder(self) -> Path:
+        return self._edge.config.node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}"

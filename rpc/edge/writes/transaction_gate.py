@@ -1,0 +1,236 @@
+"""The gate that every transaction passes between its verification and its proposal.
+
+It asks for the *terms*: the caller's credential and right, the rules and the callbacks. If there is
+anything to examine, it pins old values, examines the changes, and asks for the terms again, until
+they are the terms that it examined by. So nothing slow lies between the last question and the
+proposal.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from quorepo.cluster.state import access_lookups
+from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
+from quorepo.rpc.edge.access.rights import Place
+from quorepo.rpc.edge.access.visits import Visit
+from quorepo.rpc.edge.callbacks.previews import Preview
+from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
+from quorepo.rpc.edge.callbacks.ref_changes import RefQuestion, refusal_by
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.rejections import Reverify
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.rpc.edge.writes.rule_checks import (
+    RefsRefused,
+    RuleChecks,
+    is_judged_by_name,
+    own_bytes,
+)
+from quorepo.storage.errors import RepositoryNotFound, Unavailable
+
+if TYPE_CHECKING:
+    from quorepo.rpc.edge.writes.transactions import Verified
+
+
+REFUSED_BEFORE = "refused when this request was first made"
+_ROUNDS_MAX = 5
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Proposal:
+    """A transaction that is about to be proposed."""
+
+    origin: Origin  # with the request id of this one command
+    reservation: Reservation
+    verified: Verified  # with the packs of the whole request
+    changes: Sequence[Change]
+    atomic: bool
+    push_options: Sequence[str]
+    is_begun: bool  # an earlier part of the request has stored the packs
+    final_path: str  # of an import, which may fill a temporary path; else empty
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Terms:
+    """Everything in the directory that a verdict depends on."""
+
+    place: Place
+    rules: tuple[RefRule, ...]
+    callbacks: Sequence[Callback]
+
+    def concern(self, name: bytes) -> bool:
+        """Whether a verdict on this ref depends on its values."""
+        return bool(self.callbacks) or any(rule.matches(name) for rule in self.rules)
+
+    def may_refuse(self, changes: Sequence[Change]) -> bool:
+        """Whether the changes must be examined."""
+        if any(rule.protects for rule in self.rules) and any(map(is_judged_by_name, changes)):
+            return True
+        return bool(self.rules or self.callbacks) and any(self.concern(c.name) for c in changes)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Verdict:
+    """All changes in their order, with the old values that apply must compare."""
+
+    changes: Sequence[Change]
+    refused: Mapping[bytes, str]  # reasons by ref name
+
+
+class Gate:
+    """Lives in the edge's event loop."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._edge = edge
+        # A batch has more transactions than the workers' queue has places.
+        self._walks = asyncio.Semaphore(edge.config.workers.count)
+
+    async def judge(self, proposal: Proposal) -> Verdict:
+        """The caller must propose without waiting for anything else.
+
+        Raises:
+            RefsRefused: the proposal is atomic, and a ref of it was refused.
+            Reverify: objects were pruned since they were verified.
+            Rejected: what `Visit.require` and workers raise.
+        """
+        visit, changes = proposal.origin.visit, proposal.changes
+        if visit is None:
+            return Verdict(changes, {})
+        terms = await self._terms(visit, proposal)
+        for _round in range(_ROUNDS_MAX):
+            if not terms.may_refuse(changes):
+                return Verdict(changes, {})
+            # The view comes first, so that a request is never judged against its own effect.
+            view = await self._view(proposal, terms)
+            if await self._is_answered(proposal):  # apply answers a repeat without reading it
+                return Verdict(changes, {change.name: REFUSED_BEFORE for change in changes})
+            pinned, examined = _pin(proposal, terms, view)
+            refused = await self._examine(proposal, terms, view, examined)
+            left = [change for change in examined if change.name not in refused]
+            if terms.callbacks and left and (len(left) == len(changes) or not proposal.atomic):
+                refused |= await self._ask_callbacks(proposal, terms, view, left)
+            before, terms = terms, await self._terms(visit, proposal)
+            if terms == before:
+                if refused and proposal.atomic:
+                    raise RefsRefused(refused)
+                return Verdict(pinned, refused)
+        raise Unavailable("the rules change faster than they are checked", next_step="try again")
+
+    async def _terms(self, visit: Visit, proposal: Proposal) -> Terms:
+        """Raises unless the caller has the right, now and on the repository's present path."""
+        guard, reservation = self._edge.guard, proposal.reservation
+        directory, paths = guard.directory, []
+        if visit.identity.voucher is not None:
+            await visit.identity.voucher.renewed()
+        if directory.is_in_use:
+            if directory.is_due:
+                await directory.confirm()
+            if directory.is_cut_off:  # the proposal could outwait the cut
+                await self._edge.reads.confirm()
+            paths = directory.rows(access_lookups.paths_of, reservation.repository_id)
+        if proposal.final_path:
+            place = Place(proposal.final_path)
+            visit.require("create", place)
+        else:
+            place = Place(paths[0] if paths else reservation.path, reservation.repository_id)
+            if proposal.verified.target.view is None and not proposal.is_begun:
+                visit.require("create", place)
+            try:  # also for a free path: a stranger may have made the repository meanwhile
+                visit.require("write", place)
+            except RepositoryNotFound:  # the caller must not learn a new path
+                raise RepositoryNotFound(reservation.path) from None
+        callbacks = callbacks_on(directory, place.scopes)
+        return Terms(place, rules_for(guard, visit.identity, place), callbacks)
+
+    async def _view(self, proposal: Proposal, terms: Terms) -> RepositoryView | None:
+        """The repository as it is now, with all refs; None if the proposal creates it."""
+        reservation = proposal.reservation
+        path = reservation.path if proposal.final_path else terms.place.path
+        view = await self._edge.reads.find(path, consistency="local")
+        if view is not None and view.repository_id == reservation.repository_id:
+            return view
+        if proposal.verified.target.view is not None or proposal.is_begun:
+            raise RepositoryNotFound(reservation.path)
+        return None
+
+    async def _is_answered(self, proposal: Proposal) -> bool:
+        place, request_id = proposal.reservation, proposal.origin.request_id
+        return await self._edge.reads.kept(place.group, request_id, place.repository_id) is not None
+
+    async def _examine(
+        self,
+        proposal: Proposal,
+        terms: Terms,
+        view: RepositoryView | None,
+        changes: Sequence[Change],
+    ) -> dict[bytes, str]:
+        """The slow steps. Each change expects the value that `view` has. Returns the refusals."""
+        target, packs = proposal.verified.target, proposal.verified.packs
+        if view and view.row.prune_epoch != target.prune_epoch and any(c.new for c in changes):
+            raise Reverify("objects were pruned since they were verified")
+        stored = view.pack_digests if view else ()
+        new = [] if proposal.is_begun else [pack for pack in packs if pack.digest not in stored]
+        added = sum(pack.pack_bytes for pack in new)
+        checks = RuleChecks(self._edge, terms.rules, changes)
+        checks.without_objects(
+            push_bytes=sum(pack.thin_bytes + target.object_format.hash_bytes for pack in packs),
+            repository_bytes=added and added + own_bytes(view),
+        )
+        if by_name := [change for change in proposal.changes if is_judged_by_name(change)]:
+            refs, head = (view.refs, view.head) if view else ({}, b"")
+            is_new = not (target.view and target.view.refs)
+            await self._edge.reads.in_thread(
+                lambda: checks.by_names(by_name, refs, head, is_new=is_new)
+            )
+        if not changes:
+            return checks.refused
+        async with self._walks:
+            return await checks.with_objects(view, target.object_format, new)
+
+    async def _ask_callbacks(
+        self,
+        proposal: Proposal,
+        terms: Terms,
+        view: RepositoryView | None,
+        changes: Sequence[Change],
+    ) -> dict[bytes, str]:
+        """A no refuses all of these changes."""
+        verified, new = proposal.verified, {change.name: change.new for change in changes}
+        packs = () if proposal.is_begun else verified.packs
+        question = RefQuestion(
+            proposal.origin,
+            proposal.reservation.repository_id,
+            Preview(self._edge, terms.place.path, view, verified.target.object_format, new, packs),
+            [(change.name, _hex(change.expected), _hex(change.new)) for change in changes],
+            proposal.push_options,
+        )
+        reason = await refusal_by(self._edge, terms.callbacks, question)
+        return dict.fromkeys(new, reason) if reason else {}
+
+
+def _hex(oid: bytes | None) -> str | None:
+    return oid.hex() if oid else None
+
+
+def _pin(
+    proposal: Proposal, terms: Terms, view: RepositoryView | None
+) -> tuple[list[Change], list[Change]]:
+    """All changes as they are proposed, and those among them that must be examined."""
+    pinned, examined = [], []
+    for change in proposal.changes:
+        old = view.refs.get(change.name) if view else None
+        if not terms.concern(change.name):
+            pinned.append(change)
+        elif change.any_old or change.expected == old:
+            pinned.append(Change(change.name, change.new, old))
+            examined.append(pinned[-1])
+        else:  # stale now, and it must stay so: no ref ever has the zero id
+            zero = proposal.verified.target.object_format.zero
+            pinned.append(Change(change.name, change.new, zero))
+    return pinned, examined

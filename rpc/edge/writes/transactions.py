@@ -1,0 +1,350 @@
+"""From verified ref changes to the transaction's result, for git pushes and for the API alike.
+
+Owns the command, the attempts at it and what each refusal of a ref is called. Must not know HTTP,
+gRPC, side-bands or how a pack was verified: that is a callback, because a prune can make it
+necessary again.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import itertools
+import json
+import time
+from collections.abc import Awaitable, Callable, Sequence
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify, check_result
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.record import REFS_MAX, current_change
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.push_checks import (
+    ATOMIC_FAILURE,
+    Change,
+    conflict_reason,
+    require_usable_name,
+    stale_reason,
+)
+from quorepo.rpc.edge.writes.ref_parts import Room
+from quorepo.rpc.edge.writes.repository_paths import object_format_message
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE, Gate, Proposal, Verdict
+from quorepo.storage.errors import AppliedBefore, NotFound, RepositoryNotFound, Unavailable
+from quorepo.storage.objectformat import ObjectFormat
+
+_ATTEMPTS_MAX = 4  # of prunes or deletions that come between verifying and applying
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Target:
+    """Where a transaction goes: a repository as it was seen, or a path that has none yet."""
+
+    path: str
+    view: RepositoryView | None
+    object_format: ObjectFormat
+
+    @property
+    def prune_epoch(self) -> int:
+        """What the objects were checked under."""
+        return 0 if self.view is None else self.view.row.prune_epoch
+
+    @property
+    def revision(self) -> int:
+        """The revision counter the objects were checked at."""
+        return 0 if self.view is None else self.view.row.counter
+
+    @property
+    def checksum(self) -> bytes:
+        """What this node's replica has at that revision."""
+        return b"" if self.view is None else self.view.row.checksum
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Verified:
+    """What verification says: every new object id is stored, given the packs that come with it."""
+
+    target: Target
+    packs: Sequence[log_pb2.PackAddition] = ()
+
+
+@dataclasses.dataclass(slots=True)
+class Series:
+    """What the transactions of one request have in common, where there may be several."""
+
+    place: Reservation
+    # A transaction of the series set a ref. The repository exists and has the packs, and later
+    # transactions may go only to it.
+    is_begun: bool = False
+    final_path: str = ""  # of an import: the path whose rights and rules count
+
+
+Verify = Callable[[Target], Awaitable[Verified]]
+
+
+class Transactions:
+    """Proposes ref changes until they have a certain result, or none can be had."""
+
+    def __init__(self, edge: EdgeContext) -> None:
+        self._core = edge.core
+        self._reads = edge.reads
+        self._reservations = edge.repositories.reservations
+        self._room = Room.of(edge.config)
+        self._gate = Gate(edge)
+
+    @staticmethod
+    def steps(origin: Origin) -> list[Origin]:
+        """The origins under which a request's verdict may be stored, first attempt first."""
+        return [Transactions.step(origin, deletions) for deletions in range(_ATTEMPTS_MAX)]
+
+    @staticmethod
+    def step(origin: Origin, deletions: int) -> Origin:
+        """The origin of the attempt after so many deletions of what was at the path."""
+        return origin if deletions == 0 else origin.step(f"transaction {deletions}")
+
+    async def kept(
+        self, path: str, view: RepositoryView | None, origin: Origin
+    ) -> log_pb2.TransactionResult | None:
+        """What apply said to this request before, if it was applied with `first_answer(path)`.
+
+        Args:
+            view: what is at the path; of a picture that was taken before this question, so that
+                a caller that finds nothing here can't be refused for the request's own effect.
+        """
+        group = GROUP_STORAGE if view is None else view.group
+        scope = None if view is None else view.repository_id
+        for step in self.steps(origin):
+            found = await self._reads.kept(group, step.request_id, scope)
+            if found is not None and found.transaction.refs:
+                told = found.transaction.answer
+                if view is not None or told in self._first_answers(path):
+                    return found.transaction
+        return None
+
+    @staticmethod
+    def first_answer(path: str, *, more: bool = False) -> bytes:
+        """The answer that is stored with a verdict. It keeps the request's path after the
+        repository is gone, and whether the request had `more` changes than this transaction."""
+        told: dict[str, object] = {"path": path}
+        return json.dumps(told | {"more": True} if more else told).encode("ascii")
+
+    @classmethod
+    def _first_answers(cls, path: str) -> tuple[bytes, bytes]:
+        return cls.first_answer(path), cls.first_answer(path, more=True)
+
+    async def place(self, target: Target, origin: Origin, attempt: int = 0) -> Reservation:
+        """Where a target's objects go; reserves the path of a repository that is not there yet.
+
+        Raises:
+            Unavailable: not known; nothing happened.
+        """
+        if target.view is not None:
+            return Reservation(target.path, target.view.repository_id, target.view.group)
+        place = await self._reservations.reserve(target.path, origin.step(f"reserve {attempt}"))
+        # A used request id gets its first reservation back, wherever that repository is by now.
+        if origin.visit is not None and origin.visit.has_moved(place.path, place.repository_id):
+            raise AppliedBefore(f"this request id made {place.path!r}, which was renamed since")
+        return place
+
+    async def commit(
+        self,
+        verified: Verified,
+        changes: Sequence[Change],
+        *,
+        atomic: bool,
+        origin: Origin,
+        verify: Verify,
+        series: Series | None = None,
+        push_options: Sequence[str] = (),
+        timeout_s: float = PROPOSE_TIMEOUT_S,
+        answer: bytes = b"",
+        must_create: bool = False,
+        head: bytes = b"",
+        any_names: bool = False,
+    ) -> log_pb2.TransactionResult:
+        """Proposes one transaction; all attempts at one verification carry one request id.
+
+        Args:
+            verified: what the changes were verified against.
+            verify: verifies them again, when objects were pruned in between.
+            series: with what `place` gave for this target and origin, when the caller asked
+                already. The packs go with the first transaction of the series that sets a ref.
+            answer: comes back with the first result, also to a repeated request.
+            must_create: the repository must come into being here, with HEAD at the branch `head`
+                (empty: HEAD follows the branches).
+            any_names: new refs may have names that `git branch` refuses, as in git's pushes.
+
+        Returns:
+            Apply's verdict on every change, in their order.
+
+        Raises:
+            InvalidArgument: `git branch` or `git tag` refuses the name of a new ref.
+            LimitExceeded: too many changes for one log entry, for any caller.
+            NotFound: the repository was deleted in between.
+            AlreadyExists: `must_create`, and another request has made it.
+            Unavailable, and what `Gate.judge` raises: certainly not applied.
+            OutcomeUnknown: it may be applied, now or later.
+        """
+        self._room.check_count(len(changes), "ref changes in one transaction")
+        if (record := current_change()) is not None and not record.knows_refs:
+            record.asked(changes)
+        if not any_names:
+            _check_names(changes, verified.target.view)
+        place = None if series is None else series.place
+        begun = series.place.repository_id if series is not None and series.is_begun else ""
+        final_path = "" if series is None else series.final_path
+        extras = log_pb2.Transaction(answer=answer, must_create=must_create, head=head)
+        deletions = 0
+        for attempt in range(_ATTEMPTS_MAX):
+            if place is None:
+                place = await self.place(verified.target, origin, attempt)
+            # A verdict is stored under its request id: asking again needs a new one. Only REVERIFY
+            # is not, so that a request that was verified again stays one request.
+            step = self.step(origin, deletions)
+            proposal = Proposal(
+                step, place, verified, changes, atomic, push_options, bool(begun), final_path
+            )
+            try:
+                result = await self._propose(proposal, extras, timeout_s)
+                if series is not None and _sets_a_ref(changes, result):
+                    series.place, series.is_begun = place, True
+                return result
+            except Reverify:
+                view = await self._reads.find(verified.target.path)
+                if begun and (view is None or view.repository_id != begun):
+                    raise _gone(verified.target) from None
+                if view is None and verified.target.view is not None:  # it must not be made again
+                    raise RepositoryNotFound(verified.target.path) from None
+                target = dataclasses.replace(verified.target, view=view)
+                verified = await verify(target)
+            except RepositoryDeleted:
+                if begun or verified.target.view is not None:
+                    raise _gone(verified.target) from None
+                await self._reservations.free(place, origin)
+                deletions += 1
+            place = None
+        raise Unavailable("objects are pruned faster than they are checked", next_step="try again")
+
+    async def _propose(
+        self, proposal: Proposal, extras: log_pb2.Transaction, timeout_s: float
+    ) -> log_pb2.TransactionResult:
+        """Passes the gate and proposes; again if only a value that the gate pinned was stale."""
+        place, changes, origin = proposal.reservation, proposal.changes, proposal.origin
+        ends = time.monotonic() + timeout_s
+        for attempt in itertools.count(1):
+            verdict = await self._gate.judge(proposal)
+            command = _command(proposal, verdict)
+            command.transaction.MergeFrom(extras)
+            applied = check_result(await self._core.propose(place.group, command, timeout_s))
+            result = applied.transaction
+            if not _missed_a_pin(changes, result):
+                break
+            if (timeout_s := ends - time.monotonic()) <= 0:
+                raise Unavailable(
+                    "others changed the refs before each attempt; nothing was changed",
+                    next_step="try again",
+                )
+            proposal = dataclasses.replace(proposal, origin=origin.attempt(attempt))
+        for ref in result.refs if verdict.refused else ():
+            if ref.status == log_pb2.REF_STATUS_REFUSED:
+                ref.refusal = verdict.refused.get(ref.name, "")
+        if (record := current_change()) is not None:
+            former = self._former(place, changes, result, proposal.origin)
+            record.transacted(changes, result.refs, former)
+        return result
+
+    def _former(
+        self,
+        place: Reservation,
+        changes: Sequence[Change],
+        result: log_pb2.TransactionResult,
+        step: Origin,
+    ) -> dict[bytes, bytes | None] | None:
+        """The old values of the refs that had no expected value."""
+        if not any(change.any_old for change in changes):
+            return {}
+        counter = result.revision.counter
+        return self._reads.changed(
+            place.group, place.repository_id, counter, step.request_id, REFS_MAX
+        )
+
+
+def refusal_reasons(
+    result: log_pb2.TransactionResult, changes: Sequence[Change], object_format: ObjectFormat
+) -> dict[int, str]:
+    """Apply's refusals by position of the change, in the words that a git client is shown."""
+    judged = enumerate(zip(changes, result.refs, strict=True))
+    return {
+        position: refusal_reason(change, ref, object_format)
+        for position, (change, ref) in judged
+        if ref.status != log_pb2.REF_STATUS_OK
+    }
+
+
+def refusal_reason(change: Change, ref: log_pb2.RefResult, object_format: ObjectFormat) -> str:
+    """Why apply refused one change."""
+    if ref.status == log_pb2.REF_STATUS_STALE:
+        return stale_reason(change, ref.actual_old_oid or None, object_format)
+    if ref.status == log_pb2.REF_STATUS_NAME_CONFLICT:
+        return conflict_reason(change.name, ref.conflicting_name)
+    if ref.status == log_pb2.REF_STATUS_INVALID_NAME:
+        return "funny refname"
+    if ref.status == log_pb2.REF_STATUS_ATOMIC_ABORTED:
+        return ATOMIC_FAILURE
+    if ref.status == log_pb2.REF_STATUS_REFUSED:
+        return ref.refusal or REFUSED_BEFORE
+    return f"refused ({log_pb2.RefStatus.Name(ref.status)})"
+
+
+def _check_names(changes: Sequence[Change], view: RepositoryView | None) -> None:
+    for change in changes:
+        if change.new is not None:
+            require_usable_name(change.name, () if view is None else view.refs)
+
+
+def _sets_a_ref(changes: Sequence[Change], result: log_pb2.TransactionResult) -> bool:
+    return any(
+        change.new and ref.status == log_pb2.REF_STATUS_OK
+        for change, ref in zip(changes, result.refs, strict=False)
+    )
+
+
+def _missed_a_pin(changes: Sequence[Change], result: log_pb2.TransactionResult) -> bool:
+    """Whether nothing changed, and a ref was stale of which the caller expected no value."""
+    return all(ref.status != log_pb2.REF_STATUS_OK for ref in result.refs) and any(
+        change.any_old and ref.status == log_pb2.REF_STATUS_STALE
+        for change, ref in zip(changes, result.refs, strict=False)
+    )
+
+
+def _gone(target: Target) -> NotFound:
+    return NotFound(f"repository {target.path!r} was deleted meanwhile")
+
+
+def _command(proposal: Proposal, verdict: Verdict) -> log_pb2.Command:
+    verified, refused = proposal.verified, verdict.refused
+    command = proposal.origin.command()
+    transaction = command.transaction
+    transaction.repository_id = proposal.reservation.repository_id
+    transaction.create_if_missing = verified.target.view is None and not proposal.is_begun
+    transaction.object_format = object_format_message(verified.target.object_format)
+    transaction.verified_revision = verified.target.revision
+    transaction.verified_checksum = verified.target.checksum
+    transaction.prune_epoch = verified.target.prune_epoch
+    transaction.atomic = proposal.atomic
+    if not proposal.is_begun and any(c.new and c.name not in refused for c in verdict.changes):
+        transaction.packs_added.extend(verified.packs)
+    transaction.push_options.extend(proposal.push_options)
+    for change in verdict.changes:
+        if change.name in refused:
+            transaction.ref_updates.add(name=change.name, refused=True)
+            continue
+        transaction.ref_updates.add(
+            name=change.name,
+            new_oid=change.new or b"",
+            expected_old_oid=change.expected or b"",
+            any_old=change.any_old,
+        )
+    return command

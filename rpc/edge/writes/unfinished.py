@@ -1,0 +1,183 @@
+"""A new repository with more refs than one log entry takes: nobody sees a part of it at its path.
+
+It is filled in several transactions under a path of its own, `.importing/REQUEST-…`, and gets the
+wanted one with one entry of the directory once all is there. The last of the transactions has the
+request's own id: with the path that the repository has by then, that tells whether the request is
+done.
+
+Owns that path and what becomes of it: what fails for certain is deleted, and so is what an earlier
+attempt at the same request left when its node died. Must not know where the refs come from.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import logging
+import os
+from collections.abc import Sequence
+
+from quorepo.cluster.state.reader import StateReader
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.core_client.rejections import foreign_request
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
+from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.rpc.edge.writes.transactions import (
+    Series,
+    Target,
+    Transactions,
+    Verified,
+    refusal_reasons,
+)
+from quorepo.rpc.edge.writes.verification import Verifier
+from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
+from quorepo.storage.logs import fields, request_text
+
+log = logging.getLogger(__name__)
+
+UNFINISHED = ".importing/"  # the start of these paths
+
+
+class Unfinished:
+    """Repositories that are being filled."""
+
+    def __init__(self, edge: EdgeContext, transactions: Transactions, storage: StateReader) -> None:
+        """`storage` reads the group that new repositories are made in."""
+        self._edge = edge
+        self._reservations = edge.repositories.reservations
+        self._transactions = transactions
+        self._storage = storage
+        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
+
+    def close(self) -> None:
+        """Closes the connection to the directory."""
+        self._directory.close()
+
+    async def place(self, target: Target, origin: Origin) -> tuple[Target, Reservation]:
+        """Where the repository of this request is filled; what an earlier attempt left is deleted.
+
+        Raises:
+            Unavailable: not known; nothing happened.
+        """
+        start = UNFINISHED + request_text(origin.request_id)
+        for left, counter in await self._edge.reads.in_thread(lambda: self._living(start)):
+            needs_grants = origin.visit is not None and not origin.visit.identity.reads_all
+            if needs_grants and await self._edge.reads.creator(left.repository_id) != origin.actor:
+                raise foreign_request()
+            aside = Reservation(f"{left.path}-left", left.repository_id, left.group)
+            try:
+                # An attempt that still runs can't finish any more, or has just done so.
+                await self._reservations.rename(left, aside.path, counter, origin.another())
+            except NotFound:
+                continue
+            except OutcomeUnknown as error:  # whether what is left was moved away
+                raise Unavailable(error.message, next_step="try again") from error
+            await self.drop(aside, origin)
+        here = Target(f"{start}-{os.urandom(4).hex()}", None, target.object_format)
+        return here, await self._transactions.place(here, origin.another())
+
+    async def fill(
+        self,
+        path: str,
+        verified: Verified,
+        parts: Sequence[Sequence[Change]],
+        series: Series,
+        origin: Origin,
+        verifier: Verifier,
+        head: bytes,
+    ) -> log_pb2.TransactionResult:
+        """Makes the repository, sets all its refs and gives it its path.
+
+        Raises:
+            AlreadyExists: the path names another repository by now.
+            NotFound: it was deleted meanwhile, maybe by another attempt at the same request.
+            Rejected, Unavailable: certainly not made.
+            OutcomeUnknown: repeat it with the same request id.
+        """
+        try:
+            for number, part in enumerate(parts, 1):
+                is_last = number == len(parts)
+                if series.is_begun:
+                    verifier = Verifier(self._edge, part, _nobody_listens)
+                result = await self._transactions.commit(
+                    verified,
+                    part,
+                    atomic=True,
+                    origin=origin if is_last else origin.another(),
+                    verify=verifier.verify,
+                    series=series,
+                    answer=json.dumps({"path": path, "filled": is_last}).encode(),
+                    must_create=not series.is_begun,
+                    head=b"" if series.is_begun else head,
+                )
+                for position, reason in refusal_reasons(
+                    result, part, verified.target.object_format
+                ).items():
+                    name = part[position].name[:200].decode("utf-8", "backslashreplace")
+                    raise Rejected(f"ref {name!r}: {reason}; nothing was made")
+        except OutcomeUnknown as error:  # of a part: it has not got its path
+            await self.drop(series.place, origin)
+            raise Unavailable(
+                f"{error.message}; nothing was made", next_step="try again"
+            ) from error
+        except Exception:
+            await self.drop(series.place, origin)
+            raise
+        try:
+            counter = result.revision.counter
+            await self._reservations.rename(series.place, path, counter, origin.another())
+        except OutcomeUnknown:
+            raise
+        except QuorepoError:
+            await self.drop(series.place, origin)
+            raise
+        return result
+
+    async def drop(self, place: Reservation, origin: Origin) -> None:
+        """Deletes what is there, as far as that can be done now."""
+        try:
+            await self._reservations.delete(place, 0, origin.another(), PROPOSE_TIMEOUT_S)
+        except NotFound:  # not made yet, or deleted already
+            with contextlib.suppress(QuorepoError):  # a name that nobody sees is all that is left
+                await self._reservations.free(place, origin)
+        except QuorepoError as error:
+            log.warning(
+                "an unfinished repository is left", extra=fields(path=place.path, error=str(error))
+            )
+
+    # ---- blocking reads of this node's state
+
+    def finished(self, request_id: bytes) -> tuple[str, log_pb2.Revision, str] | None:
+        """The path of the repository that a request filled and gave that path to, the revision at
+        which all was there, and its id."""
+        for repository_id, kept in self._storage.results_of(request_id):
+            told = json.loads(kept.transaction.answer or b"{}")
+            if told.get("filled") and self.path_of(repository_id):
+                return told["path"], kept.transaction.revision, repository_id
+        return None
+
+    def path_of(self, repository_id: str) -> str:
+        """The path of a repository, or its last one; empty while it is being filled."""
+        row = self._storage.repository(repository_id)
+        if row is not None and row.deleted:
+            paths = [row.deleted_path or UNFINISHED]
+        else:
+            paths = [named.path for named in self._directory.paths_of(repository_id)]
+        return next((path for path in paths if not path.startswith(UNFINISHED)), "")
+
+    def _living(self, start: str) -> list[tuple[Reservation, int]]:
+        """The repositories whose paths have this prefix, each with its revision."""
+        views = [self._edge.reads.look(row.path) for row in self._directory.paths(prefix=start)]
+        return [
+            (Reservation(view.path, view.repository_id, view.group), view.row.counter)
+            for view in views
+            if view is not None
+        ]
+
+
+def _nobody_listens(_text: str) -> None:
+    """A part is verified again only where objects were pruned meanwhile."""

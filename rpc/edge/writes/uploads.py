@@ -1,0 +1,261 @@
+"""A pack on its way in: from a request body, under limits, into a quarantine file.
+
+Owns the bytes until a worker takes the file over. Must not know HTTP, git commands or what a pack
+is.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import os
+import threading
+from collections.abc import AsyncIterator, Callable
+from pathlib import Path
+from time import monotonic
+
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import LimitExceeded, StorageFull, Unavailable
+
+_BATCH_BYTES = 1024 * 1024  # one hop to a thread per MiB
+_DRAIN_TIMEOUT_S = 60.0
+# Limits for requests that are read into memory: their total, and a size that is never refused.
+_BODIES_BYTES_MAX = 256 * 1024 * 1024
+_SMALL_BODY_BYTES = 1024 * 1024
+
+
+class _Bodies:
+    """The bytes held for requests that are still being read. Only the event loop uses it."""
+
+    held_bytes = 0
+
+
+class Incoming:
+    """A request body that is read piece by piece, each piece within a bounded time."""
+
+    def __init__(
+        self,
+        chunks: AsyncIterator[bytes],
+        idle_timeout_s: float,
+        on_bytes: Callable[[int], None] = lambda count: None,
+        at_hand: Callable[[], bytes | None] = lambda: None,
+    ) -> None:
+        """`idle_timeout_s`: `limits.request_idle_s`. `on_bytes` is told how many bytes arrived (for
+        metrics). `at_hand` gives the next of `chunks` where nothing has to be waited for, b"" at
+        the end; else None.
+        """
+        self._chunks = chunks
+        self._at_hand = at_hand
+        self._on_bytes = on_bytes
+        self._idle_timeout_s = idle_timeout_s
+        self._pushed_back = b""
+        self.received_bytes = 0
+        self._bytes_per_s_min = 0
+        self._waited_s = 0.0  # for the client, since its pace was judged last
+        self._judged_bytes = 0  # that had been received then
+
+    def expect(self, bytes_per_s_min: int) -> None:
+        """Refuses a client that sends less from now on: `limits.request_bytes_per_s_min`.
+
+        The rate is checked after every idle timeout spent waiting, except the first: a client may
+        have to compute before it sends.
+        """
+        self._bytes_per_s_min = bytes_per_s_min
+        self._waited_s, self._judged_bytes = -self._idle_timeout_s, self.received_bytes
+
+    async def read(self) -> bytes:
+        """The next piece; b"" at the end.
+
+        Raises:
+            Unavailable: the client sent nothing for the idle timeout.
+            LimitExceeded: it sends more slowly than was expected.
+        """
+        if self._pushed_back:
+            piece, self._pushed_back = self._pushed_back, b""
+            return piece
+        arrived = self._at_hand()
+        piece = await self._next() if arrived is None else arrived
+        if piece:
+            self.received_bytes += len(piece)
+            self._on_bytes(len(piece))
+            if self._waited_s >= self._idle_timeout_s:
+                self._judge()
+        return piece
+
+    async def wait(self) -> None:
+        """Waits without a limit for the next piece or the end. Use it only where the wait blocks no
+        other request."""
+        if not self._pushed_back:
+            piece = await anext(self._chunks, b"")
+            self.received_bytes += len(piece)
+            self._on_bytes(len(piece))
+            self.push_back(piece)
+
+    def _judge(self) -> None:
+        pace = (self.received_bytes - self._judged_bytes) / self._waited_s
+        if pace < self._bytes_per_s_min:
+            key = "limits.request_bytes_per_s_min"
+            raise LimitExceeded(
+                f"the request arrives too slowly: {pace:.0f} bytes/s in the last "
+                f"{self._waited_s:.0f} s, {key} is {self._bytes_per_s_min}; nothing was changed",
+                limit=key,
+                next_step=f"try again on a faster connection, or ask the operator to lower {key}",
+            )
+        self._waited_s, self._judged_bytes = 0.0, self.received_bytes
+
+    async def _next(self) -> bytes:
+        began = monotonic()
+        try:
+            async with asyncio.timeout(self._idle_timeout_s):
+                piece = await anext(self._chunks, b"")
+            self._waited_s += monotonic() - began
+            return piece
+        except TimeoutError as error:
+            raise Unavailable(
+                f"nothing arrived for {self._idle_timeout_s:g} s (limits.request_idle_s)",
+                next_step="try again",
+            ) from error
+
+    def push_back(self, piece: bytes) -> None:
+        """Gives back bytes that the next `read` returns first."""
+        self._pushed_back = piece + self._pushed_back
+
+    async def read_all(self, bytes_max: int, limit: str) -> bytes:
+        """The whole body.
+
+        Raises:
+            LimitExceeded: more than `bytes_max` bytes; `limit` is the configuration key.
+            Unavailable: it is not small, and others are being read that hold much already.
+        """
+        pieces: list[bytes] = []
+        total = 0
+        try:
+            while piece := await self.read():
+                total += len(piece)
+                _Bodies.held_bytes += len(piece)
+                if total > bytes_max:
+                    raise LimitExceeded(
+                        f"the request exceeds {limit} ({bytes_max} bytes)", limit=limit
+                    )
+                if total > _SMALL_BODY_BYTES and _Bodies.held_bytes > _BODIES_BYTES_MAX:
+                    raise Unavailable(
+                        "this node is busy: it reads too many large requests already",
+                        next_step="try again later, or try another node",
+                    )
+                pieces.append(piece)
+            return b"".join(pieces)
+        finally:
+            _Bodies.held_bytes -= total
+
+    async def drain(self, bytes_max: int, timeout_s: float = _DRAIN_TIMEOUT_S) -> bool:
+        """Throws the rest away, so that the client gets to read the answer.
+
+        Returns:
+            False when the rest is longer, or takes longer, than that: close the connection.
+        """
+        dropped = 0
+        self._bytes_per_s_min = 0  # this has a time of its own, and an answer follows
+        try:
+            async with asyncio.timeout(timeout_s):
+                while piece := await self.read():
+                    dropped += len(piece)
+                    if dropped > bytes_max:
+                        return False
+        except (TimeoutError, Unavailable):
+            return False
+        return True
+
+
+class Upload:
+    """One `quarantine/upload-<uuid>.tmp`; gone when the `async with` block ends, in any way."""
+
+    def __init__(self, layout: GroupLayout, disk: DiskReserve) -> None:
+        """`disk` is asked before each write whether this node takes anything new."""
+        self._disk = disk
+        self.path: Path = layout.new_upload()
+        self.size_bytes = 0  # of the file
+        self.held = b""  # instead of the file, see `receive`
+        self._descriptor = -1
+        self._is_closed = False
+        # A cancelled `receive` leaves its thread writing: closing has to wait for it, or the number
+        # of the descriptor could belong to another file by then.
+        self._lock = threading.Lock()
+
+    async def __aenter__(self) -> Upload:
+        self._disk.check_new()
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._close()
+        with contextlib.suppress(FileNotFoundError):  # the worker took it
+            self.path.unlink()
+
+    async def receive(self, incoming: Incoming, bytes_max: int, held_bytes_max: int = 0) -> None:
+        """Writes the rest of `incoming` to the file, off the event loop. Up to `held_bytes_max`
+        bytes are held here instead, and no file is made.
+
+        Raises:
+            LimitExceeded: more than `bytes_max` bytes arrived; the file is empty then.
+            StorageFull: this node's disk is below its reserve.
+        """
+        batch = bytearray()
+        while piece := await incoming.read():
+            batch += piece
+            if self.size_bytes + len(batch) > bytes_max:
+                if self.size_bytes:
+                    await asyncio.to_thread(os.ftruncate, self._descriptor, 0)
+                raise LimitExceeded(
+                    f"pack exceeds limits.push_bytes_max ({bytes_max} bytes)",
+                    limit="limits.push_bytes_max",
+                )
+            if len(batch) >= _BATCH_BYTES:
+                await self._write(batch)
+                batch = bytearray()
+        if not self.size_bytes and 0 < len(batch) <= held_bytes_max:
+            self.held = bytes(batch)
+        elif batch or not self.size_bytes:
+            await self._write(batch)
+        self._close()
+
+    async def _write(self, batch: bytearray) -> None:
+        self._disk.check_new(len(batch))
+        await asyncio.to_thread(self._write_all, batch)
+        self.size_bytes += len(batch)
+
+    def _write_all(self, batch: bytearray) -> None:
+        with self._lock:
+            if self._is_closed:
+                return  # cancelled before this thread began
+            view = memoryview(batch)
+            try:
+                if self._descriptor < 0:
+                    flags = os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC
+                    self._descriptor = os.open(self.path, flags, 0o600)
+                while view:
+                    view = view[os.write(self._descriptor, view) :]
+            except OSError as error:
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    raise StorageFull("no room for the pack on this node's disk") from error
+                raise
+
+    def _close(self) -> None:
+        with self._lock:
+            self._is_closed = True
+            if self._descriptor >= 0:
+                os.close(self._descriptor)
+                self._descriptor = -1
+
+
+def remove_abandoned_uploads(layout: GroupLayout) -> int:
+    """Removes what an edge that was killed left behind; only before this edge takes its first push.
+
+    Returns:
+        How many files.
+    """
+    count = 0
+    for path in layout.quarantine.glob("upload-*.tmp"):
+        path.unlink(missing_ok=True)
+        count += 1
+    return count

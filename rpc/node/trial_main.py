@@ -1,0 +1,61 @@
+"""The process of one scheduled trial restore. Its arguments: the configuration, a scratch folder.
+
+It exits with 0 when a verdict is recorded. Otherwise its standard output has the cause.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import os
+import sys
+from pathlib import Path
+
+from quorepo.rpc.node.process import run_child
+from quorepo.storage.errors import QuorepoError
+from quorepo.storage.logs import fields
+
+log = logging.getLogger("quorepo.rpc.node.trial_main")
+
+_LOGGED_FINDINGS_MAX = 20
+
+
+def _run() -> int:
+    os.nice(19)  # before the imports, and before the first thread
+    with contextlib.suppress(OSError):  # only Linux has it
+        Path("/proc/self/oom_score_adj").write_text("1000")  # a lack of memory spares the node
+
+    from quorepo.cluster.backup.archive.upkeep.trial_report import record_report
+    from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
+    from quorepo.cluster.backup.archive.vault import Archive
+    from quorepo.rpc.config.log_config import start_logging
+    from quorepo.rpc.config.node_config import load_config
+    from quorepo.storage.disk.disk_space import DiskReserve
+
+    config_file, scratch = map(Path, sys.argv[1:])
+    config = load_config(config_file)
+    start_logging("archiver", config.node.name, config.log)
+    backup, storage = config.backup, config.storage
+    space = DiskReserve(scratch, storage.reserve_bytes, storage.reserve_inodes)
+
+    def room(size_bytes: int) -> None:
+        space.check_new(size_bytes + storage.reserve_bytes // 2)  # pushes go on meanwhile
+
+    try:
+        scratch.mkdir(mode=0o700)
+        archive = Archive.open(backup.url, backup.key_file)
+        report = verify(archive, Scope(backup.verify_repositories), scratch, room)
+        for finding in report.findings[:_LOGGED_FINDINGS_MAX]:
+            details = fields(fault=finding.text, moments=finding.moments)
+            log.warning("a trial restore found a fault", extra=details)
+        record_report(archive, report)
+    except (QuorepoError, OSError) as error:
+        sys.stdout.write(str(error))
+        return 1
+    details = fields(passed=report.passed, repositories=report.repositories)
+    log.info("a trial restore has ended", extra=details)
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(run_child("quorepo trial restore", _run))

@@ -1,1 +1,0 @@
-"""Restores single repositories from an archive through the public API. Runs in the CLI."""
