@@ -19,7 +19,7 @@ if TYPE_CHECKING:
     from quorepo.rpc.client.synchronous.client import Client as Client
     from quorepo.rpc.client.synchronous.listing import Listing as Listing
 
-__version__ = "0.1.0"
+__version__ = "0.3.0"
 
 _MODULES = ("aio", "errors", "types")
 

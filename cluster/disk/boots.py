@@ -24,7 +24,7 @@ from quorepo.storage.failpoints import failpoint
 # How many starts a peer may miss and still recognize the history.
 FORMER_MAX = 512
 _NONCE_BYTES = 8
-_FORMAT_VERSION = 1
+FORMAT_VERSION = 1
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -55,7 +55,7 @@ def begin_boot(data_dir: Path, replica_id: str, *, new: bool = False) -> Boot:
     former = () if before is None else (*before.former, before.nonce)[-FORMER_MAX:]
     boot = Boot(1 if before is None else before.counter + 1, nonce, former)
     content = {
-        "format_version": _FORMAT_VERSION,
+        "format_version": FORMAT_VERSION,
         "replica_id": replica_id,
         "counter": boot.counter,
         "nonces": [one.hex() for one in (*boot.former, boot.nonce)],
@@ -78,9 +78,9 @@ def _read(path: Path, replica_id: str) -> Boot | None:
         boot = Boot(int(stored["counter"]), nonces[-1], tuple(nonces[:-1]))
     except (ValueError, KeyError, TypeError, IndexError) as error:
         raise _refused(path, f"is damaged ({error})") from error
-    if version > _FORMAT_VERSION:
+    if version > FORMAT_VERSION:
         raise FatalError(
-            f"{path} has format version {version}, this program knows up to {_FORMAT_VERSION}; "
+            f"{path} has format version {version}, this program knows up to {FORMAT_VERSION}; "
             "nothing was changed; start the newer quorepo again",
             exit_code=FatalError.EXIT_CONFIG,
         )

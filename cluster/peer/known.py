@@ -46,7 +46,7 @@ from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
 
-_FORMAT_VERSION = 1
+FORMAT_VERSION = 1
 _SAVE_INTERVAL_S = 5.0
 
 
@@ -237,7 +237,7 @@ def _write(path: Path, data: bytes, *, needed: bool) -> None:
 
 def _document(disks: Mapping[str, _Disk]) -> dict[str, Any]:
     return {
-        "format_version": _FORMAT_VERSION,
+        "format_version": FORMAT_VERSION,
         "disks": {
             replica_id: {
                 "counter": disk.counter,
@@ -280,9 +280,9 @@ def _read(path: Path) -> dict[str, _Disk]:
             "node's disk is not recognised here: look at this disk, then remove the file",
             exit_code=FatalError.EXIT_CONFIG,
         ) from error
-    if version > _FORMAT_VERSION:
+    if version > FORMAT_VERSION:
         raise FatalError(
-            f"{path} has format version {version}, this program knows up to {_FORMAT_VERSION}; "
+            f"{path} has format version {version}, this program knows up to {FORMAT_VERSION}; "
             "nothing was changed; start the newer quorepo again",
             exit_code=FatalError.EXIT_CONFIG,
         )

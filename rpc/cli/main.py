@@ -69,7 +69,7 @@ _COMMANDS = {
         "quorepo.rpc.cli.completion",
         "Print a completion script for bash, zsh or fish.",
     ),
-    "version": ("quorepo.rpc.cli.version", "Print the version of this program."),
+    "version": ("quorepo.rpc.cli.version", "Print the version, level and formats of this program."),
 }
 
 

@@ -13,13 +13,50 @@ from quorepo.rpc.cli.common.shared_options import output_option
 @click.command("version")
 @output_option
 def command(output: str) -> None:
-    """Prints the version of this program; `quorepo status` shows the nodes' versions.
+    """Prints this program's version, its level, and the newest formats that it knows.
+
+    Standard output has only the line with the version, for scripts. Level and formats go to
+    standard error, or into the document of -o json. `quorepo node list` shows the versions and
+    levels of the nodes.
 
     \b
     Example:
       quorepo version -o json
     """
-    from quorepo.rpc.cli.common.output import emit_done
+    from quorepo.cluster.state.levels import LEVEL
+    from quorepo.rpc.cli.common.output import emit, note, say
 
-    document = {"quorepo": __version__, "python": platform.python_version()}
-    emit_done(document, output, f"quorepo {__version__}")
+    formats = _formats()
+
+    def show() -> None:
+        say(f"quorepo {__version__}")
+        note(f"level {LEVEL}")
+        note("formats: " + ", ".join(f"{name} {number}" for name, number in formats.items()))
+
+    versions = {"quorepo": __version__, "python": platform.python_version()}
+    emit({**versions, "level": LEVEL, "formats": formats}, output, show)
+
+
+def _formats() -> dict[str, int]:
+    """The formats that a node checks on its disk, in the archive and in messages of its peers."""
+    from quorepo.cluster.backup.archive.sealing import FORMAT_VERSION as ARCHIVE
+    from quorepo.cluster.disk.boots import FORMAT_VERSION as BOOTS
+    from quorepo.cluster.members.identity import FORMAT_VERSION as IDENTITY
+    from quorepo.cluster.peer.known import FORMAT_VERSION as PEERS
+    from quorepo.cluster.raft.segment import FORMAT_VERSION as JOURNAL
+    from quorepo.cluster.raft.votes import FORMAT_VERSION as VOTES
+    from quorepo.cluster.snapshot.staging import FORMAT_VERSION as SNAPSHOT
+    from quorepo.cluster.state.commands import COMMAND_VERSION
+    from quorepo.cluster.state.database import FORMAT_VERSION as STATE
+
+    return {
+        "state": STATE,
+        "archive": ARCHIVE,
+        "snapshot": SNAPSHOT,
+        "command": COMMAND_VERSION,
+        "journal": JOURNAL,
+        "votes": VOTES,
+        "identity": IDENTITY,
+        "boots": BOOTS,
+        "peers": PEERS,
+    }

@@ -28,6 +28,7 @@ ROOT = Path(__file__).resolve().parents[2]
 class Release:
     """One of `releases.toml`."""
 
+    version: str
     commit: str
     state_format: int
     level: int

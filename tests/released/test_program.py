@@ -8,7 +8,7 @@ import pytest
 
 from released.program import Release, is_installed, provide
 
-UNKNOWN = Release(commit="0" * 40, state_format=1, level=1)
+UNKNOWN = Release(version="0.0.0", commit="0" * 40, state_format=1, level=1)
 
 
 def test_a_clone_without_the_commit_says_how_to_get_it(tmp_path: Path) -> None:

@@ -1,0 +1,39 @@
+"""The program and the changelog name one version, and `quorepo version` tells the formats."""
+
+import json
+import re
+import tomllib
+from pathlib import Path
+
+from click.testing import CliRunner
+
+from quorepo import __version__
+from quorepo.cluster.state.database import FORMAT_VERSION
+from quorepo.cluster.state.levels import LEVEL
+from quorepo.rpc.cli.main import root
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+def test_scripts_get_the_line_that_the_releases_printed():
+    assert CliRunner().invoke(root, ["version"]).stdout == f"quorepo {__version__}\n"
+    assert CliRunner().invoke(root, ["--version"]).output == f"quorepo, version {__version__}\n"
+
+
+def test_level_and_formats_are_printed_for_people_and_as_json():
+    told = CliRunner().invoke(root, ["version"]).stderr
+    assert told.startswith(f"level {LEVEL}\nformats: state {FORMAT_VERSION}, archive 1, ")
+    document = json.loads(CliRunner().invoke(root, ["version", "-o", "json"]).stdout)
+    assert (document["quorepo"], document["level"]) == (__version__, LEVEL)
+    assert document["formats"] == {name: int(n) for name, n in re.findall(r"(\w+) (\d+)", told)[1:]}
+
+
+def test_the_changelog_has_this_version_and_every_release_with_its_level():
+    text = (ROOT / "CHANGELOG.md").read_text(encoding="utf-8")
+    releases = tomllib.loads((ROOT / "tests/released/releases.toml").read_text())["release"]
+    expected = [(one["version"], one["level"], one["state_format"]) for one in releases]
+    expected.append((__version__, LEVEL, FORMAT_VERSION))
+    rows = re.findall(r"^\| (\d[\d.]+) \|[^|]+\| (\d+) \| (\d+) \|", text, re.MULTILINE)
+    assert [(version, int(level), int(state)) for version, level, state in rows] == expected[::-1]
+    openings = re.findall(r"^## (.+)\n\n(.+)", text, re.MULTILINE)
+    assert openings == [(version, "### Before you upgrade") for version, *_ in rows]
