@@ -12,11 +12,13 @@ export PATH := $(PATH):$(CURDIR)/build/prometheus/usr/bin
 LOWEST := build/lowest
 # Together these files use every dependency.
 LOWEST_TESTS := $(addprefix tests/unit/, \
-    rpc/test_cli.py rpc/test_cli_config.py rpc/test_cli_framework.py rpc/test_cli_nodes.py rpc/test_config.py \
-    rpc/test_grpc_every_method.py rpc/test_grpc_merges.py rpc/edge/imports/test_imports.py client/test_endpoints.py \
-    http/test_edge_process.py http/test_git_push.py http/test_listener_tls.py http/test_smart_http.py \
-    ssh/test_git_over_ssh.py ssh/test_ssh_logins.py peer/test_peer_certificates.py \
-    history/test_hunks.py history/test_patterns.py access/test_signed_tokens.py)
+    rpc/cli/test_cli.py rpc/cli/test_cli_config.py rpc/cli/test_cli_framework.py rpc/cli/test_cli_nodes.py \
+    rpc/config/test_config.py rpc/client/test_endpoints.py rpc/edge/access/test_listener_tls.py \
+    cluster/peer/test_peer_certificates.py storage/history/test_hunks.py storage/history/test_patterns.py) \
+    $(addprefix tests/edge/, \
+    grpc/test_grpc_every_method.py grpc/test_grpc_merges.py imports/test_imports.py test_edge_process.py \
+    writes/test_git_push.py http/test_smart_http.py ssh/test_git_over_ssh.py ssh/test_ssh_logins.py \
+    access/test_signed_tokens.py)
 
 .PHONY: demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs check protos clean simulate
 
@@ -53,7 +55,7 @@ test-all: $(VENV)/.dev
 test-rest: $(VENV)/.dev
 	$(PYTEST) --part rest $(TEST_ARGS)
 
-# Some unit tests with every dependency at its lower bound. LOWEST_TESTS=tests/unit/http runs others.
+# Some tests with every dependency at its lower bound. LOWEST_TESTS=tests/edge/http runs others.
 # docs/cli.md is not compared there: it has the usage lines of the newest click.
 test-lowest: BIN := $(LOWEST)/bin
 test-lowest: $(LOWEST)/.installed

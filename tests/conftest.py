@@ -1,10 +1,12 @@
-"""Options of the whole test suite."""
+"""Options and fixtures of the whole test suite."""
 
 import gc
+import itertools
 import os
 
 import pytest
 from hypothesis import settings
+from support.git import WorkTree
 
 # The same examples in every run, so that a failure is one of the change. How long an example takes
 # says nothing on a machine that others use too.
@@ -14,7 +16,20 @@ settings.load_profile("repeated")
 
 gc.disable()  # until all tests are collected; a sixth less CPU time for the whole run
 
-FIRST = ("unit", "simulation")  # folders
+FIRST = ("unit", "edge", "simulation")  # folders
+
+_numbers = itertools.count()
+
+
+@pytest.fixture
+def path():
+    """A repository path that no other test uses."""
+    return f"team/project-{next(_numbers)}"
+
+
+@pytest.fixture
+def work(tmp_path):
+    return WorkTree(tmp_path / "work")
 
 
 def pytest_addoption(parser):

@@ -2,9 +2,9 @@
 
 `apply_entries` is a pure function of the state in the connection's database and the entries: no
 clock, no randomness, no environment, no iteration over sets, no state of the process
-(tests/unit/state/test_machine_is_pure.py reads these modules for it). It runs inside a transaction
-that the caller opened, and touches no file: what has to happen on disk is returned, in order, as
-`Applied`.
+(tests/unit/cluster/state/test_machine_is_pure.py reads these modules for it). It runs inside a
+transaction that the caller opened, and touches no file: what has to happen on disk is returned, in
+order, as `Applied`.
 
 Only typed rejections are results. Any exception means that this replica can't go on: the caller
 rolls back and ends the process, and the entry is applied again after the restart

@@ -13,8 +13,8 @@ lines (patches, counts, blame): libgit2's xdiff on two texts. It is git's xdiff,
 
 libgit2 never opens a stored repository here, so it has no opinion on what exists, and that it
 refuses SHA-256 does not matter. Its own blame differs from git's in one file of ten; ours passes
-lines to parents as git does, through renames too. `tests/unit/history` holds all of it equal to C
-git's on random histories.
+lines to parents as git does, through renames too. `tests/unit/storage/history` holds all of it
+equal to C git's on random histories.
 
 Must not know refs, sockets or messages. Nothing here writes into a repository.
 """

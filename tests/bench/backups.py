@@ -21,11 +21,11 @@ from urllib.parse import urlsplit
 
 import pytest
 from support import raw_http
-from support.archived_cluster import ArchivedCluster
+from support.backup.archived_cluster import ArchivedCluster
+from support.backup.lost_cluster import NewNode
+from support.backup.s3_servers import fake_s3
 from support.demo import Demo
 from support.git import WorkTree, git, refs_of
-from support.lost_cluster import NewNode
-from support.s3_servers import fake_s3
 
 import quorepo
 from quorepo.cluster.backup.archive.vault import Archive

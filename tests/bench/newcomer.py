@@ -31,7 +31,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git, refs_of
-from support.membership import add_command, members, wait_until_waiting
+from support.nodes.membership import add_command, members, wait_until_waiting
 
 PATH = "bench/large"
 MIB = 1024 * 1024

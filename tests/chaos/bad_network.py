@@ -3,12 +3,12 @@
     PYTHONPATH=tests python -m chaos.bad_network [--seed N] [--seconds 120] [--owners 3]
 
 Three machines in network namespaces of their own, and a fourth place for the clients
-(support/machines.py). Two nodes don't hear each other but both hear the third; one hears nobody,
-and its clients still reach it; all are alone; a machine is off the network. Now and then a node is
-killed and started again meanwhile. Logs are cut every few entries, so who was away for long gets a
-snapshot. Each answer is compared with what it must be (support/owner.py), and where several clients
-fight for the same refs, there has to be one order that explains all answers
-(support/ref_rivals.py). Needs root.
+(support/nodes/machines.py). Two nodes don't hear each other but both hear the third; one hears
+nobody, and its clients still reach it; all are alone; a machine is off the network. Now and then a
+node is killed and started again meanwhile. Logs are cut every few entries, so who was away for long
+gets a snapshot. Each answer is compared with what it must be (support/load/owner.py), and where
+several clients fight for the same refs, there has to be one order that explains all answers
+(support/load/ref_rivals.py). Needs root.
 """
 
 from __future__ import annotations
@@ -28,9 +28,10 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from support import git, ref_rivals
-from support.machines import Machines
-from support.owner import check_everywhere, employ
+from support import git
+from support.load import ref_rivals
+from support.load.owner import check_everywhere, employ
+from support.nodes.machines import Machines
 
 from chaos.mixed_work import EAGER, parser_of
 

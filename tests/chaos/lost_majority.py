@@ -17,8 +17,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git, refs_of
-from support.membership import add_command, start_newcomer, wait_until_waiting
-from support.pusher import Pusher
+from support.load.pusher import Pusher
+from support.nodes.membership import add_command, start_newcomer, wait_until_waiting
 from support.waiting import eventually
 
 from chaos.transcript import Transcript

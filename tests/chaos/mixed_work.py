@@ -23,12 +23,12 @@ from unittest import mock
 
 sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
-from support.chronicle import Chronicle
+from support.backup.chronicle import Chronicle
 from support.demo import Demo
-from support.mishaps import Mishaps
-from support.owner import check_everywhere, employ
-from support.replicas import check_replicas
-from support.watching import Watcher, check_watchers
+from support.load.owner import check_everywhere, employ
+from support.load.watching import Watcher, check_watchers
+from support.nodes.mishaps import Mishaps
+from support.nodes.replicas import check_replicas
 
 # Of the nodes' environment.
 EAGER = {

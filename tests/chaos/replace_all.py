@@ -23,7 +23,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git, refs_of
-from support.pusher import RepeatingPusher, longest_gap_s
+from support.load.pusher import RepeatingPusher, longest_gap_s
 from support.waiting import eventually
 
 PATH = "chaos/repo"

@@ -16,7 +16,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.demo import Demo
 from support.git import WorkTree, git
-from support.membership import wipe
+from support.nodes.membership import wipe
 from support.waiting import eventually
 
 from chaos.transcript import Transcript

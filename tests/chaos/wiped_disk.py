@@ -28,7 +28,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_of
-from support.membership import configurations, members
+from support.nodes.membership import configurations, members
 from support.raw_http import PUSH_TYPE, ZERO, blob_entry, blob_id, commands, pack, packets
 from support.waiting import eventually
 

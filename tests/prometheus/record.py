@@ -28,8 +28,8 @@ sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from support.demo import Demo, DemoNode
 from support.git import WorkTree
-from support.membership import wipe
-from support.small_disks import Ext4Disks
+from support.nodes.membership import wipe
+from support.nodes.small_disks import Ext4Disks
 from support.waiting import eventually
 
 from prometheus.series import INTERVAL_S, RULES, metrics_in, samples, write_recorded

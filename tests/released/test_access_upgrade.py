@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import grpc
 import pytest
-from support.api_calls import call_at
-from support.demo_access import PATH, bundle_url, download, git_status, new_user, push_app
+from support.api.api_calls import call_at
+from support.nodes.demo_access import PATH, bundle_url, download, git_status, new_user, push_app
 from support.waiting import eventually
 
 from quorepo.cluster.state.levels import LEVEL, SINCE

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 from support.git import WorkTree, clone, refs_in
-from support.membership import lead, restart_log, wipe
-from support.pusher import RepeatingPusher
+from support.load.pusher import RepeatingPusher
+from support.nodes.membership import lead, restart_log, wipe
 from support.waiting import PATIENCE_S, eventually
 
 from quorepo.cluster.state.database import FORMAT_VERSION

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_in, refs_of
-from support.pusher import RepeatingPusher
+from support.load.pusher import RepeatingPusher
 from support.ssh import make_key, needs_openssh, with_key
 
 import quorepo

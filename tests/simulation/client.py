@@ -11,7 +11,7 @@ import functools
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from support.state_log import REPOSITORY, command, oid, transaction, update
+from support.state.state_log import REPOSITORY, command, oid, transaction, update
 
 from quorepo.cluster.packs.gate import pack_needs
 from quorepo.cluster.raft.interface import Outcome, Proposal

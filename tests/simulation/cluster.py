@@ -13,7 +13,7 @@ import shutil
 from concurrent.futures import Future
 from pathlib import Path
 
-from support.raft_cluster import voter
+from support.raft.raft_cluster import voter
 
 from quorepo.cluster.packs.gate import pack_needs
 from quorepo.cluster.raft.interface import PackNeed

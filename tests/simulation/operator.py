@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from support.raft_cluster import voter
+from support.raft.raft_cluster import voter
 
 from quorepo.cluster.raft.interface import Proposal
 from quorepo.internal.v1 import log_pb2

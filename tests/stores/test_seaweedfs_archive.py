@@ -4,10 +4,10 @@ import json
 import os
 
 import pytest
+from support.backup.s3_servers import seaweedfs, use_keys
 from support.cli import runner
 from support.demo import Demo
 from support.git import git, refs_of
-from support.s3_servers import seaweedfs, use_keys
 from support.waiting import eventually
 
 from quorepo.cluster.backup.archive.vault import Archive

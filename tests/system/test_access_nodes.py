@@ -14,13 +14,13 @@ import time
 
 import grpc
 import pytest
-from support.api_calls import call_at, invoke
+from support.api.api_calls import call_at, invoke
+from support.api.once import ACCESS, request_of
 from support.callbacks import SECRET, serving_hook
 from support.demo import Demo
-from support.demo_access import PATH, bundle_url, download, git_status, new_user, push_app
 from support.git import WorkTree
-from support.membership import lead, restart_log, wipe
-from support.once import ACCESS, request_of
+from support.nodes.demo_access import PATH, bundle_url, download, git_status, new_user, push_app
+from support.nodes.membership import lead, restart_log, wipe
 from support.ssh import make_key, needs_openssh, ssh_command
 from support.waiting import PATIENCE_S, eventually
 

@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import pytest
 from support.demo import Demo
 from support.git import ENVIRONMENT, WorkTree, git, refs_of
-from support.packing import PackWriter, copy, delta, insert, object_id
+from support.repositories.packing import PackWriter, copy, delta, insert, object_id
 
 from quorepo.storage.packs.packfile import BLOB
 

@@ -6,7 +6,7 @@ The clock is what `time.time` and `time.time_ns` say to the product's own module
 processes alone, by a `sitecustomize` on their PYTHONPATH which this test writes; the product has no
 such switch. gRPC and TLS go by the machine's clock, which a test can't change: gRPC makes deadlines
 of one clock in two languages, and certificates are dated back by a day for clocks that are off
-(unit/peer/test_peer_certificates.py).
+(unit/cluster/peer/test_peer_certificates.py).
 """
 
 from __future__ import annotations

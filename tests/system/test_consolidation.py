@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from support.demo import Demo, DemoNode
 from support.git import WorkTree, clone, refs_of
-from support.replicas import (
+from support.nodes.replicas import (
     STORAGE,
     check_replicas,
     objects_of,

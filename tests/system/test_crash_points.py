@@ -1,8 +1,8 @@
 """Every failpoint of a node, killed there in a real cluster under pushes, and started again.
 
 The steps of the journal, of vote files and of a snapshot's staging are killed one by one in
-processes of their own as well (unit/raft/test_journal_crash.py, unit/cluster/test_snapshot_staging
-.py), with more orders of events than a cluster shows.
+processes of their own as well (unit/cluster/raft/test_journal_crash.py,
+unit/cluster/snapshot/test_snapshot_staging .py), with more orders of events than a cluster shows.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import pytest
 from support.demo import Demo
 from support.every_failpoint import written_failpoints
 from support.git import WorkTree, clone, git, refs_of
-from support.membership import background
+from support.nodes.membership import background
 from support.waiting import eventually
 
 from quorepo.storage.errors import FatalError

@@ -7,7 +7,7 @@ import subprocess
 
 from support.demo import Demo, free_base_port
 from support.git import ENVIRONMENT
-from support.membership import members
+from support.nodes.membership import members
 from support.waiting import PATIENCE_S, eventually
 
 

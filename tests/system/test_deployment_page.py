@@ -7,7 +7,7 @@ import tarfile
 
 import pytest
 from support.empty_machines import can_make_empty_machines, empty_machines, run_shell
-from support.manual_pages import page, run_page
+from support.nodes.manual_pages import page, run_page
 
 pytestmark = pytest.mark.skipif(
     not can_make_empty_machines(),

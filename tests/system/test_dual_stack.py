@@ -7,7 +7,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from support.machines import QUOREPO, STATE, Machines, can_make_machines
+from support.nodes.machines import QUOREPO, STATE, Machines, can_make_machines
 
 pytestmark = pytest.mark.skipif(not can_make_machines(), reason="needs root and namespaces")
 

@@ -12,10 +12,10 @@ from typing import Any
 
 import grpc
 import pytest
-from support.api_calls import Call, changes, everything_allowed, invoke
+from support.api.api_calls import Call, changes, everything_allowed, invoke
+from support.api.once import CASES, request_of
 from support.demo import Demo
-from support.once import CASES, request_of
-from support.operators import prepare
+from support.load.operators import prepare
 from support.waiting import eventually
 
 import quorepo

@@ -7,7 +7,7 @@ import datetime
 import re
 
 import pytest
-from support.follower import PATH, Follower, Machines
+from support.nodes.follower import PATH, Follower, Machines
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

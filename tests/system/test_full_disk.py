@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_of
-from support.small_disks import SmallDisks, can_mount
+from support.nodes.small_disks import SmallDisks, can_mount
 from support.waiting import eventually
 
 import quorepo

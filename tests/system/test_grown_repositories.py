@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-from support.grower import Grower
 from support.grpc_api import Api, serving_api
+from support.load.grower import Grower
 
 pytestmark = pytest.mark.system
 

@@ -11,7 +11,7 @@ import urllib.request
 import pytest
 from support.demo import Demo
 from support.git import refs_of
-from support.small_disks import Ext4Disks, can_mount_ext4
+from support.nodes.small_disks import Ext4Disks, can_mount_ext4
 from support.waiting import eventually
 
 import quorepo

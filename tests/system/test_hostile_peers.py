@@ -1,8 +1,9 @@
 """What a live cluster is sent on its peer ports, with certificates that TLS takes: garbage, giants,
 replays, and calls of nodes that belong elsewhere. Its processes go on, and pushes with them.
 
-The engine's answers to each kind of frame are in unit/peer/test_peer_bad_frames.py; here the nodes
-are processes and the frames are those of their own leader, recorded by a third node that is none.
+The engine's answers to each kind of frame are in unit/cluster/peer/test_peer_bad_frames.py; here
+the nodes are processes and the frames are those of their own leader, recorded by a third node that
+is none.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import grpc
 import pytest
 from support.demo import Demo, free_base_port
 from support.git import git
-from support.membership import add_command, lead, start_newcomer, wait_until_waiting
+from support.nodes.membership import add_command, lead, start_newcomer, wait_until_waiting
 from support.waiting import eventually
 
 import quorepo

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_of
-from support.pusher import Pusher
+from support.load.pusher import Pusher
 from support.waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.system

@@ -20,16 +20,23 @@ from typing import Any
 
 import grpc
 import pytest
-from support.api_calls import METHODS, Call, changes, everything_allowed, invoke, takes_request_id
+from support.api.api_calls import (
+    METHODS,
+    Call,
+    changes,
+    everything_allowed,
+    invoke,
+    takes_request_id,
+)
+from support.api.once import ACCESS, CASES, MEMBERS, request_of
 from support.demo import Demo, free_base_port
-from support.membership import (
+from support.load.operators import prepare
+from support.nodes.membership import (
     WAIT_S,
     peer_address,
     start_newcomer,
     wipe,
 )
-from support.once import ACCESS, CASES, MEMBERS, request_of
-from support.operators import prepare
 from support.waiting import eventually
 
 import quorepo

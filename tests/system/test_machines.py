@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 import yaml
-from support.machines import QUOREPO, STATE, Machines, can_make_machines
+from support.nodes.machines import QUOREPO, STATE, Machines, can_make_machines
 from support.waiting import eventually
 
 from quorepo.cluster.peer.join_token import read_join_token

@@ -16,7 +16,7 @@ import pytest
 from chaos.replace_all import replace_all
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
-from support.membership import add_node
+from support.nodes.membership import add_node
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, refs_of
-from support.membership import (
+from support.nodes.membership import (
     WAIT_S,
     add_command,
     background,

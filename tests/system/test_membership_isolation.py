@@ -11,15 +11,15 @@ from pathlib import Path
 import pytest
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, refs_of
-from support.machines import QUOREPO, STATE, Machines, can_make_machines, joins
-from support.membership import (
+from support.nodes.machines import QUOREPO, STATE, Machines, can_make_machines, joins
+from support.nodes.membership import (
     WAIT_S,
     add_command,
     background,
     members,
     wait_until_waiting,
 )
-from support.small_disks import can_mount, on_small_disk, resize
+from support.nodes.small_disks import can_mount, on_small_disk, resize
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

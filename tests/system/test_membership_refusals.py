@@ -9,7 +9,7 @@ import subprocess
 
 import pytest
 from support.demo import Demo
-from support.membership import (
+from support.nodes.membership import (
     add_command,
     background,
     configurations,

@@ -15,7 +15,8 @@ from pathlib import Path
 import pytest
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, refs_of
-from support.membership import (
+from support.load.pusher import RepeatingPusher
+from support.nodes.membership import (
     WAIT_S,
     add_command,
     lead,
@@ -23,7 +24,6 @@ from support.membership import (
     start_newcomer,
     wait_until_killed,
 )
-from support.pusher import RepeatingPusher
 from support.waiting import eventually
 
 from quorepo.cluster.state.levels import LEVEL

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 from chaos import bad_network, mixed_work
-from support.machines import can_make_machines
+from support.nodes.machines import can_make_machines
 
 pytestmark = pytest.mark.system
 

@@ -2,7 +2,7 @@
 file and what to do, and leaves it alone.
 
 The identity's and the boots' formats are in test_wrong_disk.py, a snapshot's in
-unit/cluster/test_snapshot_receiver.py.
+unit/cluster/snapshot/test_snapshot_receiver.py.
 """
 
 from __future__ import annotations

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import clone, git, refs_of
-from support.operators import KINDS, Operator, prepare
+from support.load.operators import KINDS, Operator, prepare
+from support.load.watching import Watcher, check_watchers
 from support.waiting import eventually
-from support.watching import Watcher, check_watchers
 
 import quorepo
 

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
-from support.membership import add_node, members
+from support.nodes.membership import add_node, members
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

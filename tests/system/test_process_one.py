@@ -12,8 +12,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
+from support.nodes.small_disks import can_mount, namespace
 from support.peer_certificates import authority, now
-from support.small_disks import can_mount, namespace
 from support.waiting import eventually
 
 from quorepo.cluster.peer.join_token import make_join_token

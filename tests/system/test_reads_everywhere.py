@@ -7,9 +7,9 @@ from typing import Any
 
 import grpc
 import pytest
-from support.api_calls import METHODS, Call, invoke
-from support.api_methods import good, reads
-from support.api_writes import good_writes
+from support.api.api_calls import METHODS, Call, invoke
+from support.api.api_methods import good, reads
+from support.api.api_writes import good_writes
 from support.demo import Demo
 from support.git import WorkTree
 from support.grpc_api import Refused

@@ -21,11 +21,11 @@ from typing import Any
 
 import grpc
 import pytest
-from support.api_calls import Call, everything_allowed, invoke
+from support.api.api_calls import Call, everything_allowed, invoke
+from support.api.once import ACCESS, CASES, request_of
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
-from support.once import ACCESS, CASES, request_of
-from support.operators import ADA, prepare
+from support.load.operators import ADA, prepare
 from support.raw_http import PUSH_TYPE, ZERO, blob_entry, blob_id, commands, pack
 from support.ssh import make_key, needs_openssh, with_key
 from support.waiting import eventually

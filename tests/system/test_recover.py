@@ -14,8 +14,8 @@ from pathlib import Path
 import pytest
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
-from support.membership import add_command, start_newcomer, wait_until_waiting, wipe
-from support.pusher import Pusher
+from support.load.pusher import Pusher
+from support.nodes.membership import add_command, start_newcomer, wait_until_waiting, wipe
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

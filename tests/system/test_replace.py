@@ -11,7 +11,7 @@ import pytest
 from chaos import lost_majority, replace_dead
 from support.demo import Demo
 from support.git import WorkTree, git
-from support.membership import WAIT_S, configurations, members, restart_log, wipe
+from support.nodes.membership import WAIT_S, configurations, members, restart_log, wipe
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

@@ -7,10 +7,10 @@ import subprocess
 import sys
 
 import pytest
+from support.backup.lost_cluster import LostCluster, NewNode, contents
 from support.demo import Demo, free_base_port
-from support.demo_access import PATH, git_status, new_user, push_app
 from support.git import WorkTree, clone, git, refs_in, refs_of
-from support.lost_cluster import LostCluster, NewNode, contents
+from support.nodes.demo_access import PATH, git_status, new_user, push_app
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

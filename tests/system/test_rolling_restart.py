@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, refs_of
-from support.pusher import RepeatingPusher, longest_gap_s
+from support.load.pusher import RepeatingPusher, longest_gap_s
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

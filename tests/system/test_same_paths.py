@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 from support.demo import Demo
-from support.mishaps import Mishaps
-from support.one_order import KINDS, explained, told
-from support.rivals import PathRival, linearizable
+from support.load.one_order import KINDS, explained, told
+from support.load.rivals import PathRival, linearizable
+from support.nodes.mishaps import Mishaps
 
 pytestmark = pytest.mark.system
 

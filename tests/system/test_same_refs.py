@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from support.demo import Demo
 from support.git import WorkTree
-from support.mishaps import Mishaps
-from support.ref_rivals import check, start
+from support.load.ref_rivals import check, start
+from support.nodes.mishaps import Mishaps
 
 pytestmark = pytest.mark.system
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
-from support.membership import WAIT_S, add_command, wait_until_waiting, wipe
-from support.pusher import Pusher
+from support.load.pusher import Pusher
+from support.nodes.membership import WAIT_S, add_command, wait_until_waiting, wipe
 from support.waiting import eventually
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog

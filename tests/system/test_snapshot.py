@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_of
-from support.membership import restart_log
+from support.nodes.membership import restart_log
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

@@ -10,8 +10,14 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_of
-from support.pusher import Pusher
-from support.replicas import check_replicas, packs_of, quarantined_of, repository_id_of, retired_of
+from support.load.pusher import Pusher
+from support.nodes.replicas import (
+    check_replicas,
+    packs_of,
+    quarantined_of,
+    repository_id_of,
+    retired_of,
+)
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

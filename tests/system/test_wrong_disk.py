@@ -19,8 +19,8 @@ from typing import Any
 import pytest
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
-from support.membership import lead
-from support.pusher import Pusher
+from support.load.pusher import Pusher
+from support.nodes.membership import lead
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system

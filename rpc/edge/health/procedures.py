@@ -1,8 +1,8 @@
 """The next steps during a take-over, a recovery and a restore, as commands with real names.
 
-An operator who does only what they say reaches a healthy cluster, and tests/support/follower.py
-does so. A sentence is one way to go on, and semicolons separate its actions. Must not know when a
-step is due.
+An operator who does only what they say reaches a healthy cluster, and
+tests/support/nodes/follower.py does so. A sentence is one way to go on, and semicolons separate its
+actions. Must not know when a step is due.
 """
 
 from __future__ import annotations

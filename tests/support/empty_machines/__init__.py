@@ -15,7 +15,7 @@ import sysconfig
 from pathlib import Path
 
 from support.git import ENVIRONMENT
-from support.machines import Machines, can_make_machines
+from support.nodes.machines import Machines, can_make_machines
 from support.waiting import PATIENCE_S, eventually
 
 CHECKOUT = "/run/shared/checkout"

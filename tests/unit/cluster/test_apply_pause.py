@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.state_log import Log
+from support.state.state_log import Log
 
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.packs.held import HeldPacks

@@ -15,7 +15,7 @@ from typing import Any
 import pytest
 from prometheus_client import CollectorRegistry
 from support.edge import edge_config
-from support.raft_cluster import Cluster, voter
+from support.raft.raft_cluster import Cluster, voter
 
 import quorepo.cluster.raft.journal
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -34,13 +34,13 @@ GROUP = 1
 OTHER = 0  # shares the journal in some tests
 # Kept by other tests: where, and by what word.
 ELSEWHERE = {
-    "append_batch_bytes_max": "raft/test_group_replication.py",
-    "append_inflight_max": "raft/test_group_replication.py",
-    "apply_backlog_max": "raft/test_group_replication.py",
-    "command_bytes_max": "raft/test_group_proposals.py",
-    "proposal_queue_max": "raft/test_group_proposals.py",
-    "proposal_queue_bytes_max": "raft/test_group_proposals.py",
-    "snapshot_bytes_per_s": "../system/test_snapshot.py",
+    "append_batch_bytes_max": "unit/cluster/raft/test_group_replication.py",
+    "append_inflight_max": "unit/cluster/raft/test_group_replication.py",
+    "apply_backlog_max": "unit/cluster/raft/test_group_replication.py",
+    "command_bytes_max": "unit/cluster/raft/test_group_proposals.py",
+    "proposal_queue_max": "unit/cluster/raft/test_group_proposals.py",
+    "proposal_queue_bytes_max": "unit/cluster/raft/test_group_proposals.py",
+    "snapshot_bytes_per_s": "system/test_snapshot.py",
 }
 
 
@@ -417,4 +417,4 @@ def test_every_key_of_raft_has_a_test() -> None:
     } | {"trailing_entries"}
     assert here | ELSEWHERE.keys() == RaftConfig.model_fields.keys()
     for key, file in ELSEWHERE.items():
-        assert key in (Path(__file__).parents[1] / file).read_text()
+        assert key in (Path(__file__).parents[2] / file).read_text()

@@ -1,4 +1,4 @@
-"""One edge with its gRPC server per module, a client, and a repository with history per test."""
+"""The command line in this process, and a stub of the API that it talks to."""
 
 from __future__ import annotations
 
@@ -7,21 +7,6 @@ from pathlib import Path
 
 import pytest
 from support.cli import Run, Stub, runner, serving
-from support.git import WorkTree
-from support.grpc_api import Api, push_history, serving_api
-
-
-@pytest.fixture(scope="module")
-def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
-    with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
-        yield api
-
-
-@pytest.fixture
-def pushed(api: Api, work: WorkTree, path: str) -> str:
-    """The path of a repository with the history of `push_history`."""
-    push_history(api, work, path)
-    return path
 
 
 @pytest.fixture(scope="module")

@@ -1,0 +1,132 @@
+"""Every method of the API checks the caller. A method that no set below names must refuse all."""
+
+import pytest
+from support.access import add_user, create, delete, grant, mint, rename, unique
+from support.api.api_calls import METHODS
+from support.api.api_methods import good, reads
+from support.api.api_writes import call_any, good_writes
+from support.git import WorkTree
+from support.grpc_api import Refused
+
+from quorepo.v1 import ref_pb2, repository_pb2
+
+FILTERED = {
+    "ListRepositories",
+    "ListDeletedRepositories",
+    "ListOperations",
+    "CheckRepositoryExists",
+}
+READING = {method.name for method in reads()} - {"FsckRepository", "ListRefLog"} - FILTERED
+READING |= {"MergeCheck", "UploadPack", "Watch", "MintToken"}
+WRITING = {name.partition("/")[2] for name in METHODS if name.startswith("OperationService/")}
+WRITING |= {"UpdateRefs", "BatchUpdateRefs", "DeleteRefs", "SetHead", "SetDefaultBranch"}
+WRITING |= {"ReceivePack", "ListRules", "ListRefLog", "RestoreRefs"}
+# They name no path; test_filtered_calls.py and test_import_rights.py give them real ids.
+BY_ID = {"UndeleteRepository", "GetOperation", "WaitOperation", "CancelOperation"}
+
+every_method = pytest.mark.parametrize("method", METHODS.values(), ids=METHODS)
+
+
+@pytest.fixture(scope="module")
+def tokens(api, tmp_path_factory):
+    work = WorkTree(tmp_path_factory.mktemp("work") / "work")
+    work.commit("first", {"README": "hello\n"})
+    work.git("push", api.under_test.url("team/app"), "main", "main:other", "main:refs/tags/v1")
+    create(api, "team/app2")
+    create(api, "team/deleted")
+    delete(api, "team/deleted")
+    shut_out = add_user(api, "read", "team/")
+    grant(api, shut_out.user, "none", "team/app")
+    return {
+        "stranger": add_user(api).token,
+        "another's token": mint(api, "team/app2", write=True),
+        "shut out": shut_out.token,
+        "reader": add_user(api, "read", "team/app").token,
+        "writer": add_user(api, "write", "team/app").token,
+    }
+
+
+def answer(api, method, path, token):
+    """The bytes of the answer, or the refusal."""
+    request = good_writes(path, "1" * 40).get(method.name) or good(method, path)
+    fields = request.DESCRIPTOR.fields_by_name
+    for field in fields.values():  # a record that names its own path, such as a rule
+        inner = field.message_type and field.message_type.fields_by_name.get("path")
+        if inner and inner.type == inner.TYPE_STRING and not field.is_repeated:
+            getattr(request, field.name).path = path
+    if "user" in fields:
+        request.user = "admin"
+    if "url" in fields:
+        request.url = f"http://{api.under_test.address}/{path}"
+    if method.name.endswith("Operation"):
+        request.name = "n1/start/00000000-0000-0000-0000-000000000000"
+    if method.name == "Watch":
+        request.cursor = b"ends the stream after the check"
+    try:
+        data = b"".join(call_any(api, method, request, token))
+    except Refused as refused:
+        return refused
+    if method.name == "BatchUpdateRefs":
+        return Refused.of_status(ref_pb2.BatchUpdateRefsResponse.FromString(data).items[0].error)
+    return data
+
+
+def is_refusal(method, told):
+    return isinstance(told, Refused) and (
+        told.code == "PERMISSION_DENIED"
+        or told.text.startswith("repository 'team/")
+        or (told.code == "NOT_FOUND" and method.name in BY_ID)
+    )
+
+
+@every_method
+def test_a_method_serves_only_callers_with_the_right(api, tokens, method):
+    told = {who: answer(api, method, "team/app", token) for who, token in tokens.items()}
+    if method.name in FILTERED:
+        assert told["stranger"] == b""
+        return
+    allowed = {"writer"} if method.name in WRITING else set()
+    if method.name in READING:
+        allowed = {"reader", "writer"}
+    assert {who for who in told if not is_refusal(method, told[who])} == allowed, told
+
+
+@every_method
+def test_a_hidden_repository_answers_as_an_absent_one(api, tokens, method):
+    def seen(path, token):
+        told = answer(api, method, path, token)
+        if isinstance(told, bytes):
+            return told
+        whole = (told.code, told.text, told.info.reason, sorted(told.info.metadata.items()))
+        return repr(whole).replace(path, "PATH")
+
+    for who in ("stranger", "another's token", "shut out"):
+        assert seen("team/app", tokens[who]) == seen("team/absent", tokens[who]), who
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("RepositoryService/GetRepository", "RepositoryService/DeleteRepository"),
+        *("RepositoryService/UpdateRepository", "RefService/UpdateRefs", "RefService/ListRefs"),
+        *("OperationService/CreateBranch", "TransferService/UploadPack", "EventService/Watch"),
+    ],
+)
+def test_a_rename_after_the_check_opens_no_other_repository(api, name, monkeypatch):
+    path, secret, edge = unique("team/own"), unique("secret"), api.under_test.edge
+    create(api, path)
+    secret_id, user = create(api, secret), add_user(api, "admin", path)
+    authorize = edge.guard.authorize
+
+    async def then_swap(*arguments):
+        await authorize(*arguments)
+        monkeypatch.undo()
+        for old, new in ((path, f"{path}-away"), (secret, path)):
+            await api.under_test.loop.run_in_executor(None, rename, api, old, new)
+
+    monkeypatch.setattr(edge.guard, "authorize", then_swap)
+    assert (
+        answer(api, METHODS[name], path, user.token).text == f"repository {path!r} does not exist"
+    )
+    found = api.call(api.repositories.GetRepository, repository_pb2.GetRepositoryRequest(path=path))
+    assert found.repository.repository_id == secret_id

@@ -1,0 +1,115 @@
+"""A different request under another caller's request id is refused; a true repeat is not."""
+
+import asyncio
+import copy
+from concurrent.futures import ThreadPoolExecutor
+
+import grpc
+import pytest
+from support.access import add_user, unique
+from support.api import once
+from support.api.api_calls import Call, invoke
+from support.edge import TOKEN
+from support.load.operators import ADA
+from support.waiting import eventually
+
+import quorepo
+from quorepo import errors
+from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.rpc.request_ids import new_request_uuid
+from quorepo.types import FileAction
+
+FOREIGN = "the request id is that of another caller's request"
+UNKNOWN_FIELD = b"\xf8\x7f\x01"  # makes any request another one
+# The first three need a whole cluster, and upkeep truly has nothing left to do after its first run.
+LEFT_OUT = ("User", "Cluster", "ImportRepository", "Optimize", "Prune")
+CALLS = [name for name in once.CASES if not any(word in name for word in LEFT_OUT)]
+
+
+@pytest.fixture(scope="module")
+def other(api):
+    """The token of a second admin, on a cluster that has reached level 7."""
+    command = api.under_test.edge.origin("node:n1").command()
+    command.raise_level.level = 7
+    api.under_test.do(api.under_test.core.propose(DIRECTORY_GROUP, command, 10))
+    return add_user(api, "admin").token
+
+
+@pytest.fixture
+def clients(endpoint, other):
+    with (
+        quorepo.Client(endpoint, token=TOKEN) as first,
+        quorepo.Client(endpoint, token=other) as second,
+    ):
+        yield first, second
+
+
+@pytest.fixture
+def app(clients, team):
+    clients[0].repositories.create(team, default_branch="main")
+    commit(clients[0], team, "main")
+    return team
+
+
+def commit(client, path, branch, request_id=None):
+    files = [FileAction("write", unique("file"), b"content")]
+    client.operations.commit_files(
+        path, branch, files, message="m", author=ADA, request_id=request_id
+    )
+
+
+def told(api, token, call):
+    try:
+        return str(invoke(api.channel, token, call)).replace("\\'", "'")
+    except grpc.RpcError as error:
+        return error.details()
+
+
+@pytest.mark.parametrize("name", CALLS)
+def test_every_write_refuses_a_different_request(api, clients, other, app, name):
+    call = once.request_of(name, clients[0], app, None)
+    first = told(api, TOKEN, call)
+    different = copy.deepcopy(call.request)
+    if name.endswith("ReceivePack"):  # the same ref, but another object
+        different = once.receive_pack(None, "other content", None)
+        different[0].header.CopyFrom(call.request[0].header)
+    else:
+        (different[0] if isinstance(different, tuple) else different).MergeFromString(UNKNOWN_FIELD)
+    assert FOREIGN in told(api, other, Call(call.method, different))
+    assert told(api, TOKEN, call) == first
+    # These answers go to the first actor alone.
+    if not name.endswith(("FromBundle", "DeleteRepository", "UndeleteRepository")):
+        assert told(api, other, call) == first
+
+
+def test_a_change_of_access_is_refused_for_a_user_of_the_file_too(clients, app):
+    request_id = str(new_request_uuid())
+    clients[1].access.grant("@first", "read", app, request_id=request_id)
+    with pytest.raises(errors.ApiError, match=FOREIGN):
+        clients[0].access.revoke("@first", app, request_id=request_id)
+
+
+def test_a_write_to_an_absent_repository_is_not_called_applied(clients, app):
+    request_id = str(new_request_uuid())
+    commit(clients[1], app, "main", request_id)
+    with pytest.raises(errors.NotFound):
+        commit(clients[0], f"{app}-absent", "main", request_id)
+
+
+def test_of_two_that_race_one_is_refused(api, clients, app, monkeypatch):
+    core, request_id, branches = api.under_test.core, str(new_request_uuid()), ("one", "two")
+    monkeypatch.setattr(core, "hold", hold := asyncio.Event())
+    before = len(core.commands)
+    with ThreadPoolExecutor() as pool:
+        calls = [
+            pool.submit(commit, client, app, branch, request_id)
+            for client, branch in zip(clients, branches, strict=True)
+        ]
+        eventually(
+            lambda: sum(c.HasField("transaction") for c in core.commands[before:]) == 2,
+            what="both are proposed",
+        )
+        api.under_test.loop.call_soon_threadsafe(hold.set)
+    made = [clients[0].refs.exists(app, f"refs/heads/{branch}") for branch in branches]
+    assert [call.exception() is None for call in calls] == made
+    assert FOREIGN in str(calls[made.index(False)].exception())

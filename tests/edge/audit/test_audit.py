@@ -1,0 +1,229 @@
+"""The audit shows an admin the changes, refusals and reads of a path, and nothing else."""
+
+import json
+import logging
+import time
+from datetime import UTC, datetime
+
+import pytest
+from support.access import add_user, create, grant, mint, reading, revoke
+from support.api.api_methods import ask, good, reads
+from support.callbacks import NO, SECRET, serving_hook
+from support.cli import runner
+from support.edge import TOKEN
+from support.git import refs_of
+from support.grpc_api import push_history, serving_api
+from support.ssh import running_ssh, with_key
+from support.waiting import eventually
+
+import quorepo
+from quorepo import errors
+from quorepo.rpc.edge.audit import audit_entries
+from quorepo.v1 import event_pb2, ref_pb2
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("node") / "data"
+    with serving_api(
+        folder,
+        git={"hidden_refs": ["refs/secret"]},
+        callbacks={"allow_http": True, "allow_private": True},
+    ) as api:
+        add_user(api)
+        yield api
+
+
+def connect(api, token=TOKEN):
+    return quorepo.Client(api.under_test.edge.config.listen.grpc, token=token)
+
+
+def audit(api, path, caller=TOKEN, **options):
+    with connect(api, caller) as client:
+        return [record for page in client.audit.pages(path, **options) for record in page.records]
+
+
+def next_millisecond():
+    now_ms = time.time_ns() // 10**6
+    eventually(lambda: time.time_ns() // 10**6 > now_ms)
+    return datetime.now(UTC)
+
+
+def test_git_leaves_changes_reads_and_refusals_but_no_secret(api, team, work, caplog):
+    caplog.set_level(logging.ERROR)
+    path, url = f"{team}/app", api.under_test.url
+    writer, reader, stranger = add_user(api, "write"), add_user(api, "read"), add_user(api)
+    oid = work.commit("first")
+    work.git("push", url(path, writer.token), "main")
+    refs_of(url(path, reader.token))
+    tokens = [reader.token, stranger.token, "a-mistyped-token"]
+    for token in tokens:
+        work.git("push", url(f"{path}.git", token), "main:other", check=False)
+    work.git("ls-remote", url(path, stranger.token), check=False)
+    grant(api, "@anyone", "read", path)
+    refs_of(f"http://{api.under_test.address}/{path}")
+    api.under_test.settle()
+    records = audit(api, path)
+    assert {(r.kind, r.user, r.action, r.reason) for r in records} == {
+        ("change", writer.user, "update", ""),
+        ("change", writer.user, "grant", ""),
+        ("change", "admin", "grant", ""),
+        ("read", reader.user, "fetch", ""),
+        ("read", "", "fetch", ""),
+        ("refusal", reader.user, "push", "PERMISSION_DENIED"),
+        ("refusal", stranger.user, "push", "PERMISSION_DENIED"),
+        ("refusal", stranger.user, "fetch", "PERMISSION_DENIED"),
+        ("refusal", "", "login", "UNAUTHENTICATED"),
+    }
+    assert [ref.new_oid for record in records for ref in record.refs] == [oid]
+    assert {(r.node, r.via, r.client) for r in records if r.node} == {("n1", "http", "127.0.0.1")}
+    assert {r.path for r in audit(api, "/", user=reader.user)} == {path}
+    assert audit(api, path, writer.token) == records
+    for file in (api.under_test.edge.config.node.data_dir / "audit").iterdir():
+        assert not any(token in file.read_text() for token in tokens)
+        assert file.stat().st_mode & 0o077 == file.parent.stat().st_mode & 0o077 == 0
+
+
+def test_refusals_of_a_rule_and_of_a_callback_name_the_ref_and_say_why(api, team, work):
+    url = api.under_test.url(team)
+    work.commit("first")
+    work.git("push", url, "main", "main:kept")
+    with connect(api) as client, serving_hook() as hook:
+        client.rules.set(team, "refs/heads/kept", no_delete=True)
+        work.git("push", url, ":kept", "main:allowed", check=False)
+        client.callbacks.set(team, hook.url, secret=SECRET)
+        hook.answer = lambda _asked: {**NO, "message": "not today"}
+        work.git("push", url, "main:new", check=False)
+    eventually(lambda: len(audit(api, team, kinds=["refusal"])) == 2)
+    why = {ref.name: r.detail for r in audit(api, team, kinds=["refusal"]) for ref in r.refs}
+    assert set(why) == {"refs/heads/kept", "refs/heads/new"}
+    assert "rule" in why["refs/heads/kept"]
+    assert "not today" in why["refs/heads/new"]
+    assert SECRET not in str(audit(api, team))
+
+
+def test_ssh_is_recorded_and_a_node_that_stops_writes_the_rest(tmp_path, work):
+    work.commit("first")
+    with running_ssh(tmp_path) as ssh:
+        work.git("push", ssh.url("app"), "main", environment=with_key(ssh.keys["write"]))
+        reader = with_key(ssh.keys["read"])
+        work.git("ls-remote", ssh.url("app"), environment=reader)
+        work.git("push", ssh.url("app"), "main:other", environment=reader, check=False)
+    for name, action in (("reads", "fetch"), ("refusals", "push")):
+        line = json.loads((tmp_path / f"data/audit/{name}-00000001.jsonl").read_text())
+        assert {
+            "user": "reader",
+            "action": action,
+            "path": "app",
+            "via": "ssh",
+        }.items() <= line.items()
+
+
+def test_every_read_of_the_api_is_counted(api, team, work):
+    push_history(api, work, team)
+    methods = [method for method in reads() if not method.name.endswith("Repositories")]
+    for method in methods * 2:
+        ask(api, method, good(method, team))
+    counted = [r.action for r in audit(api, team, kinds=["read"]) for _ in range(r.count)]
+    assert sorted(counted) == sorted(method.name for method in methods * 2)
+
+
+def test_a_watch_is_shown_while_it_runs_and_when_its_grant_ends(api, team):
+    create(api, team)
+    user = add_user(api, "read", team)
+    metadata = (("authorization", f"Bearer {user.token}"),)
+    call = api.events.Watch(event_pb2.WatchRequest(repository=team), metadata=metadata, timeout=60)
+    next(call)
+    assert [record.kind for record in audit(api, team, user=user.user)] == ["read"]
+    revoke(api, user.user, team)
+    eventually(lambda: audit(api, team, user=user.user, kinds=["refusal"]))
+
+
+def test_admins_see_a_repository_only_for_its_time_below_their_path(api, team):
+    old, new, last = (f"{team}{end}/app" for end in ("", "2", "3"))
+    admins = {path: add_user(api, "admin", path[:-3]).token for path in (old, new, last)}
+    with connect(api) as client:
+        repository_id = create(api, old)
+        client.repositories.rename(old, new)
+        next_millisecond()
+        client.repositories.delete(new)
+        assert [r.action for r in audit(api, new, admins[new])] == ["rename", "delete"]
+        next_millisecond()
+        client.repositories.undelete(repository_id, path=last)
+    expected = {old: ["create", "rename"], new: ["delete", "rename"], last: ["undelete"]}
+    for path, token in admins.items():
+        for asked in (path, path[:-3]):
+            found = [
+                (r.action, r.path, r.detail) for r in audit(api, asked, token) if not r.subject
+            ]
+            assert sorted(found) == [(action, path, "") for action in expected[path]]
+    assert [r.detail for r in audit(api, last) if r.detail] == [f"to {new}", f"from {old}"]
+    successor = add_user(api, "write")
+    successor_id = create(api, old, successor.token)
+    assert {record.repository_id for record in audit(api, old, successor.token)} == {successor_id}
+    for path, token in (("/", admins[old]), (new[:-3], admins[old]), (last, successor.token)):
+        with pytest.raises(errors.PermissionDenied):
+            audit(api, path, token)
+    with pytest.raises(errors.NotFound):
+        audit(api, last, admins[old])
+
+
+def test_a_fork_is_a_read_of_its_source(api, team):
+    create(api, team)
+    with connect(api) as client:
+        client.repositories.fork(team, f"{team}-fork")
+    assert [r.action for r in audit(api, team, kinds=["read"])] == ["ForkRepository"]
+
+
+def test_hidden_refs_stay_hidden_in_changes_and_in_refused_parts_of_a_batch(api, team, work):
+    oid = work.commit("first")
+    work.git("push", api.under_test.url(team), "main")
+    request = {
+        "repository": team,
+        "updates": [{"name": b"refs/secret/a", "new_oid": oid, "expected_old_oid": ""}],
+    }
+    for _ in range(2):
+        api.call(api.refs.BatchUpdateRefs, ref_pb2.BatchUpdateRefsRequest(requests=[request]))
+    assert [r.kind for r in audit(api, team) if "refs/secret" in str(r)] == ["change", "refusal"]
+    assert "secret" not in str(audit(api, team, add_user(api, "admin", team).token))
+
+
+def test_user_since_and_pages_select_exactly(api, team, monkeypatch):
+    path, user = f"{team}/", add_user(api, "write")
+    agent = mint(api, path, user.token, write=True, as_name="agent")
+    create(api, f"{path}early", user.token)
+    since = next_millisecond()
+    for name, token in zip("abc", (agent, TOKEN, user.token), strict=True):
+        create(api, path + name, token)
+        reading(api, path + name, token)
+    records = audit(api, path, since=since)
+    assert [r.path for r in records if r.action == "create"] == [path + name for name in "abc"]
+    assert records == sorted(records, key=lambda record: record.time)
+    assert audit(api, path, since=since, page_size=1) == records
+    monkeypatch.setattr(audit_entries, "_STEPS_MAX", 2)
+    assert audit(api, path, since=since, user=user.user) == [
+        r for r in records if r.user != "admin"
+    ]
+    assert audit(api, path, since=since, user=user.user[:-1]) == []
+    with connect(api) as client:  # a scan of the older history would need many pages
+        assert len(list(client.audit.pages(since=next_millisecond()))) == 1
+    for wrong in ({"token": "abcd"}, {"page_size": -1}, {"kinds": ["all"]}):
+        with pytest.raises(errors.InvalidArgument):
+            audit(api, path, **wrong)
+
+
+def test_the_command_prints_one_line_for_each_record(api, team, tmp_path):
+    create(api, team)
+    name = "refs/heads/a\n\x1b[2Jforged"
+    request = ref_pb2.DeleteRefsRequest(repository=team, names=[name.encode()])
+    api.refused(api.refs.DeleteRefs, request, add_user(api, "read").token)
+    run = runner(tmp_path, api.under_test.edge.config.listen.grpc)
+    result = run("audit", "--path", team, "--since", "1h ago")
+    created, refused = result.stdout.splitlines()
+    assert created.split()[1:] == ["change", "admin", "create", team]
+    assert repr(name) in refused
+    assert "refusals since 20" in result.stderr
+    document = json.loads(run("audit", "--path", team, "--since", "all", "-o", "json").stdout)
+    assert document["records"][1]["refs"][0]["name"] == name
+    assert "kind: refusal" in run("audit", "--path", team, "-o", "yaml").stdout
+    assert "is no time" in run("audit", "--since", "soon").stderr

@@ -1,0 +1,88 @@
+"""The derived files of a large pack come back with the pack, and leave the archive with it."""
+
+import time
+
+import pytest
+from support.backup.archives import flip_byte
+from support.backup.lost_cluster import NewNode
+from support.git import clone
+
+from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
+from quorepo.cluster.backup.restore import installing
+from quorepo.storage.git import pack_builder, whole_pack
+from quorepo.storage.git.commit_graph import GRAPH_OBJECTS_MIN
+
+
+@pytest.fixture
+def tips(site, work, path):
+    """One closed pack with two roots, the branches `main` and `secret`."""
+    mark = time.time_ns()  # no other test pushes this pack
+    main = work.commit("large", {f"{n}": f"{mark} {n}" for n in range(GRAPH_OBJECTS_MIN)})
+    work.git("checkout", "--orphan", "secret")
+    secret = work.commit("secret", {"secret": "secret"})
+    site.push(work, path, "main", "secret")
+    site.moment()
+    return main, secret
+
+
+def derived(folder, repository_id):
+    files = folder.glob(f"groups/1/repositories/{repository_id}.git/objects/info/*")
+    return {one.name: one.read_bytes() for one in files}
+
+
+def stored(site, path):
+    """The repository's id, its derived files, and the last piece of its pack."""
+    key = site.client.repositories.get(path).repository_id
+    files = derived(site.api.under_test.edge.config.node.data_dir, key)
+    (digest,) = {name.removeprefix("quorepo-").partition(".")[0] for name in files}
+    assert sorted(name.partition(".")[2] for name in files) == ["commits", "roots"]
+    return key, files, max(site.folder.glob(f"packs/*/{digest}.*"))
+
+
+@pytest.fixture
+def node(site, tmp_path, monkeypatch):
+    # A real sync would wait for the writes of all other tests.
+    monkeypatch.setattr(installing, "sync_file_system", lambda _folder: None)
+    return NewNode(tmp_path / "new", site.folder)
+
+
+def test_a_whole_restore_gives_them_to_a_repository_and_its_fork(site, path, tips, node):
+    key, files, _ = stored(site, path)
+    fork = site.client.repositories.fork(path, f"{path}-fork").repository_id
+    site.moment()
+    assert node.restore()["whole"]
+    assert derived(node.data, key) == derived(node.data, fork) == files
+
+
+@pytest.mark.parametrize("harm", [flip_byte, lambda piece: piece.unlink()], ids=["flip", "loss"])
+def test_a_restore_does_without_them(site, path, tips, node, harm):
+    key, _, piece = stored(site, path)
+    harm(piece)
+    assert node.restore()["whole"]
+    assert not derived(node.data, key)
+    site.restore(path, site.moment(), "--as", f"{path}-copy")
+    assert site.picture(f"{path}-copy") == site.picture(path)
+
+
+def test_a_copy_sends_the_pack_without_reading_its_trees(site, path, tips, tmp_path, monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.delattr(whole_pack, "find_roots")
+        patch.delattr(pack_builder, "select_objects")
+        site.restore(path, site.moment(), "--as", f"{path}-copy")
+    assert site.picture(f"{path}-copy") == site.picture(path)
+    clone(site.url(f"{path}-copy"), tmp_path / "clone", "--mirror")
+
+
+def test_a_copy_lacks_the_pack_s_branch_that_was_deleted(site, work, path, tips):
+    site.push(work, path, ":secret")
+    site.restore(path, site.moment(), "--as", f"{path}-copy")
+    assert [site.has(f"{path}-copy", oid) for oid in tips] == [True, False]
+
+
+def test_a_purge_removes_them(site, path, tips, tmp_path):
+    key, _, piece = stored(site, path)
+    assert piece.suffix == ".1"
+    site.client.repositories.delete(path)
+    site.moment()
+    purge(site.archive, key, tmp_path)
+    assert not piece.exists()

@@ -1,0 +1,38 @@
+"""`before:REVISION` in an archive with two timelines."""
+
+from contextlib import ExitStack
+
+import pytest
+from support.backup.archives import ArchivedGroup
+from support.state.state_log import REPOSITORY, update
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.chain import Chain
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.cli.restore.wanted import Wanted
+from quorepo.types import Revision
+
+
+@pytest.mark.parametrize(
+    ("before", "found"), [((1, 2), (1, 1)), ((2, 2), (1, 1)), ((2, 3), (2, 2))]
+)
+def test_the_timeline_that_has_the_change_is_read(tmp_path, before, found):
+    archive = Archive.open(str(tmp_path / "archive"), create=True)
+    directory, storage = (ArchivedGroup(archive, tmp_path / str(n), n) for n in (0, 1))
+    directory.apply(log_pb2.ReservePath(path="app", repository_id=REPOSITORY, group=1))
+    for number in (1, 2):
+        storage.push(update("refs/heads/main", number, any_old=True))
+    for group in (directory, storage):
+        group.write_segment()
+        group.apply(log_pb2.BeginTimeline(number=2, cause="restore"))
+        group.archived = ArchivedLog(archive, 2, group.archived.group)
+        group.chain = Chain(group.archived, group.places)
+        group.chain.skip_to(len(group.log.entries))
+        group.write_base()
+    storage.push(update("refs/heads/main", 3, any_old=True))
+    storage.write_segment()
+    wanted = Wanted("app", None, is_below=False, at=Revision(*before), timeline=None)
+    with ExitStack() as stack:
+        (former,) = wanted.find(archive, tmp_path, stack)
+    assert (former.row.incarnation, former.row.counter) == found

@@ -1,0 +1,57 @@
+"""An edge over a core without Raft, one for each file of tests, and its clients."""
+
+import pytest
+from support.access import unique
+from support.edge import TOKEN, edge_config, running_edge
+from support.grpc_api import push_history, serving_api
+
+import quorepo
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    """An edge that serves HTTP only."""
+    with running_edge(edge_config(tmp_path_factory.mktemp("node") / "data")) as server:
+        yield server
+
+
+@pytest.fixture(autouse=True)
+def _leaves_nothing_behind(request):
+    """Whatever a test did to `server`, no upload and no built pack may be left behind."""
+    yield
+    if "server" in request.fixturenames:
+        server = request.getfixturevalue("server")
+        server.settle()
+        assert server.uploads() == []
+        assert server.fetch_files() == []
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    """An edge that serves HTTP and gRPC."""
+    with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
+        yield api
+
+
+@pytest.fixture
+def endpoint(api):
+    return str(api.under_test.edge.config.listen.grpc)
+
+
+@pytest.fixture
+def client(endpoint):
+    with quorepo.Client(endpoint, token=TOKEN) as made:
+        yield made
+
+
+@pytest.fixture
+def pushed(api, work, path):
+    """The path of a repository with the history of `push_history`."""
+    push_history(api, work, path)
+    return path
+
+
+@pytest.fixture
+def team():
+    """A folder of repositories that no other test uses."""
+    return unique("team")

@@ -1,0 +1,51 @@
+"""`git fetch --deepen` in histories with merges: a client keeps all that it had."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from support.edge import EdgeUnderTest
+from support.git import git
+from support.repositories.histories import random_repository
+
+
+def commits_of(repository: Path) -> set[str]:
+    return set(git("rev-list", "--all", cwd=repository).stdout.split())
+
+
+def ends_of(repository: Path) -> set[str]:
+    file = repository / "shallow"
+    return set(file.read_text().split()) if file.exists() else set()
+
+
+@pytest.mark.parametrize("version", [0, 2])
+@pytest.mark.parametrize("seed", range(1, 5))
+def test_deepening_takes_no_commit_away(
+    server: EdgeUnderTest, path: str, tmp_path: Path, seed: int, version: int
+) -> None:
+    """git's own server ended histories in the middle of what the client had, up to 2.53."""
+    source = random_repository(tmp_path / "source", seed, 60)
+    git("push", "--quiet", "--mirror", server.url(path), cwd=source)
+    parents = {
+        commit: above
+        for commit, *above in map(
+            str.split, git("rev-list", "--all", "--parents", cwd=source).stdout.splitlines()
+        )
+    }
+    target = tmp_path / "shallow"
+    protocol = ["-c", f"protocol.version={version}"]
+    url = server.url(path)
+    git(
+        *protocol, "clone", "--quiet", "--bare", "--no-single-branch", "--depth=3", url, str(target)
+    )
+    while ends := ends_of(target):
+        before = commits_of(target)
+        git(*protocol, "fetch", "--quiet", "--deepen=2", url, "+refs/*:refs/*", cwd=target)
+        after = commits_of(target)
+        below = {parent for end in ends for parent in parents[end]}
+        below |= {parent for commit in below for parent in parents[commit]}
+        assert before | below <= after
+        assert ends_of(target) <= after, "a history ends at a commit that is not in it"
+        git("fsck", "--full", "--strict", cwd=target)
+    assert commits_of(target) == set(parents)

@@ -1,0 +1,1 @@
+"""Requests for every method of the API."""

@@ -1,0 +1,1 @@
+"""Archives, stores, and clusters that exist only as an archive."""

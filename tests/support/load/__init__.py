@@ -1,0 +1,1 @@
+"""Clients that keep a cluster busy and judge its answers."""

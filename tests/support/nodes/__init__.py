@@ -1,0 +1,1 @@
+"""Real nodes: their machines, their disks, and what befalls them."""

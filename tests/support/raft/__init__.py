@@ -1,0 +1,1 @@
+"""Raft hosts in one thread, with a virtual clock, network and disks."""

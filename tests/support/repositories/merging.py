@@ -1,0 +1,88 @@
+"""A repository that came in several pushes, and what merges or prunes its packs."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from quorepo.storage.disk.layout import promote_pack, retire_packs
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.packs.pack_set import PackSet
+from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
+from quorepo.storage.upkeep.consolidate import merge_packs
+from quorepo.storage.upkeep.upkeep_jobs import (
+    Prune,
+    Retain,
+)
+from quorepo.storage.verify.ingest import IngestResult
+from support.repositories.histories import random_repository
+from support.repositories.packing import PackStore, PackWriter, commit, git_bytes, object_id, tree
+
+
+def nothing(_: str) -> None:
+    """Nobody listens."""
+
+
+def ids(packs: PackSet) -> set[bytes]:
+    return {oid for pack in packs.packs for oid in pack.iter_oids()}
+
+
+def merge(store: PackStore, digests: list[bytes] | None = None) -> IngestResult:
+    packs = store.cache.open(
+        store.layout, store.repository_id, digests or store.digests, store.object_format
+    )
+    result = merge_packs(packs, store.layout.new_upload(), store.layout, nothing)
+    assert result is not None
+    return result
+
+
+def switch(store: PackStore, result: IngestResult, removed: list[bytes]) -> None:
+    promote_pack(store.layout, store.repository_id, result.digest)
+    retire_packs(store.layout, [(store.repository_id, digest) for digest in removed])
+    store.digests = [d for d in store.digests if d not in removed] + [result.digest]
+
+
+def pushed_in_steps(
+    folder: Path, seed: int, steps: int, object_format: ObjectFormat = ObjectFormat.SHA1
+) -> tuple[PackStore, Path]:
+    """A repository that came in `steps` thin pushes of all its branches."""
+    source = random_repository(folder / "source", seed, 40, object_format.value)
+    store = PackStore(folder / "data", object_format)
+    commits = git_bytes("rev-list", "--reverse", "--topo-order", "--all", cwd=source).split()
+    edges = [commits[(len(commits) - 1) * step // steps] for step in range(1, steps + 1)]
+    before: list[bytes] = []
+    for edge in edges:
+        wants = b"\n".join([edge, *(b"^" + oid for oid in before)]) + b"\n"
+        pack = git_bytes(
+            "pack-objects", "--revs", "--stdout", "--thin", "--delta-base-offset",
+            cwd=source, stdin=wants,
+        )  # fmt: skip
+        if pack[8:12] != bytes(4):
+            store.add(pack)
+        before.append(edge)
+    rest = b"\n".join(b"^" + oid for oid in before) + b"\n"
+    pack = git_bytes(
+        "pack-objects", "--revs", "--all", "--stdout", "--thin", cwd=source, stdin=rest
+    )
+    if pack[8:12] != bytes(4):
+        store.add(pack)
+    return store, source
+
+
+def prune_job(store: PackStore, tips: list[bytes], recent: list[bytes]) -> Prune:
+    return Prune(frozenset(store.digests), Retain(tips, recent), store.layout.new_upload())
+
+
+def three_commits(store: PackStore) -> list[bytes]:
+    """Commits that do not know each other, each in a push of its own."""
+    found = []
+    for number in range(3):
+        writer = PackWriter()
+        blob = b"content %d" % number
+        writer.whole(BLOB, blob)
+        root = tree(("100644", b"file", object_id(BLOB, blob)))
+        writer.whole(TREE, root)
+        head = commit(object_id(TREE, root))
+        writer.whole(COMMIT, head)
+        store.add(writer.finish())
+        found.append(object_id(COMMIT, head))
+    return found

@@ -1,0 +1,160 @@
+"""An expiry frees what is old, and every moment that the archive offers stays whole."""
+
+import itertools
+import os
+
+import pytest
+from support.backup.archived_cluster import DAY_MS, now_ms
+from support.backup.archives import flip_byte
+
+from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnavailable
+from quorepo.cluster.backup.archive.replay import EMPTY, starts
+from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
+from quorepo.storage.errors import NotFound
+
+
+def plan(site, keep_days=50, in_days=0):
+    later_ms = now_ms() + in_days * DAY_MS
+    return plan_expiry(site.archive, site.folder, now_ms=later_ms, keep_ms=keep_days * DAY_MS)
+
+
+def run(site, keep_days=50, in_days=0):
+    expire(site.archive, plan(site, keep_days, in_days))
+
+
+def run_twice(site, keep_days=50):
+    run(site, keep_days)
+    run(site, keep_days, in_days=2)
+
+
+def test_it_marks_and_deletes_a_day_later(site, root):
+    first = site.push("app", b"in the first segment")
+    kept = site.work()
+    (foreign := root / "packs" / "notes.txt").touch()
+    run(site)
+    run(site)
+    assert site.restored("app", first)
+    assert site.holds(b"old and large")
+    run(site, in_days=2)
+    assert not site.holds(b"old and large")
+    assert not site.holds(b"old and small")
+    assert site.restored("brief", kept) == {b"brief"}
+    assert site.restored("app", kept) == {b"in the first segment", b"small", b"large"}
+    with pytest.raises(NotFound, match="begins at"):
+        site.restored("app", first)
+    assert not site.verify().findings
+    assert not site.archive.marks()
+    assert foreign.exists()
+
+
+def test_the_present_and_the_last_records_always_stay(site, root):
+    site.work()
+    site.base(parts_max=1)
+    for name in ("1-passed", "2-passed", "3-failed", "4-failed"):
+        site.archive.create(f"verifications/{name}")
+    (root / "incoming" / "left").touch()
+    site.pass_days(0)
+    run_twice(site, keep_days=1)
+    assert len(site.files("bases/*")) == 2
+    assert len(site.files("receipts/*")) == len(site.files("0/segments/*/*")) == 1
+    assert [path.name for path in site.files("verifications/*")] == ["2-passed", "4-failed"]
+    assert not site.files("incoming/*")
+    site.push("app", b"later")
+    assert site.restored("app") == {b"small", b"large", b"last", b"later"}
+    assert not site.verify().findings
+
+
+def test_the_loss_of_the_oldest_kept_base_shows_until_its_moments_expire(site):
+    site.work()
+    run_twice(site)
+    (base := site.files("1/bases/*")[0]).unlink()
+    run_twice(site)
+    (finding,) = site.verify().findings
+    assert finding.fails
+    assert base.name in finding.text
+    run(site, keep_days=1)
+    assert not site.verify().findings
+
+
+def test_what_is_needed_again_stays(site):
+    kept = site.work()
+    run(site, keep_days=1)
+    site.push("new", b"old and large", inline=False)
+    run(site, in_days=2)
+    assert site.restored("brief", kept) == {b"brief"}
+    run(site, keep_days=1, in_days=2)  # the pack's mark is old, but its base gets a new mark
+    assert site.restored("brief", kept) == {b"brief"}
+    assert site.restored("new") == {b"old and large"}
+
+
+def test_an_outdated_plan_spares_what_was_written_again(site):
+    site.work()
+    run(site)
+    outdated = plan(site, in_days=2)
+    run(site, in_days=2)
+    site.push("new", b"old and large", inline=False)
+    expire(site.archive, outdated)
+    assert site.restored("new") == {b"old and large"}
+
+
+def test_a_timeline_stays_until_the_next_has_a_base(site):
+    site.work()
+    first = site.storage.archived
+    site.next_timeline()
+    run_twice(site, keep_days=1)
+    assert starts(first)
+    site.base()
+    site.push("new", b"behind the first segment, which is a gap")
+    site.pass_days(0)
+    run_twice(site, keep_days=1)
+    assert not starts(first)
+    run_twice(site, keep_days=1000)
+    assert site.restored("app") == {b"small", b"large", b"last"}
+    assert not site.verify().findings
+
+
+def test_the_base_before_stands_in_for_a_damaged_base(site):
+    site.work()
+    flip_byte(site.files("1/bases/*")[-1])
+    run_twice(site, keep_days=1)
+    assert site.restored("app") == {b"small", b"large", b"last"}
+    assert not site.holds(b"old and large")
+
+
+@pytest.mark.parametrize(
+    ("pattern", "position", "harm"),
+    [
+        ("1/bases/*", -1, flip_byte),
+        ("1/segments/*/*", -3, flip_byte),
+        ("1/segments/*/*", -1, os.unlink),
+        ("1/segments/*/*", 1, os.unlink),  # has a small pack of the newest base
+    ],
+)
+def test_nothing_expires_if_a_kept_moment_cannot_be_read(site, pattern, position, harm):
+    site.work()
+    harm(site.files(pattern)[position])
+    with pytest.raises(ArchiveDamaged, match="nothing expires"):
+        plan(site)
+
+
+def test_an_interrupted_run_leaves_every_offered_moment_whole(site, monkeypatch):
+    site.work()
+    run(site)
+    delete = site.archive.bucket.delete
+
+    def three_times(name):
+        if next(calls) >= 3:
+            raise ArchiveUnavailable("interrupted")
+        delete(name)
+
+    monkeypatch.setattr(site.archive.bucket, "delete", three_times)
+    for _ in range(3):
+        calls = itertools.count()
+        with pytest.raises(ArchiveUnavailable):
+            run(site, in_days=2)
+        assert not site.verify().findings
+    monkeypatch.undo()
+    run(site, in_days=2)
+    assert EMPTY not in starts(site.storage.archived)
+    assert not site.archive.marks()
+    assert not site.holds(b"old and large")

@@ -1,0 +1,158 @@
+"""A trial restore finds every harm to an archive, and the next base heals the present."""
+
+import dataclasses
+import os
+import random
+
+import pytest
+from support.backup.archived_cluster import ALL, id_of
+from support.backup.archives import flip_byte
+from support.state.state_log import update
+
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.cluster.backup.archive.upkeep import overview
+from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import NotFound, StorageFull
+
+
+def told(report):
+    return "\n".join(finding.text for finding in report.findings)
+
+
+def test_the_scope_chooses_the_repositories(site):
+    for path in ("a", "b", "c"):
+        site.push(path, path.encode())
+    reports = [site.verify(scope) for scope in (ALL, Scope(), Scope(2), Scope(path="b"))]
+    assert [report.repositories for report in reports] == [3, 3, 2, 1]
+    assert not any(report.findings for report in reports)
+    with pytest.raises(NotFound, match="no repository 'd'"):
+        site.verify(Scope(path="d"))
+
+
+def test_a_flipped_byte_in_any_object_fails_and_is_named(site, root):
+    site.work()
+    site.archive.note_purge("f" * 32)
+    assert not site.verify(record=True).findings
+    alike = site.files("receipts/*")[1:] + site.files("0/segments/*/*")[2:]
+    for path in site.files():
+        if path not in alike and (sound := path.read_bytes()):
+            flip_byte(path)
+            report = site.verify()
+            assert not report.passed, path
+            assert str(path.relative_to(root)) in told(report)
+            path.write_bytes(sound)
+
+
+@pytest.mark.parametrize("harm", [flip_byte, os.unlink])
+@pytest.mark.parametrize("seed", range(2))
+def test_a_base_heals_the_present_and_lost_moments_are_still_told(site, harm, seed):
+    site.work()
+    files = [path for path in site.files() if path.stat().st_size]
+    for path in random.Random(seed).sample(files, len(files) // 2):
+        harm(path)
+    assert not site.verify(record=True).passed
+    site.base()
+    assert site.verify(Scope()).passed
+    assert site.restored("app") == {b"small", b"large", b"last"}
+    report = site.verify()
+    assert (report.passed, report.present_is_sound) == (False, True)
+
+
+def test_a_finding_names_repositories_and_moments(site):
+    site.push("other", b"other")
+    pushed = site.push("app", b"large", inline=False)
+    site.fork("app", "fork")
+    site.base()
+    flip_byte(*site.files("packs/*/*"))
+    (finding,) = site.verify(record=True).findings
+    assert finding.repositories == {"app", "fork"}
+    assert finding.moments == f"timeline 1 from {time_text(pushed.time_ms)} until its end"
+    site.base()
+    assert not site.verify().findings
+
+
+def test_a_base_that_its_log_does_not_give_fails(site):
+    site.push("app", b"one")
+    site.storage.connection.execute("DELETE FROM refs")
+    site.base()
+    report = site.verify(Scope())
+    assert not report.passed
+    assert "other rows" in told(report)
+
+
+@pytest.mark.parametrize(
+    ("fields", "text"),
+    [
+        ({"verified_revision": 1, "verified_checksum": b"x" * 32}, "other checksums"),
+        ({"ref_updates": [update("refs/heads/main", 7)]}, "07 is referred to and not stored"),
+    ],
+)
+def test_sound_objects_with_wrong_content_fail(site, fields, text):
+    site.push("app", b"one")
+    site.push("app", b"two", **fields)
+    (finding,) = site.verify(Scope()).findings
+    assert (finding.fails, finding.repositories) == (True, {"app"})
+    assert text in finding.text
+
+
+def test_a_log_that_grows_meanwhile_is_whole(site, monkeypatch):
+    site.push("app", b"one")
+    listing = site.archive.bucket.listing
+
+    def growing(folder="", after=None):
+        if folder.endswith("1/receipts"):
+            site.push("app", b"more")
+        return listing(folder, after)
+
+    monkeypatch.setattr(site.archive.bucket, "listing", growing)
+    assert not site.verify().findings
+
+
+def test_a_full_disk_is_no_verdict(site, tmp_path):
+    site.push("app", b"one")
+    with pytest.raises(StorageFull):
+        verify(site.archive, ALL, tmp_path, DiskReserve(tmp_path, 1 << 60).check_new)
+
+
+@pytest.mark.parametrize("read_max", [0, 500])
+def test_a_closed_gap_is_listed_and_fails_nothing(site, monkeypatch, read_max):
+    monkeypatch.setattr(overview, "_READ_SEGMENTS_MAX", read_max)
+    before = site.push("app", b"one")
+    site.pass_days(1)
+    site.storage.chain.skip_to(3)
+    after = site.push("app", b"two")
+    assert not site.verify(Scope()).passed
+    site.base()
+    report = site.verify()
+    assert report.passed
+    (view,) = overview.overview(site.archive).timelines
+    assert view.gaps == [told(report)] == ["the entries 3 to 3 of log/1/1 were never archived"]
+    assert view.spans[-1] == (after.time_ms, view.last_ms)
+    assert [last for _, last in view.spans[:-1]] == [before.time_ms + 1]  # by its receipt
+
+
+def test_a_purged_repository_that_is_in_use_fails(site, root):
+    site.push("app", b"content")
+    site.archive.note_purge(id_of("app"))
+    note, now_s = root / "purges" / id_of("app"), site.groups[1].log.now_ms / 1000
+    os.utime(note, (now_s, now_s))
+    assert site.verify().passed  # its deletion may be on the way
+    os.utime(note, (now_s - 3600, now_s - 3600))
+    assert not (report := site.verify(Scope(1))).passed
+    assert "app is in use" in told(report)
+
+
+def test_a_timeline_whose_node_has_not_started_gets_no_verdict(site):
+    site.push("app", b"content")
+    site.next_timeline()
+    with pytest.raises(NotFound, match="archived nothing yet"):
+        site.verify()
+
+
+def test_a_first_entry_without_a_time_is_not_the_oldest_moment(group, archive):
+    for name in ("a", "b"):
+        group.push(update(f"refs/heads/{name}", 1))
+    entries = group.log.entries
+    group.chain.append([dataclasses.replace(entries[0], time_ms=0), *entries[1:]])
+    assert overview.overview(archive).timelines[0].spans[0][0] == entries[1].time_ms

@@ -1,0 +1,96 @@
+"""`quorepo backup list|verify|expire|purge` on an archive whose cluster is gone."""
+
+import json
+import re
+import string
+from pathlib import Path
+
+import pytest
+from support.backup.archived_cluster import id_of
+from support.backup.archives import flip_byte
+from support.cli import runner
+
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, EXIT_UNKNOWN, EXIT_USAGE
+from quorepo.storage import failpoints
+
+
+@pytest.fixture
+def backup(root, tmp_path):
+    def run(*arguments, code=0):
+        # Without a token, no command connects to a cluster.
+        where = ("--from", str(root), "--scratch", str(tmp_path))
+        result = runner(tmp_path, "")("backup", *arguments, *where, QUOREPO_TOKEN=None)
+        assert result.exit_code == code, (result.stdout, result.stderr, result.exception)
+        return json.loads(result.stdout) if "json" in arguments else result.stdout + result.stderr
+
+    return run
+
+
+def test_list_shows_moments_and_paths(site, backup):
+    at = time_text(site.work().time_ms)
+    (timeline,) = backup("list", "-o", "json")["timelines"]
+    (span,) = timeline["restorable"]
+    assert span["from"] < at < span["until"]
+    assert "bases of group 1: 3" in backup("list")
+    assert "brief" in backup("list", "--repositories", "--at", at)
+    assert [one["path"] for one in backup("list", "--repositories", "-o", "json")] == ["app"]
+
+
+def test_verify_names_damage_and_records_its_verdicts(site, backup):
+    site.push("team/app", b"large", inline=False)
+    assert "passed" in backup("verify", "--repository", "team/app.git")
+    flip_byte(pack := site.files("packs/*/*")[0])
+    said = backup("verify", code=EXIT_FOUND)
+    assert all(text in said for text in (pack.name, "team/app", "backup now --base"))
+    assert [path.name[-6:] for path in site.files("verifications/*")] == ["passed", "failed"]
+
+
+@pytest.mark.parametrize("command", [("expire", "--keep", "1d"), ("purge", "gone")])
+def test_nothing_changes_without_a_yes(site, backup, command):
+    site.work()
+    before = site.files()
+    assert "would" in backup(*command, "--dry-run", "--yes")
+    assert "--yes" in backup(*command, code=EXIT_REFUSED)
+    assert site.files() == before
+
+
+def test_an_expiry_that_breaks_off_does_not_say_that_nothing_changed(site, backup):
+    site.work()
+    with failpoints.enabled("archive.create.after", "error"):
+        assert "not complete" in backup("expire", "--keep", "1d", "--yes", code=EXIT_UNKNOWN)
+    assert site.archive.marks()
+    backup("expire", "--keep", "1d", "--yes")
+
+
+def test_purge_works_without_a_cluster_and_after_a_break(site, backup):
+    site.work()
+    with failpoints.enabled("archive.create.after", "error"):
+        assert id_of("gone") in backup("purge", "gone", "--yes", code=EXIT_UNKNOWN)
+    assert "the cluster is left out" in backup("purge", id_of("gone"), "--yes")
+    assert not site.holds(b"old and small")
+
+
+@pytest.mark.parametrize("command", ["list", "verify", "expire --keep 9999y", "purge app"])
+def test_an_empty_folder_is_no_archive(root, backup, command):
+    root.mkdir()
+    assert "holds no archive" in backup(*command.split(), code=1)
+    assert not list(root.iterdir())
+
+
+@pytest.mark.parametrize(
+    "command",
+    ["list --at now", "verify --all --sample 1", "expire --keep 0", "expire --keep 1d --wait -1"],
+)
+def test_wrong_usage(backup, command):
+    backup(*command.split(), code=EXIT_USAGE)
+
+
+def test_the_timers_command_expires(site, root, tmp_path):
+    unit = (Path(__file__).parents[5] / "deploy/systemd/quorepo-expire.service").read_text()
+    values = dict(re.findall(r"^Environment=(\w+)=(.*)", unit, re.MULTILINE))
+    line = string.Template(re.search(r"^ExecStart=\S+/quorepo (.*)", unit, re.MULTILINE)[1])
+    site.work()
+    words = line.substitute(values, ARCHIVE_URL=root.as_uri(), OPTIONS="").split()
+    assert runner(tmp_path, "")(*words, QUOREPO_TOKEN=None).exit_code == 0
+    assert site.archive.marks()

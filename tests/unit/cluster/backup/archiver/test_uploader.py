@@ -1,0 +1,358 @@
+"""The archiver of one group, with a real state, disk and archive. The test plays the core."""
+
+import dataclasses
+import errno
+import hashlib
+import itertools
+import os
+import shutil
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+
+import pytest
+from support.backup.archives import flip_byte
+from support.every_failpoint import at_every_failpoint
+from support.state.state_log import REPOSITORY, Machine, update
+
+from quorepo.cluster.backup.archive.archived_log import ArchivedLog
+from quorepo.cluster.backup.archive.core_feed import now_ms
+from quorepo.cluster.backup.archive.faults import (
+    ArchiveDamaged,
+    ArchiveUnavailable,
+    ArchiveUnusable,
+)
+from quorepo.cluster.backup.archive.replay import rebuild
+from quorepo.cluster.backup.archive.sealing import Sealer
+from quorepo.cluster.backup.archive.timelines import read_timeline
+from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
+from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
+from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.backup.archiver import led_group, needed_objects
+from quorepo.cluster.backup.archiver.archiver_node import OwnNode
+from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
+from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
+from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
+from quorepo.cluster.state.database import connect_writer
+from quorepo.cluster.state.export import export_lines
+from quorepo.cluster.state.generations import create_first, state_path
+from quorepo.internal.v1 import archiver_pb2, log_pb2
+from quorepo.rpc.config.backup_config import BackupSection
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import StorageFull
+
+
+class Node(OwnNode):
+    """The journal is the machine's log from `first_index` on."""
+
+    def __init__(self, folder, machine, archive):
+        super().__init__(folder / "no-core", folder, DiskReserve(folder, 0))
+        self.layout = GroupLayout(folder, 1)
+        self.layout.create()
+        machine.connection.close()
+        machine.connection = connect_writer(state_path(self.layout, create_first(self.layout, 1)))
+        self.machine, self.archive, self.first_index = machine, archive, 1
+
+    def read_index(self, group):
+        return len(self.machine.log.entries)
+
+    def entries(self, group, first, last):
+        return None if first < self.first_index else self.machine.log.entries[first - 1 : last]
+
+    def push(self):
+        """Returns the digest of the new pack, which lies in the quarantine."""
+        data = os.urandom(20)
+        digest = hashlib.sha256(data).digest()
+        for path in self.layout.quarantine_paths(digest):
+            path.write_bytes(data)
+        pack = log_pb2.PackAddition(
+            digest=digest, index_digest=digest, pack_bytes=20, index_bytes=20, object_count=1,
+            encoding=log_pb2.PACK_ENCODING_FILE,
+        )  # fmt: skip
+        change = update("refs/heads/main", self.read_index(1) + 1, any_old=True)
+        self.machine.push(change, packs=[pack])
+        return digest
+
+    def lead(self, cluster_id="own", **config):
+        """As a new process, or the next leader."""
+        timeline = OwnTimeline(self.archive, self, cluster_id, [1])
+        section = BackupSection(**{"segment_interval_s": 1e-9, **config})
+        return LedGroup(timeline, 1, archiver_pb2.CoreBackupGroup(), section, lambda: None)
+
+    def tick(self, led):
+        led.view.applied_index = self.read_index(1)
+        led.upload()
+        led.keep_restorable([])
+
+    def check_restores(self, timeline=1):
+        folder = self.layout.data_dir / os.urandom(4).hex()
+        with closing(rebuild(ArchivedLog(self.archive, timeline, 1), folder)) as rebuilt:
+            assert not rebuilt.missing
+            assert b"".join(export_lines(rebuilt.state)) == self.machine.export()
+            assert not [p for p in fetch_packs(rebuilt.log, plan_packs(rebuilt), folder) if p.fault]
+
+
+@pytest.fixture
+def node(tmp_path, archive):
+    with Machine() as machine:
+        made = Node(tmp_path / "node", machine, archive)
+        made.push()
+        yield made
+
+
+@pytest.fixture
+def log(archive):
+    return ArchivedLog(archive, 1, 1)
+
+
+def back_up(led, *, base=False):
+    wish = archiver_pb2.BackupWish(id=os.urandom(8), archive=True, base=base)
+    for _ in range(2):  # a step that meets a gap leaves the wish to the next step
+        led.keep_restorable([wish])
+    assert wish.id in led.progress().granted
+    assert not led.progress().broken_ms
+    return led
+
+
+def objects(root):
+    return sorted(path for path in root.rglob("*") if path.is_file())
+
+
+class Killed(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("fault", [Killed(), OSError(errno.ENOSPC, "full")], ids=["kill", "full"])
+def test_an_upload_that_ends_at_any_failpoint_is_completed(node, root, fault):
+    passed = []
+
+    def hit(name):
+        passed.append(name)
+        if len(passed) > allowed:
+            raise fault
+
+    for allowed in itertools.count():  # noqa: B007 - `hit` reads it
+        shutil.rmtree(root)
+        root.mkdir()
+        passed.clear()
+        led = None
+        try:
+            with at_every_failpoint(hit):
+                back_up(led := node.lead())
+            break
+        except (Killed, OSError, ArchiveUnavailable):
+            back_up(led if led and isinstance(fault, OSError) else node.lead())
+        node.check_restores()
+    assert set(passed) == {
+        *("archive.create.before", "archive.create.after", "archive.segment.after_packs"),
+        *("archive.receipt.before", "archive.base.after_packs", "archive.base.before_record"),
+    }
+
+
+def test_two_uploaders_write_one_log(node, log):
+    rivals = [node.lead(), node.lead()]
+    with ThreadPoolExecutor(2) as pool:
+        for number in range(8):
+            for led in rivals[:: 1 if number % 2 else -1]:
+                node.push()
+                led.view.applied_index = node.read_index(1)
+            list(pool.map(LedGroup.upload, rivals))
+    assert not log.bases()
+    node.check_restores()
+
+
+@pytest.mark.parametrize("kind", ["segments", "packs", "bases", "states", "timelines", "*"])
+@pytest.mark.parametrize("leader", ["same", "lists", "next"])
+def test_backup_now_replaces_what_the_store_lost(node, root, kind, leader, monkeypatch):
+    if leader == "lists":
+        monkeypatch.setattr(needed_objects, "_SINGLE_LOOKS_MAX", 0)
+    led = back_up(node.lead())
+    node.push()
+    back_up(led)
+    for folder in [path for path in root.rglob(kind) if path.is_dir()]:
+        shutil.rmtree(folder, ignore_errors=True)
+    back_up(node.lead() if leader == "next" else led)
+    node.check_restores()
+    assert read_timeline(node.archive, 1).cluster_id == "own"
+
+
+@pytest.mark.parametrize("kind", ["segments", "packs", "bases", "states", "*"])
+@pytest.mark.parametrize("looks", ["at all", "at a sample"])
+def test_an_archive_that_is_emptied_gets_a_base_by_itself(node, root, kind, looks, monkeypatch):
+    pause_s = 0 if looks == "at all" else 3600
+    monkeypatch.setattr(needed_objects, "_PAUSE_PER_LOOK_S", pause_s)
+    monkeypatch.setattr(needed_objects, "_SAMPLE", 16 if pause_s else 0)
+    led = back_up(node.lead())
+    node.push()
+    back_up(led)
+    for folder in [path for path in root.rglob(kind) if path.is_dir()]:
+        shutil.rmtree(folder, ignore_errors=True)
+    node.tick(led)
+    assert "the store has lost objects" in led.progress().gap
+    assert not led.progress().broken_ms
+    node.check_restores()
+
+
+def test_the_next_leader_tells_that_the_archive_was_emptied(node, root):
+    view = archiver_pb2.CoreBackupGroup(progress=back_up(node.lead()).progress())
+    shutil.rmtree(root)
+    root.mkdir()
+    timeline = OwnTimeline(node.archive, node, "own", [1])
+    node.tick(led := LedGroup(timeline, 1, view, BackupSection(), lambda: None))
+    assert "the store has lost objects" in led.progress().gap
+    node.check_restores()
+
+
+@pytest.mark.parametrize("kind", ["segments/", "packs/"])
+def test_an_acknowledged_upload_that_never_arrived_is_noticed(node, kind, monkeypatch):
+    led, create = back_up(node.lead()), node.archive.bucket.create
+    node.push()
+    with monkeypatch.context() as patch:
+        patch.setattr(node.archive.bucket, "create", lambda n, d: kind in n or create(n, d))
+        led.view.applied_index = 2
+        led.upload()
+        if kind == "packs/":  # no base can help while the store goes on losing them
+            with pytest.raises(ArchiveDamaged):
+                back_up(led)
+            assert led.progress().broken_ms
+    node.tick(led)
+    assert "may not be restorable" in led.progress().gap
+    node.check_restores()
+
+
+@pytest.mark.parametrize("kind", ["segment", "base", "catalog", "timeline"])
+def test_a_damaged_record_does_not_end_the_backup(node, root, log, kind):
+    back_up(node.lead())
+    catalog = log.base(log.bases()[0]).catalog.digest.hex()
+    names = {
+        "segment": log.segment_name(1),
+        "base": log.base_name(log.bases()[0]),
+        "catalog": f"states/{catalog[:2]}/{catalog}.0.0",
+        "timeline": "timelines/1",
+    }
+    flip_byte(root / names[kind])
+    for _ in range(2):
+        back_up(node.lead())
+        node.check_restores()
+        node.push()
+
+
+def test_entries_that_left_the_journal_are_a_gap_until_a_base_has_room(node, monkeypatch):
+    led = back_up(node.lead())
+    node.push()
+    node.push()
+    node.first_index = 3
+    with monkeypatch.context() as patch:
+        patch.setattr(node, "_space", DiskReserve(node.layout.data_dir, 1 << 60))
+        with pytest.raises(StorageFull):
+            node.tick(led)
+    assert led.progress().broken_ms
+    assert "entries 2 to 3 of log/1/1 were never archived" in led.progress().gap
+    node.tick(led)
+    assert not led.progress().broken_ms
+    node.check_restores()
+
+
+@pytest.mark.parametrize("how", ["ahead", "differs", "belongs to", "not encrypted", "damaged"])
+def test_nothing_is_written_into_another_history(node, root, how):
+    node.push()
+    back_up(node.lead())
+    entries, before = node.machine.log.entries, objects(root)
+    if how == "ahead":
+        entries.pop()
+    if how in ("differs", "damaged"):
+        entries[-1] = dataclasses.replace(entries[-1], time_ms=entries[-1].time_ms + 1)
+        node.push()
+    if how == "damaged":
+        flip_byte(root / "timelines/1")
+    if how == "not encrypted":
+        node.archive = Archive(node.archive.bucket, Sealer([bytes(32)]))
+    with pytest.raises(ArchiveUnusable, match=how):
+        back_up(node.lead("other" if how == "belongs to" else "own"))
+    assert objects(root) == before
+
+
+@pytest.mark.parametrize(("cause", "former"), [("restore", "own"), ("recover", "stranger")])
+def test_only_a_recovery_of_the_archives_cluster_claims_the_next_timeline(node, cause, former):
+    back_up(node.lead())
+    node.machine.apply(log_pb2.BeginTimeline(number=2, cause=cause, former_cluster_id=former))
+    with pytest.raises(ArchiveUnusable, match="belongs to cluster own"):
+        node.lead("new")
+    node.machine.apply(log_pb2.BeginTimeline(number=3, cause="promote", former_cluster_id="own"))
+    assert not back_up(node.lead("new")).progress().gap
+    assert read_timeline(node.archive, 3).parent == 1
+    assert not ArchivedLog(node.archive, 3, 1).segment(1).entries
+    node.check_restores(3)
+
+
+def test_a_lost_pack_fails_backup_now_until_it_is_back(node, log):
+    digest = node.push()
+    pack = node.layout.quarantine_paths(digest)[0]
+    away, led = pack.rename(pack.with_name("away")), node.lead()
+    for _ in range(4):
+        with pytest.raises(PacksLost):
+            back_up(led)
+    assert len(log.bases()) <= 2
+    away.rename(node.layout.retired_pack_paths(digest)[0])  # its index has not moved yet
+    node.tick(led)
+    node.check_restores()
+
+
+def test_a_quiet_log_gets_one_receipt_and_then_nothing(node, root, log):
+    led = back_up(node.lead())
+    node.push()
+    node.tick(led)
+    node.tick(led)
+    assert log.receipts()[-1].log_index == 2
+    before = objects(root)
+    node.tick(led)
+    assert objects(root) == before
+
+
+def test_a_full_segment_does_not_wait_for_the_interval(node):
+    node.tick(led := node.lead(segment_interval_s=3600))
+    node.push()
+    for led.view.segment_full, index in ((False, 1), (True, 2)):
+        node.tick(led)
+        assert led.progress().index == index
+
+
+def test_when_a_base_is_due(node, log, monkeypatch):
+    def after_pushes(led, count):
+        for _ in range(count):
+            node.push()
+            node.tick(led)
+        return [stamp.log_index for stamp in log.bases()]
+
+    led = back_up(node.lead(base_entries_min=2))
+    assert after_pushes(led, 3) == [1, 3]
+    monkeypatch.setattr(led_group, "_SMALL_BASE_BYTES", 0)  # now the state outweighs its log
+    assert after_pushes(led, 1) == [1, 3]
+    assert after_pushes(node.lead(base_interval_s=1e-9), 1) == [1, 3, 6]
+    node.archive.create(f"verifications/{now_ms() + 3_600_000}-failed")
+    assert after_pushes(led, 2) == [1, 3, 6, 7]
+    assert after_pushes(back_up(led, base=True), 0) == [1, 3, 6, 7, 8]
+
+
+def test_a_purge_is_noted_before_its_segment(node):
+    node.machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    node.machine.apply(log_pb2.PurgeRepository(repository_id=REPOSITORY))
+    noted = {}
+    with at_every_failpoint(lambda name: noted.setdefault(name, node.archive.purged())):
+        back_up(node.lead())
+    assert noted["archive.segment.after_packs"] == {REPOSITORY}
+
+
+def test_a_follower_notices_that_its_folder_is_not_the_leaders(node, root, tmp_path):
+    view = archiver_pb2.CoreBackup(groups={1: {"progress": back_up(node.lead()).progress()}})
+    node.wait = lambda _: view
+    Archiver(BackupSection(url=root.as_uri()), node)._upload(1)
+    with pytest.raises(ArchiveDamaged, match="must share the folder"):
+        Archiver(BackupSection(url=(tmp_path / "own").as_uri()), node)._upload(1)
+
+
+@pytest.mark.parametrize("new_leader", [False, True])
+def test_a_purge_of_the_archive_alone_is_no_gap(node, archive, tmp_path, new_leader):
+    led = back_up(node.lead())
+    assert purge(archive, REPOSITORY, tmp_path).copies
+    assert not back_up(node.lead() if new_leader else led).progress().gap

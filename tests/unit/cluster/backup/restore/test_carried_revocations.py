@@ -1,0 +1,164 @@
+"""What was revoked after the restored moment stays revoked, and no right grows."""
+
+import contextlib
+import itertools
+import random
+
+import pytest
+from support.backup.lost_cluster import LostCluster, id_of
+
+from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.rights import ROLES, Place, deciding_grants, highest
+from quorepo.rpc.edge.callbacks.records import record_of
+from quorepo.v1 import access_pb2, callback_pb2
+
+
+def test_users_and_credentials(lost, node):
+    for name in ("removed", "again", "disabled", "enabled", "robbed"):
+        lost.add_user(name)
+    lost.access(disable_user={"user": "enabled", "disabled": True})
+    lost.access(set_group_member={"group": "@team", "user": "robbed", "is_member": True})
+    moment = lost.save()
+    for name in ("removed", "again"):
+        lost.access(remove_user={"user": name})
+    lost.add_user("again")
+    lost.access(disable_user={"user": "disabled", "disabled": True})
+    lost.access(disable_user={"user": "enabled"})
+    lost.access(remove_credential={"user": "robbed", "kind": "token", "id": b"robbed"})
+    lost.access(set_group_member={"group": "@team", "user": "robbed"})
+    end = lost.save()
+    assert node.restore("--at", moment)["revocations_known_until"] > end
+    users = dict(node.rows("SELECT name, disabled FROM users"))
+    assert users == {"disabled": 1, "enabled": 1, "robbed": 0}
+    assert node.rows("SELECT user FROM credentials") == [("disabled",), ("enabled",)]
+    assert not node.rows("SELECT * FROM group_members")
+
+
+def test_each_role_is_the_lower_of_both(lost, node):
+    chance, subjects = random.Random(1), [f"@g{number}" for number in range(60)]
+    places = [Place(path) for path in ("/", "-/", "a/", "a/b/")]
+    for path in ("a", "a/x", "a/b/y"):
+        lost.create(path)
+        places.append(Place(path, id_of(path)))
+
+    def shuffle(*, is_later=False):
+        for subject, place in itertools.product(subjects, places):
+            if chance.random() < 0.5:
+                lost.grant(subject, place.path, chance.choice(ROLES))
+                if chance.random() < 0.3:
+                    lost.grant(subject, place.path, "")
+        for subject in subjects[::3] if is_later else ():
+            lost.grant(subject, "a/x", "admin")
+            lost.access(revoke_below={"subject": subject, "scope": "a/"})
+        return roles(lost.directory.connection.execute("SELECT * FROM grants").fetchall())
+
+    def roles(rows):
+        found = []
+        for subject, place in itertools.product(subjects, places):
+            own = [GrantRow(*row) for row in rows if row[0] == subject and row[1] in place.scopes]
+            found.append(ROLES.index(highest(one.role for one in deciding_grants(own, place))))
+        return found
+
+    then, moment, later = shuffle(), lost.save(), shuffle(is_later=True)
+    lost.save()
+    node.restore("--at", moment)
+    assert roles(node.rows("SELECT * FROM grants")) == list(map(min, then, later))
+
+
+@pytest.mark.parametrize("since", ["deleted twice", "history cut"])
+def test_a_grant_that_only_ended_with_its_repository_comes_back(lost, node, since):
+    lost.create("app")
+    for group in ("@kept", "@lowered", "@revoked"):
+        lost.grant(group, "app", "write")
+    moment = lost.save()
+    lost.grant("@revoked", "app", "")
+    lost.grant("@lowered", "app", "read")
+    lost.release("app")
+    if since == "deleted twice":
+        lost.reserve("app", tombstone=3)
+        lost.release("app")
+    else:
+        lost.directory.connection.execute("DELETE FROM access_history")
+    lost.save()
+    lost.directory.write_base()
+    node.restore("--at", moment)
+    assert node.rows("SELECT subject, role FROM grants") == [
+        ("@kept", "write"),
+        ("@lowered", "read"),
+    ]
+
+
+def test_issuers_keys_and_secrets(lost, node):
+    def issuer(keys, below):
+        made = access_pb2.Issuer(public_keys=keys, below=below, operations=["read"])
+        return made.SerializeToString()
+
+    def set_secrets(text):
+        record = record_of(callback_pb2.Callback(url=text, authenticates=True), text)
+        lost.access(set_policy={"kind": "callback", "scope": "/", "record": record})
+        lost.access(set_signing_key={"key": text.encode(), "replace": True})
+
+    for name in ("ci", "gone"):
+        lost.access(set_issuer={"name": name, "record": issuer(["a", "b"], ["x/"])})
+    set_secrets("old")
+    moment = lost.save()
+    record = issuer(["b", "c"], ["x/y/", "z/"])
+    lost.access(set_issuer={"name": "ci", "record": record, "replace": True})
+    revoked_ms = lost.directory.log.now_ms
+    lost.access(revoke_issued={"issuer": "ci", "sub": "job"})
+    lost.access(set_issuer={"name": "gone"})
+    set_secrets("new")
+    lost.save()
+    node.restore("--at", moment)
+    assert node.rows("SELECT * FROM issuers") == [("ci", issuer(["b"], ["x/y/"]))]
+    assert node.rows("SELECT * FROM revocations") == [("ci", "job", revoked_ms)]
+    assert node.rows("SELECT key FROM signing_key") == [(b"new",)]
+    kept = record_of(callback_pb2.Callback(url="old"), "new")
+    assert node.rows("SELECT record FROM policies") == [(kept,)]
+
+
+def test_a_revocation_below_a_path_goes_by_the_paths_of_its_time(lost, node):
+    paths = ("team/stays", "team/deleted", "team/leaves", "other/comes", "other/stays")
+    for path in paths:
+        lost.create(path)
+        lost.grant("@group", path, "admin")
+    moment = lost.save()
+    for path, new_path in (("team/leaves", "other/left"), ("other/comes", "team/came")):
+        rename = log_pb2.RenamePath(path=path, new_path=new_path, repository_id=id_of(path))
+        assert not lost.directory.rejection(rename)
+    lost.access(revoke_below={"subject": "@group", "scope": "team/"})
+    lost.release("team/deleted")
+    lost.save()
+    node.restore("--at", moment)
+    kept = {scope for (scope,) in node.rows("SELECT scope FROM grants WHERE role != 'none'")}
+    assert kept == {id_of("team/leaves"), id_of("other/stays")}
+
+
+def test_a_timeline_that_branched_off_earlier_revokes_only_what_it_removed(lost, node):
+    with contextlib.closing(LostCluster(lost.folder, timeline=2)) as second:
+        for cluster in (lost, second):
+            cluster.add_user("early")
+        lost.add_user("late")
+        lost.grant("late", "/", "write")
+        lost.save()
+        second.directory.apply(log_pb2.BeginTimeline(number=2))
+        second.access(remove_user={"user": "early"})
+        second.save()
+    report = node.restore("--timeline", "1")
+    assert (report["revoked"], report["new_timeline"]) == (["user early is removed"], 3)
+    assert node.rows("SELECT * FROM grants") == [("late", "/", "write")]
+
+
+def test_a_cut_that_hides_another_timelines_revocations_is_told(lost, node):
+    with contextlib.closing(LostCluster(lost.folder, timeline=2)) as second:
+        for cluster in (lost, second):
+            cluster.add_user("early")
+        lost.add_user("late")
+        lost.save()
+        second.directory.apply(log_pb2.BeginTimeline(number=2))
+        second.access(remove_user={"user": "early"})
+        second.directory.log.now_ms += 2 * 86_400_000
+        second.directory.apply(log_pb2.CutHistory(before_ms=2**62))
+        second.save()
+    assert "cut its history" in node.restore("--timeline", "1")["revoked"][0]

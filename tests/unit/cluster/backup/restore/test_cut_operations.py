@@ -1,0 +1,109 @@
+"""A whole restore completes or undoes what its moment cuts in two."""
+
+import json
+import uuid
+
+import pytest
+from support.backup.lost_cluster import id_of
+from support.state.state_log import transaction, update
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.writes.unfinished import UNFINISHED
+from quorepo.storage.logs import request_text
+
+
+def mended(report):
+    return {one["path"]: one["what"] for one in report["mended"]}
+
+
+def test_creations_and_forks(lost, node):
+    lost.create("source")
+    lost.reserve("reserved")
+    lost.push("nameless")
+    lost.storage.apply(
+        log_pb2.ForkRepository(repository_id=id_of("fork"), source_id=id_of("source"))
+    )
+    lost.grant("@anyone", "/", "read")
+    moment = lost.save()
+    lost.reserve("fork")
+    lost.save()
+    found = f"lost-and-found/{id_of('nameless')}"
+    assert mended(node.restore("--at", moment)) == {
+        "reserved": "creation undone",
+        "fork": "creation completed",
+        found: "creation completed, but its path is unknown",
+    }
+    assert set(node.paths()) == {"source", "fork", found}
+    assert ("@anyone", id_of("nameless"), "none") in node.rows("SELECT * FROM grants")
+
+
+def test_deletions_and_a_rename_to_the_freed_path(lost, node):
+    for path in ("deleted", "released", "taken", "other"):
+        lost.create(path)
+    lost.grant("@team", "released", "none")
+    lost.delete("deleted")
+    lost.release("released")
+    lost.release("taken")
+    lost.directory.apply(
+        log_pb2.RenamePath(path="other", new_path="taken", repository_id=id_of("other"))
+    )
+    lost.save()
+    assert mended(node.restore()) == {
+        "deleted": "stays deleted",
+        "released": "deletion undone",
+        f"lost-and-found/{id_of('taken')}": "deletion undone, but taken is taken",
+    }
+    assert node.paths()["taken"] == id_of("other")
+    assert node.rows("SELECT * FROM grants") == [("@team", id_of("released"), "none")]
+
+
+def test_a_released_path_is_found_without_a_history_of_access(lost, node):
+    lost.create("app")
+    lost.release("app")
+    lost.save()
+    assert mended(node.restore()) == {"app": "deletion undone"}
+
+
+def test_undeletions(lost, node):
+    for path in ("revived", "reserved"):
+        lost.create(path)
+        lost.grant("@team", path, "write")
+        lost.delete(path)
+        lost.release(path)
+    lost.storage.apply(log_pb2.UndeleteRepository(repository_id=id_of("revived")))
+    lost.reserve("reserved", tombstone=9)
+    lost.save()
+    assert mended(node.restore()) == {
+        "revived": "undeletion completed",
+        "reserved": "stays deleted",
+    }
+    assert set(node.paths()) == {"revived"}
+    assert node.rows("SELECT * FROM grants") == node.rows("SELECT * FROM buried") == []
+
+
+@pytest.mark.parametrize("is_filled", [False, True])
+@pytest.mark.parametrize("step", ["nothing", "reserved", "renamed"])
+def test_an_import_is_whole_or_gone(lost, node, step, is_filled):
+    hidden = f"{UNFINISHED}{request_text(uuid.uuid4().bytes)}-0123abcd"
+    if step != "nothing":
+        lost.reserve(hidden if step == "reserved" else "big", "big")
+    for number, filled in enumerate([False, is_filled], 1):
+        part = transaction(update(f"refs/heads/b{number}", number), repository_id=id_of("big"))
+        part.answer = json.dumps({"path": "big", "filled": filled}).encode()
+        lost.storage.apply(part)
+    lost.save()
+    node.restore()
+    assert set(node.paths()) == ({"big"} if is_filled else set())
+    if is_filled and step == "reserved":  # watchers get both parts when it has its path
+        assert node.rows("SELECT tombstone, new_path FROM path_changes") == [(3, "big")]
+
+
+def test_no_rename_waits_for_an_entry_that_was_lost(lost, node):
+    lost.directory.apply(log_pb2.RaiseLevel(level=7))
+    lost.create("a")
+    rename = log_pb2.RenamePath(path="a", new_path="b", repository_id=id_of("a"), after_index=999)
+    lost.directory.apply(rename)
+    lost.save()
+    node.restore()
+    assert node.rows("SELECT after_index < 99 FROM path_changes") == [(1,)]
+    assert node.rows("SELECT * FROM old_paths") == [("a", id_of("a"))]

@@ -1,0 +1,240 @@
+"""`quorepo restore` of everything, up to the point where the node can start."""
+
+import contextlib
+import re
+import shutil
+import time
+
+import pytest
+from click.testing import CliRunner
+from support.backup.archives import failing_after_claim, flip_byte
+from support.backup.lost_cluster import LostCluster, NewNode, contents, id_of
+from support.every_failpoint import at_every_failpoint
+from support.state.state_log import command, oid
+
+from quorepo.cluster.backup.archive.replay import time_text
+from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
+from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.raft.durable import DirectoryLock
+from quorepo.cluster.raft.entries import COMMAND, encode_entry
+from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.state.levels import LEVEL
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.cli.main import root
+from quorepo.storage.errors import FatalError
+
+
+def once_at(name, action):
+    waiting = [action]
+    return at_every_failpoint(lambda hit: hit == name and waiting and waiting.pop()())
+
+
+def piece(lost, pack):
+    return next(lost.root.glob(f"packs/*/{pack.digest.hex()}*"))
+
+
+def packs_of(node):
+    return sorted(path.read_bytes() for path in node.data.rglob("*.pack"))
+
+
+@pytest.fixture
+def app(lost):
+    lost.create("app")
+    return lost.save()
+
+
+def test_an_idle_directory_does_not_cast_doubt_on_later_pushes(lost, node, app):
+    lost.storage.log.now_ms += 25_000
+    lost.push("app", 2)
+    lost.storage.write_segment()
+    report = node.restore()
+    last_push = time_text(lost.storage.log.entries[-1].time_ms)
+    assert report["lost"] == f"lost: only what was pushed after {last_push}, if anything was"
+    assert report["revocations_known_until"] < last_push
+
+
+def test_a_moment_comes_back_as_a_new_cluster(lost, node, app):
+    lost.directory.apply(log_pb2.RegisterNode(name="old"))
+    lost.directory.apply(log_pb2.SetNodeDraining(node="old", draining=True))
+    moment, last = lost.save(), [len(group.log.entries) for group in lost.groups]
+    lost.push("app", 2)
+    lost.save()
+    before = contents(lost.root)
+    report = node.restore("--at", moment)
+    assert contents(lost.root) == before
+    assert (report["whole"], report["known_until"], report["supersedes"]) == (True, None, None)
+    assert node.rows("SELECT oid FROM refs", 1) == [(oid(1),)]
+    assert packs_of(node) == [b"app 1"]
+    query = "SELECT number, log_index, cause, former_cluster_id FROM timelines"
+    for group, index in enumerate(last):
+        assert node.rows(query, group) == [(2, index + 1, "restore", "tested")]
+    assert node.rows("SELECT level FROM cluster_level") == [(LEVEL,)]
+    assert not node.rows("SELECT name FROM nodes UNION SELECT name FROM node_marks")
+    assert node.restore("--at", moment) == report
+    assert "holds repositories or users" in node.refusal("--yes")
+
+
+def test_a_moment_before_the_archive_is_refused_and_the_named_one_works(node, app):
+    told = node.refusal("--at", "2001-01-01", "--yes")
+    assert node.restore("--at", re.search(r"the oldest moment is (\S+),", told)[1])["whole"]
+
+
+def test_purges_bind_and_retentions_count_from_the_restore(lost, node):
+    secret = lost.create("secret")
+    for path, retention_ms in (("expired", 1), ("kept", 60_000)):
+        lost.create(path)
+        lost.delete(path, retention_ms)
+    lost.save()
+    lost.archive.note_purge(id_of("secret"))
+    piece(lost, secret).unlink()
+    started_ms = time.time_ns() // 1_000_000
+    assert node.restore()["purged"] == [id_of("secret")]
+    assert (node.paths(), packs_of(node)) == ({}, [b"kept 1"])
+    ends = dict(node.rows("SELECT deleted_path, purge_ms FROM repositories", 1))
+    assert ends["expired"] < started_ms <= ends["kept"] - 60_000
+
+
+def test_superseding_is_asked_for_and_reads_the_end_after_the_fence(lost, heir, app):
+    assert "supersede cluster tested" in heir.refusal()
+    assert timeline_numbers(lost.archive) == [1]
+    assert [path.name for path in heir.data.iterdir()] == ["lock"]
+    with once_at("site.after_claim", lambda: (lost.push("app", 2), lost.save())):
+        report = heir.restore()
+    assert read_timeline(lost.archive, 2).cluster_id == report["cluster_id"]
+    assert packs_of(heir) == [b"app 1", b"app 2"]
+
+
+@pytest.mark.parametrize("step", ["restore.before_claim", "site.after_claim"])
+def test_one_of_two_restores_wins(lost, heir, app, tmp_path, step):
+    rival = NewNode(tmp_path / "rival", lost.root, backup_url=lost.root.as_uri())
+    heir.kill_at(step)
+    if step == "site.after_claim":  # it looks like a timeline whose log was deleted
+        assert "timeline 2 has no base" in rival.refusal("--yes")
+    report = rival.restore("--timeline", "1")
+    assert report["cluster_id"] in heir.refusal("--yes")
+    assert set(rival.paths()) == {"app"}
+
+
+@pytest.mark.parametrize("request_name", ["create", "listing"])
+def test_a_store_that_fails_after_the_claim_leaves_the_outcome_open(lost, heir, app, request_name):
+    with failing_after_claim(request_name):
+        result = heir.run("--yes")
+    assert (result.exit_code, timeline_numbers(lost.archive)) == (4, [1, 2])
+    assert heir.restore()["new_timeline"] == 2
+
+
+@pytest.mark.parametrize("step", ["restore.install.before_link", "restore.before_end"])
+def test_a_failure_after_the_claim_says_that_the_old_cluster_is_superseded(heir, app, step):
+    def fail():
+        raise OSError("no room")
+
+    with once_at(step, fail):
+        result = heir.run("--yes")
+    assert result.exit_code == 4
+    assert "the old cluster is superseded" in result.stderr
+    assert heir.restore()["whole"]
+
+
+def test_another_backup_url_gets_the_timeline_unless_it_is_taken(lost, app, tmp_path):
+    url, before = (tmp_path / "other").as_uri(), contents(lost.root)
+    report = NewNode(tmp_path / "first", lost.root, backup_url=url).restore()
+    assert (tmp_path / "other/timelines/2").exists()
+    second = NewNode(tmp_path / "second", lost.root, backup_url=url)
+    assert f"belongs to cluster {report['cluster_id']}" in second.refusal("--yes")
+    assert contents(lost.root) == before
+
+
+def test_a_timeline_that_lost_its_bases_is_not_passed_over(lost, node, app):
+    with contextlib.closing(LostCluster(lost.folder, timeline=2)) as second:
+        second.save()
+    shutil.rmtree(lost.root / "log/2/1/segments")
+    assert "timeline 2 has no base" in node.refusal("--yes")
+
+
+@pytest.mark.parametrize("damage", ["pack", "segment"])
+def test_damage_fences_nobody_and_names_a_moment_that_works(lost, heir, node, app, damage):
+    pack = lost.push("app", 2)
+    segment = lost.root / lost.storage.write_segment()
+    lost.save()
+    flip_byte(piece(lost, pack) if damage == "pack" else segment)
+    refusal = heir.refusal("--yes")
+    assert ("app: packs/" if damage == "pack" else segment.name) in refusal
+    assert timeline_numbers(lost.archive) == [1]
+    partial = node.restore("--allow-partial")
+    assert not partial["whole"]
+    assert f"--at {partial['last_whole_moment']}" in refusal
+    assert heir.restore("--at", partial["last_whole_moment"])["whole"]
+    assert packs_of(heir) == packs_of(node) == [b"app 1"]
+
+
+def test_a_dry_run_tells_and_writes_nothing(lost, heir, app, tmp_path):
+    before = contents(tmp_path)
+    assert heir.restore("--dry-run")["refs"] == {"app": {"refs/heads/main": oid(1).hex()}}
+    text = heir.run("--dry-run").stdout
+    for part in (
+        "app: refs/heads/main",
+        "supersedes",
+        "lost: only what was pushed after",
+        "MiB needed",
+        "about",
+    ):
+        assert part in text
+    assert contents(tmp_path) == before
+    shutil.rmtree(lost.root / "packs")
+    assert "app: packs/" in heir.refusal("--dry-run")
+
+
+@pytest.mark.parametrize(
+    "step",
+    [
+        "restore.after_pack",
+        "restore.before_claim",
+        "site.after_claim",
+        "layout.repository.before_rename",
+        "restore.install.before_link",
+        "state.install.before_current",
+        "restore.install.before_journal",
+        "restore.before_end",
+    ],
+)
+def test_a_killed_restore_goes_on_at_its_first_moment(lost, heir, app, step):
+    heir.kill_at(step, "--at", "10m ago")
+    with pytest.raises(FatalError, match="did not end"):
+        NodeIdentity.open(heir.data, "heir")
+    lost.storage.log.now_ms = time.time_ns() // 1_000_000 - 600_000 + 1
+    lost.push("app", 2)
+    lost.save()
+    shutil.rmtree(lost.root / "packs")
+    report = heir.restore("--at", "10m ago")
+    assert (packs_of(heir), timeline_numbers(lost.archive)) == ([b"app 1"], [1, 2])
+    assert NodeIdentity.open(heir.data, "heir").cluster_id == report["cluster_id"]
+
+
+def test_refusals_say_what_to_do(lost, node, app):
+    assert "--config FILE" in CliRunner().invoke(root, ["restore", "--from", str(lost.root)]).stderr
+    assert "add --repository" in node.refusal("--at", "before:1.1")
+    node.environment["QUOREPO_STORAGE__RESERVE_BYTES"] = str(2**60)
+    assert "make room" in node.refusal("--yes")
+    with contextlib.ExitStack() as stack:
+        stack.callback(DirectoryLock(node.data / "lock", 0).release)
+        assert "stop all nodes" in node.refusal("--yes")
+
+
+def test_a_repository_that_only_the_journal_has_is_not_overwritten(node, app):
+    data = command(log_pb2.ReservePath(path="a"), 1, first_seen_ms=1).SerializeToString()
+    with contextlib.closing(Journal.open(node.data / "journal")) as journal:
+        journal.restart_at(0, 2, 1, encode_entry(COMMAND, 1, data))
+    assert "holds repositories or users" in node.refusal("--yes")
+
+
+def test_the_key_comes_from_the_option_or_from_the_configuration(tmp_path):
+    key = tmp_path / "key"
+    key.touch(0o600)
+    key.write_text(bytes(range(32)).hex())
+    with contextlib.closing(LostCluster(tmp_path, key_file=key)) as sealed:
+        sealed.save()
+    node = NewNode(tmp_path / "new", sealed.root)
+    assert "encrypted" in node.refusal("--dry-run")
+    assert node.restore("--dry-run", "--key-file", key)["whole"]
+    node.environment["QUOREPO_BACKUP__KEY_FILE"] = str(key)
+    assert node.restore("--dry-run")["whole"]

@@ -1,0 +1,168 @@
+"""A cluster acknowledges no write that its successor may lack."""
+
+import asyncio
+import threading
+from types import SimpleNamespace
+
+import pytest
+from support.state.state_log import START_MS, command, transaction, update
+
+from quorepo.cluster.backup.archive.timelines import claim
+from quorepo.cluster.backup.site import succession
+from quorepo.cluster.backup.site.fence import Fence, FenceSettings
+from quorepo.cluster.backup.site.inquiry import Inquiry
+from quorepo.cluster.backup.site.standing import Standing
+from quorepo.cluster.core_service import CoreService
+from quorepo.cluster.proposals import Answer
+from quorepo.cluster.raft.interface import Outcome
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.internal.v1.archive_pb2 import Timeline
+
+NEXT = Timeline(number=2, cluster_id="new")
+
+
+class Clock:
+    now = 0.0
+
+    def monotonic(self):
+        return self.now
+
+    def advance(self, seconds):
+        self.now += seconds
+
+    sleep = advance
+
+
+@pytest.fixture
+def clock():
+    return Clock()
+
+
+@pytest.fixture
+def start(archive, root, tmp_path, clock):
+    claim(archive, Timeline(number=1, cluster_id="old"))
+
+    def start(lease_s=0, cluster="old", meanwhile=lambda: None):
+        def ask(known):
+            found = Inquiry(root.as_uri(), None, lease_s)(known)
+            meanwhile()
+            return found
+
+        standing = Standing.read(tmp_path, cluster)
+        return Fence(tmp_path, standing, FenceSettings(ask, lease_s), clock.monotonic)
+
+    return start
+
+
+def asked(fence):
+    fence.ask()
+    return fence
+
+
+def test_only_the_own_archive_supersedes_and_that_is_final(start, archive):
+    assert asked(start()).obstacle() is None
+    claim(archive, NEXT)
+    assert asked(start(cluster="stranger")).obstacle() is None
+    assert "superseded by timeline 2" in str(asked(start()).obstacle())
+    archive.bucket.delete("timelines/2")
+    assert asked(start()).superseded_by == 2
+    assert start(cluster="recovered").obstacle() is None
+
+
+def test_a_successor_that_refilled_an_emptied_archive_supersedes_too(start, archive):
+    assert asked(start()).obstacle() is None
+    archive.bucket.delete("timelines/1")
+    assert asked(start()).obstacle() is None
+    claim(archive, NEXT)
+    assert asked(start()).superseded_by == 2
+
+
+def test_a_peer_of_the_same_cluster_tells_it(start):
+    for cluster, later in (("stranger", 0), ("old", 2)):
+        start().hear([core_pb2.CoreStatus(cluster_id=cluster, condition={"superseded_by": 2})])
+        assert start().superseded_by == later
+
+
+async def test_the_first_write_waits_for_the_answer(start, archive):
+    claim(archive, NEXT)
+    fence = start()
+    assert "still asking" in str(await fence.admit(0))
+    refusal, _ = await asyncio.gather(fence.admit(60), asyncio.to_thread(fence.ask))
+    assert "superseded" in str(refusal)
+
+
+@pytest.mark.parametrize("lease_s", [0, 30])
+async def test_a_hanging_archive_stops_writes_only_with_a_lease(start, clock, lease_s):
+    async def no_peers():
+        return []
+
+    hangs, released = threading.Event(), threading.Event()
+    fence = start(lease_s, meanwhile=lambda: (hangs.set(), released.wait()))
+    running = asyncio.create_task(fence.run(no_peers))
+    assert await asyncio.to_thread(hangs.wait, 60)
+    clock.advance(11)
+    refusal = await fence.admit(60)
+    running.cancel()
+    await asyncio.wait([running])
+    released.set()
+    assert bool(refusal) == bool(lease_s)
+
+
+def test_a_lease_counts_from_before_the_question(start, clock):
+    fence = asked(start(30, meanwhile=lambda: clock.advance(29)))
+    assert fence.obstacle() is None
+    clock.advance(1)
+    assert "no lease" in str(fence.obstacle())
+
+
+def test_an_empty_folder_renews_no_lease(start, clock, root, tmp_path):
+    fence = asked(start(30))
+    root.rename(tmp_path / "unmounted")
+    root.mkdir()
+    clock.advance(30)
+    assert "holds no timeline" in asked(fence).lease_problem()
+    (tmp_path / "unmounted").replace(root)
+    assert asked(fence).obstacle() is None
+
+
+@pytest.mark.parametrize("number", [2, 3])
+def test_a_successor_outwaits_the_longest_lease(start, archive, clock, monkeypatch, number):
+    """Number 3 follows a successor that claimed its timeline and never ran."""
+    monkeypatch.setattr(succession, "time", clock)
+    fences = [asked(start(5)), asked(start(30))]
+    claim(archive, NEXT)
+    assert not any(fence.obstacle() for fence in fences)
+    assert succession.supersede(archive, Timeline(number=number, cluster_id="new")) == 30
+    assert all(fence.obstacle() for fence in fences)
+
+
+async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
+    async def propose(*_):
+        clock.advance(20)
+        return Answer(Outcome.APPLIED, log_pb2.Result(done={}))
+
+    service = CoreService(None, None, None)
+    service.serve(None, SimpleNamespace(propose=propose), None, {1: None}, None)
+    service.fence = asked(start(30))
+    push = command(transaction(update("refs/heads/main", 1)), 1, first_seen_ms=START_MS)
+    request = core_pb2.ProposeRequest(
+        group=1, timeout_ms=9000, encoded_command=push.SerializeToString()
+    )
+    outcomes = [(await service.Propose(request, None)).outcome for _ in range(3)]
+    assert outcomes == [
+        core_pb2.OUTCOME_APPLIED,
+        core_pb2.OUTCOME_UNKNOWN,
+        core_pb2.OUTCOME_NOT_APPLIED,
+    ]
+    assert clock.now == 40
+
+
+def test_a_repeated_question_is_cheap_and_still_sees_a_successor(archive, root, monkeypatch):
+    claim(archive, Timeline(number=1, cluster_id="old"))
+    ask = Inquiry(root.as_uri(), None, 0)
+    known = ask(Standing("old"))
+    with monkeypatch.context() as patch:
+        patch.delattr(type(archive.bucket), "listing")
+        assert ask(known) == known
+    claim(archive, NEXT)
+    assert ask(known).superseded_by == 2

@@ -1,0 +1,286 @@
+"""A survivor's disk and the archive together lose nothing that either of them holds."""
+
+import asyncio
+import contextlib
+import dataclasses
+import shutil
+from unittest import mock
+
+import grpc
+import pytest
+from click.testing import CliRunner
+from support.backup.archives import ArchivedGroup, failing_after_claim
+from support.every_failpoint import at_every_failpoint
+from support.state.state_log import REPOSITORY, replacement, update
+
+from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
+from quorepo.cluster.backup.archive.timelines import timeline_numbers
+from quorepo.cluster.backup.site import old_site
+from quorepo.cluster.backup.site.takeover import Takeover, TakeoverSettings
+from quorepo.cluster.members.formation import voter
+from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.members.lost_majority import look, refuse_unfinished
+from quorepo.cluster.raft.entries import COMMAND, encode_entry
+from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.state.pack_table import live_packs
+from quorepo.cluster.state.store import StateStore
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.rpc.cli.main import root
+from quorepo.rpc.config import node_config
+from quorepo.rpc.config.backup_config import BackupSection
+from quorepo.storage import failpoints
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.errors import Rejected
+from quorepo.storage.limits import StorageLimits
+
+
+class Lost:
+    """A cluster that will be lost. Each letter is one push, and stands for its objects."""
+
+    def __init__(self, directory, group, root):
+        self.directory, self.group, self.root = directory, group, root
+        directory.apply(log_pb2.ReservePath(path="app", repository_id=REPOSITORY, group=1))
+        directory.write_segment()
+        self.segments = {}
+
+    def push(self, letters, *, archived=True, inline=True):
+        for letter in letters:
+            pack = self.group.pack(letter.encode(), inline=inline)
+            self.group.push(update(f"refs/heads/{letter}", 1), packs=[pack])
+            if archived:
+                self.segments[letter] = self.root / self.group.write_segment()
+                self.group.write_receipt()
+
+    def merge(self, letters):
+        merge = replacement([], [])
+        merge.removed.extend(one.digest for one in live_packs(self.group.connection))
+        merge.added.append(self.group.pack(letters.encode()))
+        self.group.apply(merge)
+        self.group.write_segment()
+
+    def survivor(self, applied=1, name="n1", more=()):
+        """A disk whose log has all entries until now, and `more`."""
+        disk = self.root.with_name(name)
+        disk.mkdir()
+        identity = NodeIdentity.open(disk, name)
+        members = [voter(name, identity.replica_id, "here"), voter("n9", "n9@0", "there")]
+        identity.joined("tested", log_pb2.Configuration(replicas=members)).save(disk)
+        with contextlib.closing(Journal.open(disk / "journal")) as journal:
+            for entries in (self.directory.log.entries, [*self.group.log.entries, *more]):
+                layout = GroupLayout(disk, entries[0].group)
+                layout.create()
+                for one in entries:
+                    data = encode_entry(COMMAND, one.time_ms, one.data)
+                    journal.append(one.group, one.index, one.term, data)
+                with contextlib.closing(StateStore.open(layout)) as store:
+                    store.apply_batch(entries[:applied], DiskActions(layout))
+        return disk
+
+    def takeover(self, disk, **more):
+        url = self.root.as_uri()
+        settings = TakeoverSettings(cause="recover", peer_address="here", url=url, **more)
+        return Takeover(asyncio.run(look(disk, (0, 1))), settings)
+
+    def recover(self, disk, **more):
+        takeover = self.takeover(disk, **more)
+        takeover.claim(print)
+        return takeover.complete({})
+
+
+@pytest.fixture
+def lost(archive, group, root, tmp_path):
+    with ArchivedGroup(archive, tmp_path / "directory", group=0) as directory:
+        yield Lost(directory, group, root)
+
+
+def pushes(disk):
+    """The letters on a recovered disk; refs and packs must agree."""
+    refuse_unfinished(disk)
+    survivor, layout = asyncio.run(look(disk, (0, 1))), GroupLayout(disk, 1)
+    assert (survivor.timeline, survivor.others) == (2, ())
+    assert all(one.applied_index == one.last_index for one in survivor.groups)
+    with contextlib.closing(StateStore.open(layout)) as store:
+        packs = store.read("", lambda state: list(live_packs(state)))
+        refs = store.read("", lambda state: state.execute("SELECT name FROM refs").fetchall())
+    objects = "".join(layout.pack_paths(REPOSITORY, one.digest)[0].read_text() for one in packs)
+    assert sorted(objects) == sorted(chr(name[-1]) for (name,) in refs)
+    return "".join(sorted(objects))
+
+
+def test_the_archive_adds_pushes_that_were_merged_since(lost, archive):
+    lost.push("ab")
+    disk = lost.survivor()
+    lost.push("c", inline=False)
+    lost.merge("abc")
+    lost.push("d")
+    lost.segments["a"].unlink()  # the disk has it
+    assert lost.takeover(disk).preview({})["result"][1]["entries_added"] == 3
+    assert timeline_numbers(archive) == [1]
+    assert lost.recover(disk)["missing"] == []
+    assert pushes(disk) == "abcd"
+
+
+def test_a_tail_beyond_the_archive_stays(lost):
+    lost.push("ab")
+    lost.push("cd", archived=False)
+    lost.recover(disk := lost.survivor())
+    assert pushes(disk) == "abcd"
+
+
+def test_a_longer_tail_that_contradicts_the_archive_goes(lost):
+    lost.push("a")
+    tail = [dataclasses.replace(lost.group.log.entries[0], index=i) for i in range(2, 7)]
+    disk = lost.survivor(more=tail)
+    lost.group.apply_entry(lost.group.log.noop(term=2))
+    lost.push("b")
+    result = lost.recover(disk)["result"][1]
+    assert (result["entries_added"], result["entries_replaced"]) == (2, 5)
+    assert pushes(disk) == "ab"
+
+
+@pytest.mark.parametrize(
+    ("gone", "base", "kept"),
+    [("b", False, "abcd"), ("c", False, "ab"), ("d", False, "abc"), ("c", True, "abcd")],
+)
+def test_a_hole_is_closed_or_reported(lost, gone, base, kept):
+    lost.push("ab")
+    disk = lost.survivor()
+    lost.push("cd")
+    lost.segments[gone].unlink()
+    if base:
+        lost.group.write_base()
+    assert bool(lost.recover(disk)["missing"]) == (kept != "abcd")
+    assert pushes(disk) == kept
+
+
+def test_a_pack_that_the_disk_lost_comes_from_the_archive(lost):
+    lost.push("ab")
+    disk = lost.survivor(applied=2)
+    shutil.rmtree(GroupLayout(disk, 1).repository(REPOSITORY))
+    lost.recover(disk)
+    assert pushes(disk) == "ab"
+
+
+def test_a_pack_that_is_nowhere_is_reported_and_stops_a_planned_switch(lost, root):
+    lost.push("a")
+    disk = lost.survivor()
+    lost.push("b", inline=False)
+    shutil.rmtree(root / "packs")
+    (takeover := lost.takeover(disk)).claim(print)
+    with pytest.raises(Rejected, match=r"entries 3 to 7.*; app"):
+        takeover.complete({1: 7}, must_be_whole=True)
+    assert lost.recover(disk)["damaged"] == ["app"]
+
+
+def test_a_purge_in_the_archive_binds(lost, archive):
+    lost.push("a")
+    archive.note_purge(REPOSITORY)
+    assert lost.recover(disk := lost.survivor())["purged"] == [REPOSITORY]
+    assert pushes(disk) == ""
+
+
+def test_only_one_of_two_rivals_goes_on(lost):
+    lost.push("a")
+    winner, loser = lost.survivor(), lost.survivor(name="n2")
+    racing = lost.takeover(loser)
+    new_id = lost.recover(winner)["new_cluster_id"]
+    with pytest.raises(Rejected, match=f"{new_id} has begun timeline 2 first"):
+        racing.claim(print)
+    refuse_unfinished(loser)
+    with pytest.raises(Rejected, match="superseded by timeline 2"):
+        lost.takeover(loser)
+
+
+def test_an_unmounted_archive_stops_it_unless_told_otherwise(lost, root):
+    lost.push("ab")
+    shutil.rmtree(root)
+    root.mkdir()
+    disk = lost.survivor()
+    with pytest.raises(ArchiveUnavailable):
+        lost.takeover(disk)
+    lost.recover(disk, without_archive=True)
+    assert pushes(disk) == "ab"
+
+
+class Killed(BaseException):
+    pass
+
+
+def test_a_repeat_goes_on_after_a_break_at_each_step(lost, archive):
+    lost.push("ab")
+    disk = lost.survivor()
+    lost.push("c", inline=False)
+    broken, report = set(), None
+
+    def hit(name):
+        steps = ("recover.", "site.", "restore.", "archive.", "state.install.")
+        if name.startswith(steps) and name not in broken:
+            broken.add(name)
+            raise Killed
+
+    while report is None:
+        with at_every_failpoint(hit), contextlib.suppress(Killed):
+            report = lost.recover(disk)
+    assert {
+        "site.after_claim",
+        "restore.install.before_journal",
+        "recover.before_prepared",
+    } < broken
+    assert timeline_numbers(archive) == [1, 2]
+    assert pushes(disk) == "abc"
+
+
+@pytest.fixture
+def recover_command(lost, monkeypatch):
+    """Runs `quorepo cluster recover`. Its argument maps addresses to the leaders they name."""
+    lost.push("a")
+    node = mock.Mock(limits=StorageLimits(), backup=BackupSection(url=lost.root.as_uri()))
+    node.node.data_dir, node.advertise.peer_address = lost.survivor(), "elsewhere"
+    monkeypatch.setattr(node_config, "load_config", lambda path: node)
+    monkeypatch.setattr(node_config, "load_peer_credentials", lambda node: None)
+
+    def run(leaders):
+        def status(peer, *_):
+            if (leader := leaders.get(peer[1])) is None:
+                raise grpc.RpcError
+            groups = [{"leader": leader, "replicas": [{"node": peer.node, "votes": True}]}]
+            return core_pb2.CoreStatus(cluster_id="tested", node=peer.node, groups=groups)
+
+        clients = mock.AsyncMock(**{"status.side_effect": status})
+        monkeypatch.setattr(old_site, "PeerClients", lambda credentials: clients)
+        options = ["--config", __file__, "--force", "--cluster-name=tested"]
+        return CliRunner().invoke(root, ["cluster", "recover", *options])
+
+    return run
+
+
+def test_a_copy_of_a_disk_does_not_supersede_a_cluster_that_works(recover_command, archive):
+    for leaders in ({"there": "n9"}, {"here": "n1"}):
+        assert "still works" in recover_command(leaders).stderr
+    assert timeline_numbers(archive) == [1]
+    assert recover_command({"there": "n1"}).exit_code == 0  # it remembers the stopped survivor
+
+
+def test_a_failure_after_the_claim_does_not_say_that_nothing_changed(recover_command):
+    with failpoints.enabled("recover.before_prepared", "error"):
+        assert recover_command({}).exit_code == 4
+    assert recover_command({}).exit_code == 0
+
+
+@pytest.mark.parametrize("request_name", ["create", "listing"])
+def test_a_store_that_fails_after_the_claim_leaves_the_outcome_open(
+    recover_command, archive, request_name
+):
+    with failing_after_claim(request_name):
+        result = recover_command({})
+    assert (result.exit_code, timeline_numbers(archive)) == (4, [1, 2])
+    assert "timeline 2 may have begun" in result.stderr
+    assert recover_command({}).exit_code == 0
+
+
+def test_a_store_that_refuses_writes_leaves_the_survivor_able_to_start(recover_command, archive):
+    with failpoints.enabled("archive.create.before", "error"):
+        assert recover_command({}).exit_code == 3
+    assert timeline_numbers(archive) == [1]
+    refuse_unfinished(node_config.load_config(None).node.data_dir)

@@ -1,0 +1,49 @@
+"""What a node says of how much it stores."""
+
+from __future__ import annotations
+
+import pytest
+from prometheus_client import CollectorRegistry
+from support.state.state_log import Log, RecordingFiles, pack, transaction, update
+
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.stored_sizes import StoredSizes
+from quorepo.cluster.state.store import StateStore
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import GroupLayout
+
+MAIN = "refs/heads/main"
+PACK_BYTES = [pack(n).pack_bytes + pack(n).index_bytes for n in range(3)]
+
+
+@pytest.fixture
+def sizes(tmp_path):
+    """Applies bodies of commands, and tells (repositories, bytes of packs)."""
+    layout = GroupLayout(tmp_path, 1)
+    layout.create()
+    store, log, registry = StateStore.open(layout), Log(1), CollectorRegistry()
+    measured = StoredSizes({1: layout}, ClusterMetrics(registry))
+
+    def apply(*bodies):
+        store.apply_batch([log.command(body) for body in bodies], RecordingFiles())
+        measured.look()
+        on_disk = sum(path.stat().st_size for path in layout.state_dir.glob("state.*"))
+        assert registry.get_sample_value("quorepo_state_bytes", {"group": "1"}) == on_disk > 0
+        names = ("quorepo_repositories", "quorepo_stored_pack_bytes")
+        return tuple(registry.get_sample_value(name) for name in names)
+
+    yield apply
+    measured.close()
+    store.close()
+
+
+def test_a_pack_that_two_repositories_have_counts_once(sizes):
+    assert sizes(transaction(update(MAIN, 1), packs=[pack(0), pack(1)])) == (1, sum(PACK_BYTES[:2]))
+    other = transaction(update(MAIN, 1), packs=[pack(0), pack(2)], repository_id="other")
+    assert sizes(other) == (2, sum(PACK_BYTES))
+
+
+def test_a_deleted_repository_does_not_count_and_its_packs_do_until_they_go(sizes):
+    sizes(transaction(update(MAIN, 1), packs=[pack(0)]))
+    deletion = log_pb2.DeleteRepository(repository_id="r" * 32)
+    assert sizes(deletion) == (0, PACK_BYTES[0])

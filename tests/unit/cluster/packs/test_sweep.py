@@ -1,0 +1,400 @@
+"""What the sweep removes, and above all what it never does."""
+
+from __future__ import annotations
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.state.state_log import (
+    REPOSITORY,
+    pack,
+    replacement,
+    transaction,
+    update,
+)
+from support.state.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica, stage_pack
+
+import quorepo.cluster.packs.sweep
+import quorepo.storage.disk.inventory
+import quorepo.storage.disk.layout
+from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.packs.sweep import sweep_uploads
+from quorepo.cluster.raft.entries import COMMAND, NO_OP
+from quorepo.cluster.raft.interface import Entry
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import retire_repository
+
+
+class Replica(SweptReplica):
+    """With pretended packs."""
+
+    def stage(self, number: int) -> bytes:
+        """A pack arrives in quarantine."""
+        digest = pack(number).digest
+        stage_pack(self.layout, digest)
+        self.held.add(GROUP, digest)
+        return digest
+
+    def append(self, body: log_pb2.Transaction | Any) -> Entry:
+        """An entry comes into the journal; not applied yet."""
+        entry = self.log.command(body)
+        self.write(COMMAND, entry)
+        return entry
+
+    def commit(self, body: log_pb2.Transaction | Any) -> None:
+        self.append(body)
+        self.apply()
+
+    def apply(self) -> None:
+        done = self.store.applied_index
+        self.store.apply_batch(
+            [e for e in self.log.entries if e.index > done], DiskActions(self.layout)
+        )
+
+    def cut(self) -> None:
+        """The log is cut behind everything so far; one entry stays."""
+        entry = self.log.noop()
+        self.write(NO_OP, entry)
+        self.apply()
+        self.replica_log.drop_prefix(entry.index, entry.index)
+
+    def staged(self, digest: bytes) -> bool:
+        return all(path.exists() for path in self.layout.quarantine_paths(digest))
+
+    def stored(self, digest: bytes, repository_id: str = REPOSITORY) -> bool:
+        return all(path.exists() for path in self.layout.pack_paths(repository_id, digest))
+
+    def kept_aside(self, digest: bytes) -> bool:
+        return all(path.exists() for path in self.layout.retired_pack_paths(digest))
+
+
+@pytest.fixture
+def replica(tmp_path: Path) -> Iterator[Replica]:
+    replica = Replica(tmp_path / "node")
+    yield replica
+    replica.close()
+
+
+def push(replica: Replica, number: int, *, old: int = 0) -> bytes:
+    """A pack that comes with a move of refs/heads/main."""
+    digest = replica.stage(number)
+    replica.commit(transaction(update("refs/heads/main", number, old), packs=[pack(number)]))
+    return digest
+
+
+def test_a_staged_pack_whose_transaction_never_came_goes_after_its_retention(
+    replica: Replica,
+) -> None:
+    digest = replica.stage(1)
+    replica.wait(QUARANTINE_S / 2)
+    assert replica.sweep() == 0
+    replica.wait(QUARANTINE_S)
+    assert replica.sweep() == 2
+    assert not replica.staged(digest)
+    assert not replica.held.has(GROUP, digest)
+    assert list(replica.layout.quarantine.iterdir()) == []
+
+
+def test_half_a_pack_goes_too(replica: Replica) -> None:
+    digest = replica.stage(1)
+    replica.layout.quarantine_paths(digest)[1].unlink()
+    replica.wait(2 * QUARANTINE_S)
+    assert replica.sweep() == 1
+
+
+def test_nothing_goes_while_it_is_switched_off(replica: Replica) -> None:
+    digest = replica.stage(1)
+    replica.wait(2 * QUARANTINE_S)
+    assert replica.sweep(on=False) == 0
+    assert replica.staged(digest)
+
+
+def test_what_an_entry_of_the_journal_names_stays(replica: Replica) -> None:
+    digest = replica.stage(1)
+    replica.append(transaction(update("refs/heads/main", 1), packs=[pack(1)]))
+    replica.wait(2 * QUARANTINE_S)
+    assert replica.sweep() == 0
+    replica.apply()
+    assert replica.stored(digest)
+
+
+def test_a_refused_push_is_kept_as_long_as_its_entry_is_in_the_journal(replica: Replica) -> None:
+    push(replica, 1)
+    refused = replica.stage(2)
+    replica.commit(transaction(update("refs/heads/main", 2, old=9), packs=[pack(2)]))
+    replica.wait(2 * QUARANTINE_S)
+    assert replica.sweep() == 0, "a follower may ask for the entry, and with it for the pack"
+    replica.cut()
+    assert replica.sweep() == 2
+    assert not replica.staged(refused)
+
+
+def test_what_a_snapshot_waits_for_stays(replica: Replica) -> None:
+    digest = replica.stage(1)
+    replica.wanted = frozenset({digest})
+    replica.wait(2 * QUARANTINE_S)
+    assert replica.sweep() == 0
+    assert replica.staged(digest)
+
+
+def test_an_entry_that_comes_before_the_last_look_saves_its_pack(replica: Replica) -> None:
+    digest = replica.stage(1)
+    replica.wait(2 * QUARANTINE_S)
+    body = transaction(update("refs/heads/main", 1), packs=[pack(1)])
+
+    def append_once() -> None:
+        if len(replica.log.entries) == 1:
+            replica.append(body)
+
+    replica.before_last_look = append_once
+    assert replica.sweep() == 0
+    assert replica.staged(digest)
+    assert replica.held.has(GROUP, digest)
+
+
+def test_a_pack_that_an_entry_brings_along_at_the_last_look_is_still_held(replica: Replica) -> None:
+    """An old copy of it was about to go, with the knowledge that it is here."""
+    body = pack(1)
+    body.pack, body.index = b"pack 1", b"index 1"
+    body.pack_bytes, body.index_bytes = len(body.pack), len(body.index)
+    body.encoding = log_pb2.PACK_ENCODING_INLINE
+    digest = replica.stage(1)
+    replica.wait(2 * QUARANTINE_S)
+
+    looks = iter((False, True))  # at how long the log is, then at its end
+
+    def push_at_last() -> None:
+        if next(looks):
+            replica.commit(transaction(update("refs/heads/main", 1), packs=[body]))
+
+    replica.before_last_look = push_at_last
+    replica.sweep()
+    assert replica.stored(digest)
+    assert replica.held.has(GROUP, digest)
+
+
+def test_a_pack_that_is_staged_again_meanwhile_is_another_file_and_stays(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    digest = replica.stage(1)
+    replica.wait(2 * QUARANTINE_S)
+    remove = quorepo.cluster.packs.sweep._remove_files
+
+    def staged_again(files: Sequence[tuple[Path, int]]) -> int:
+        replica.stage(1)
+        return remove(files)
+
+    monkeypatch.setattr(quorepo.cluster.packs.sweep, "_remove_files", staged_again)
+    assert replica.sweep() == 0
+    assert replica.staged(digest)
+    assert replica.held.has(GROUP, digest)
+
+
+def test_packs_in_force_never_go(replica: Replica) -> None:
+    first, second = push(replica, 1), push(replica, 2, old=1)
+    replica.wait(10 * RETIRED_S)
+    replica.cut()
+    assert replica.sweep() == 0
+    assert replica.stored(first)
+    assert replica.stored(second)
+
+
+def test_a_second_copy_in_quarantine_goes_and_the_stored_one_stays(replica: Replica) -> None:
+    digest = push(replica, 1)
+    replica.stage(1)
+    replica.cut()
+    replica.wait(2 * QUARANTINE_S)
+    assert replica.sweep() == 2
+    assert replica.stored(digest)
+    assert replica.held.has(GROUP, digest)
+
+
+def test_a_replaced_pack_goes_after_retention_and_once_its_entry_is_cut(replica: Replica) -> None:
+    first, second = push(replica, 1), push(replica, 2, old=1)
+    replica.stage(3)
+    replica.commit(replacement([1, 2], [3]))
+    assert replica.kept_aside(first)
+    replica.cut()
+    replica.wait(RETIRED_S / 2)
+    replica.commit(transaction(update("refs/heads/b", 1)))
+    assert replica.sweep() == 0, "retention is not over"
+    replica.wait(RETIRED_S)
+    replica.commit(transaction(update("refs/heads/c", 1)))
+    assert replica.sweep() == 4
+    for digest in (first, second):
+        assert not replica.kept_aside(digest)
+        assert not replica.held.has(GROUP, digest)
+    assert replica.stored(pack(3).digest)
+
+
+def test_a_replaced_pack_stays_while_the_journal_has_the_entry(replica: Replica) -> None:
+    push(replica, 1)
+    push(replica, 2, old=1)
+    replica.stage(3)
+    replica.commit(replacement([1, 2], [3]))
+    replica.wait(2 * RETIRED_S)
+    replica.commit(transaction(update("refs/heads/b", 1)))
+    assert replica.sweep() == 0
+    assert replica.kept_aside(pack(1).digest)
+
+
+def test_a_replaced_pack_that_another_repository_has_stays_there(replica: Replica) -> None:
+    other = "s" * 32
+    push(replica, 1)
+    replica.stage(1)
+    replica.commit(transaction(update("refs/heads/main", 1), packs=[pack(1)], repository_id=other))
+    push(replica, 2, old=1)
+    replica.stage(3)
+    replica.commit(replacement([1, 2], [3]))
+    replica.cut()
+    replica.wait(2 * RETIRED_S)
+    replica.commit(transaction(update("refs/heads/b", 1)))
+    replica.sweep()
+    assert replica.stored(pack(1).digest, other)
+    assert replica.held.has(GROUP, pack(1).digest)
+
+
+def test_a_deleted_repository_goes_after_retention_and_once_its_entry_is_cut(
+    replica: Replica,
+) -> None:
+    digest = push(replica, 1)
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    folder = replica.layout.retired / f"{REPOSITORY}.git"
+    assert folder.is_dir()
+    replica.wait(2 * RETIRED_S)
+    replica.commit(transaction(update("refs/heads/main", 5), repository_id="t" * 32))
+    assert replica.sweep() == 0, "the journal still has the deletion"
+    replica.cut()
+    assert replica.sweep() == 1
+    assert not folder.exists()
+    assert not replica.held.has(GROUP, digest)
+
+
+def test_a_repository_that_is_deleted_during_a_sweep_does_not_end_the_node(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    push(replica, 1)
+    abandoned = replica.stage(2)
+    replica.wait(2 * QUARANTINE_S)
+    look = quorepo.storage.disk.inventory._named_packs
+
+    def just_retired(folder: Path) -> set[bytes]:
+        retire_repository(replica.layout, REPOSITORY)  # apply asks for no lock
+        return look(folder)
+
+    monkeypatch.setattr(quorepo.storage.disk.inventory, "_named_packs", just_retired)
+    replica.sweep()
+    assert not replica.staged(abandoned)
+    assert not replica.layout.repository(REPOSITORY).exists()
+
+
+def test_what_a_killed_sweep_left_is_finished_by_the_next(replica: Replica) -> None:
+    (replica.layout.retired / "abandoned.git.swept.tmp" / "objects").mkdir(parents=True)
+    half = replica.layout.retired_pack_folder / "pack-00.pack.swept.tmp"
+    half.write_bytes(b"half")
+    replica.sweep()
+    assert not half.exists()
+    assert not (replica.layout.retired / "abandoned.git.swept.tmp").exists()
+
+
+def test_old_uploads_go_and_young_ones_stay(replica: Replica) -> None:
+    old, young = (replica.layout.quarantine / f"upload-{name}.tmp" for name in ("old", "young"))
+    for path in (old, young):
+        path.write_bytes(b"half")
+    replica.wait(7200)
+    os.utime(young, (time.time() + 7200,) * 2)
+    replica.sweep()
+    assert not old.exists()
+    assert young.exists()
+
+
+def test_the_link_that_a_fork_is_making_of_an_old_pack_is_no_abandoned_upload(
+    replica: Replica, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has the time of the old file; apply then failed to rename it, and the node ended."""
+    digest = push(replica, 1)
+    for path in replica.layout.pack_paths(REPOSITORY, digest):
+        os.utime(path, (1, 1))
+    sync, swept = quorepo.storage.disk.layout.fsync_file, []
+
+    def sweep_between_link_and_rename(file: Path) -> None:
+        sync(file)
+        swept.append(sweep_uploads(replica.layout, GROUP, 3600.0))
+
+    monkeypatch.setattr(quorepo.storage.disk.layout, "fsync_file", sweep_between_link_and_rename)
+    replica.commit(log_pb2.ForkRepository(repository_id="f" * 32, source_id=REPOSITORY))
+    assert swept == [0, 0]
+    assert replica.stored(digest, "f" * 32)
+
+
+def delete_and_purge(replica: Replica) -> None:
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=10**9))
+    replica.commit(log_pb2.PurgeRepository(repository_id=REPOSITORY))
+
+
+def merge(replica: Replica, removed: list[int], added: int) -> None:
+    replica.stage(added)
+    replica.commit(replacement(removed, [added]))
+
+
+def test_a_purge_takes_all_files_once_the_log_may_be_cut(replica: Replica) -> None:
+    replaced = push(replica, 1)
+    merge(replica, [1], 2)
+    replica.layout.damaged.mkdir(exist_ok=True)
+    (replica.layout.damaged / f"{REPOSITORY}-pack-{replaced.hex()}.pack").touch()
+    delete_and_purge(replica)
+    replica.is_pinned = True
+    assert replica.sweep() == 0
+    replica.is_pinned = False
+    replica.sweep()
+    assert not list(replica.folder.rglob("*pack-*"))
+    assert not replica.held.has(GROUP, replaced)
+
+
+def test_a_deleted_fork_outlives_the_purge_of_its_source(replica: Replica) -> None:
+    shared = push(replica, 1)
+    replica.commit(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
+    replica.commit(log_pb2.DeleteRepository(repository_id="fork", retention_ms=10**9))
+    delete_and_purge(replica)
+    assert replica.sweep() == 1
+    assert replica.held.has(GROUP, shared)
+    replica.commit(log_pb2.UndeleteRepository(repository_id="fork"))
+    assert replica.stored(shared, "fork")
+
+
+def test_a_purged_pack_stays_for_an_entry_that_counts_on_it(replica: Replica) -> None:
+    digest = push(replica, 1)
+    delete_and_purge(replica)
+    replica.append(transaction(update("refs/heads/main", 1), packs=[pack(1)], repository_id="twin"))
+    assert replica.sweep() == 0
+    replica.apply()
+    assert replica.sweep() == 1
+    assert replica.stored(digest, "twin")
+
+
+def test_a_restore_starts_the_retention_again(replica: Replica) -> None:
+    push(replica, 1)
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    replica.wait(2 * RETIRED_S)
+    replica.commit(log_pb2.BeginTimeline(number=2, cause="restore"))
+    replica.cut()
+    assert replica.sweep() == 0
+    replica.wait(2 * RETIRED_S)
+    replica.cut()
+    assert replica.sweep() == 1
+
+
+def test_files_go_although_their_history_was_cut(replica: Replica) -> None:
+    replaced = push(replica, 1)
+    merge(replica, [1], 2)
+    replica.commit(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+    replica.wait(10**6)
+    replica.commit(log_pb2.CutHistory(before_ms=replica.log.now_ms))
+    assert replica.store.removed_among([(REPOSITORY, replaced)]) == [(REPOSITORY, replaced)]
+    replica.cut()
+    replica.sweep()
+    assert not list(replica.folder.rglob("pack-*"))

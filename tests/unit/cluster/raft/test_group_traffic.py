@@ -1,0 +1,147 @@
+"""What a write and a read cost in messages, and that nobody who waits pays for what was saved."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+from support.raft.raft_cluster import Cluster, Node
+
+from quorepo.cluster.raft.group import RaftGroup
+from quorepo.internal.v1 import peer_pb2
+
+
+def at_rest(seed: int) -> tuple[Cluster, Node, list[Node]]:
+    cluster = Cluster(seed)
+    leader = cluster.wait_for_leader()
+    cluster.run(0.5)
+    return cluster, leader, [node for node in cluster.alive() if node is not leader]
+
+
+def test_followers_apply_soon_after_a_write_that_nobody_there_waits_for() -> None:
+    cluster, leader, followers = at_rest(1)
+    index = cluster.apply(leader, "unawaited").index
+    assert all(node.group().engine.applied_index < index for node in followers)
+    cluster.run(0.1)
+    assert all(node.group().engine.applied_index >= index for node in followers)
+
+
+def test_a_follower_that_proposed_applies_at_once() -> None:
+    cluster, _, followers = at_rest(2)
+    started = cluster.now
+    for number in range(10):
+        cluster.apply(followers[0], f"c{number}")
+    assert cluster.now - started < 10 * 0.02  # four ways of 2 ms, and 5 ms of apply
+
+
+def test_a_read_at_a_follower_brings_the_newest_writes_there_at_once() -> None:
+    cluster, leader, followers = at_rest(3)
+    waited = 0.0
+    for number in range(10):
+        index = cluster.apply(leader, f"c{number}").index
+        started = cluster.now
+        assert cluster.result(cluster.read(followers[0])) >= index
+        waited += cluster.now - started
+    assert waited < 10 * 0.02
+
+
+def test_writes_in_a_row_cost_two_messages_for_each_follower() -> None:
+    """An append and its answer; the commit index comes with the next append."""
+    cluster, leader, followers = at_rest(4)
+    cluster.apply(leader, "first")
+    before, started = cluster.messages, cluster.now
+    for number in range(50):
+        cluster.apply(leader, f"c{number}")
+    heartbeats = (cluster.now - started) / cluster.config.heartbeat_interval_s + 1
+    assert cluster.messages - before <= 2 * len(followers) * (50 + heartbeats)
+
+
+def test_a_commit_index_by_itself_is_answered_by_nobody() -> None:
+    cluster, _, followers = at_rest(10)
+    cluster.apply(followers[0], "first")
+    before, started = cluster.messages, cluster.now
+    for number in range(20):
+        cluster.apply(followers[0], f"c{number}")
+    heartbeats = (cluster.now - started) / cluster.config.heartbeat_interval_s + 1
+    # There and back with the proposal, an append and its answer for each follower, and the word
+    # that it is committed for the one that waits.
+    assert cluster.messages - before <= 7 * 20 + 2 * len(followers) * heartbeats
+
+
+def test_a_read_at_the_leader_asks_one_of_two_voters() -> None:
+    cluster, leader, _ = at_rest(5)
+    before = cluster.messages
+    cluster.result(cluster.read(leader))
+    assert cluster.messages - before <= 2
+
+
+@pytest.mark.parametrize("number", [0, 1])
+def test_a_read_at_the_leader_soon_asks_the_others_when_one_is_silent(number: int) -> None:
+    cluster, leader, followers = at_rest(6)
+    silent = followers.pop(number)
+    cluster.partition([leader, *followers], [silent], notice_s=60.0)
+    started = cluster.now
+    cluster.result(cluster.read(leader))
+    assert cluster.now - started < 0.05
+
+
+def test_an_idle_group_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, _ = at_rest(7)
+    turns: list[float] = []
+    turn = RaftGroup.turn
+
+    def counted(group: RaftGroup, now: float) -> None:
+        turns.append(now)
+        turn(group, now)
+
+    monkeypatch.setattr(RaftGroup, "turn", counted)
+    before = cluster.messages
+    cluster.run(3 * cluster.config.leader_fallback_timeout_s)
+    assert not turns
+    assert cluster.messages > before
+    assert leader.group().engine.is_leader  # it heard them all the same
+
+
+def test_an_idle_leader_that_is_not_heard_steps_down() -> None:
+    cluster, leader, followers = at_rest(9)
+    cluster.partition([leader], followers, notice_s=60.0)
+    cluster.run(1.1 * cluster.config.leader_fallback_timeout_s)
+    assert not leader.group().engine.is_leader
+
+
+def test_an_idle_replica_tells_when_its_disk_is_low(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, (follower, _) = at_rest(11)
+    assert follower.host is not None
+    assert leader.host is not None
+    monkeypatch.setattr(follower.group().engine.space, "low", lambda: True)
+    follower.host.space_changed()
+    cluster.run(0.2)
+    for host in (follower.host, leader.host):
+        low = [replica.replica_id for replica in host.status(1).replicas if replica.disk_low]
+        assert low == [follower.replica_id]
+
+
+def test_heartbeats_of_all_groups_that_a_node_leads_leave_together(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    groups = (0, 1, 2)
+    cluster = Cluster(8, groups=groups)
+    leader = cluster.wait_for_leader(0)
+    for group in groups[1:]:
+        host = cluster.wait_for_leader(group).host
+        assert host is not None
+        host.transfer_leadership(group, leader.replica_id)
+    cluster.run_until(lambda: all(cluster.leader(group) is leader for group in groups))
+    cluster.run(1.0)
+    frames: list[list[int]] = []
+    send = leader.send
+
+    def noted(to_replica: str, messages: Sequence[peer_pb2.GroupMessage]) -> None:
+        frames.append([message.group for message in messages])
+        send(to_replica, messages)
+
+    monkeypatch.setattr(leader, "send", noted)
+    cluster.run(1.0)
+    assert all(sorted(frame) == list(groups) for frame in frames)
+    heartbeats = 1.0 / cluster.config.heartbeat_interval_s
+    assert len(frames) == pytest.approx(2 * heartbeats, abs=2)  # to two followers

@@ -1,0 +1,143 @@
+"""The limits that cluster/DESIGN.md lists under "What could stop every replica"."""
+
+import collections
+import errno
+import os
+import random
+import resource
+import sqlite3
+import subprocess
+import sys
+
+import pytest
+from google.protobuf.descriptor import FieldDescriptor as Field
+from support.state.state_log import REPOSITORY, Log, Machine, oid, transaction, update
+
+from quorepo.cluster import apply
+from quorepo.cluster.state.commands import check_command
+from quorepo.cluster.state.database import fatal_from_os
+from quorepo.cluster.state.machine import REQUEST_WINDOW_MS
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.layout import ensure_repositories
+from quorepo.storage.disk.unsynced_packs import store_pack, sync_packs
+from quorepo.storage.errors import FatalError, InvalidArgument
+from quorepo.storage.objectformat import ObjectFormat
+
+# Few values, so that commands meet each other's rows.
+VALUES = {
+    Field.TYPE_STRING: ["a", "a", "b", "b", "", "/", "a/", "@a", "read", "a\0b", "é" * 5000],
+    Field.TYPE_BYTES: [b"", oid(1), bytes(32), bytes(16), b"refs/heads/a", b"refs/heads/a/\xff"],
+    Field.TYPE_BOOL: [False, True],
+    Field.TYPE_ENUM: [0, 1, 1, 2, 3, 4, 99],
+    Field.TYPE_UINT32: [0, 1, 2, 2**32 - 1],
+    Field.TYPE_UINT64: [0, 0, 1, 2**63 - 1, 2**64 - 1],
+    Field.TYPE_INT64: [0, 1, 10**12, -1, -(2**63), 2**63 - 1],
+}
+
+
+def fill(message, rng, fields):
+    share = 1 if len(fields) == 1 else rng.choice([0.1, 0.6, 1, 1])
+    for field in fields:
+        for _ in range(rng.randrange(3) if field.is_repeated else rng.random() < share):
+            value = getattr(message, field.name)
+            if field.message_type is not None:
+                inner = value.add() if field.is_repeated else value
+                inner.SetInParent()
+                parts = list(inner.DESCRIPTOR.fields)
+                fill(inner, rng, rng.sample(parts, len(parts)))  # of a oneof, the last one stays
+            elif field.is_repeated:
+                value.append(rng.choice(VALUES[field.type]))
+            else:
+                setattr(message, field.name, rng.choice(VALUES[field.type]))
+
+
+@pytest.mark.parametrize("group", [0, 1])
+def test_every_command_that_may_be_proposed_gets_a_result(group):
+    """Extreme values in every field of every kind, and request ids that return after hours."""
+    kinds = log_pb2.Command.DESCRIPTOR.oneofs_by_name["kind"].fields
+    applied = set()
+    for seed in range(20):
+        rng = random.Random(seed)
+        with Machine(group) as machine:
+            for _ in range(600):
+                machine.log.now_ms += rng.choice([0, REQUEST_WINDOW_MS + 1])
+                command = log_pb2.Command(version=1, first_seen_ms=machine.log.now_ms)
+                command.request_id = bytes([rng.randrange(8)]) * 16
+                fill(command, rng, [rng.choice(kinds)])
+                try:
+                    check_command(command.SerializeToString(), group)
+                except InvalidArgument:
+                    continue
+                result = machine.apply_entry(machine.log.raw(command.SerializeToString())).result
+                if not result.rejection.reason:
+                    applied.add(command.WhichOneof("kind"))
+    assert len(applied) >= 8
+
+
+def test_a_change_of_members_whose_request_id_returns_after_the_window_is_refused():
+    begin = log_pb2.BeginMembershipChange(
+        kind=log_pb2.MEMBERSHIP_KIND_REMOVE, node="n3", replica_id="n3@a"
+    )
+    with Machine(0) as machine:
+        change_id = machine.apply(begin, request=1).result.membership.change_id
+        done = log_pb2.EndMembershipChange(change_id=change_id, end=log_pb2.MEMBERSHIP_END_DONE)
+        machine.apply(done)
+        machine.log.now_ms += 2 * REQUEST_WINDOW_MS
+        machine.apply_entry(machine.log.noop())
+        assert machine.rejection(begin, request=1) == log_pb2.REJECTION_REASON_INVALID
+
+
+def test_packs_of_more_repositories_than_open_files_are_synced(layout):
+    packs = [(f"r{number}", bytes(32)) for number in range(400)]
+    ensure_repositories(layout, {name: ObjectFormat.SHA1 for name, _ in packs}, lambda _: None)
+    for name, digest in packs:
+        store_pack(layout, name, digest, b"pack", b"index")
+    limits = resource.getrlimit(resource.RLIMIT_NOFILE)
+    highest = max(map(int, os.listdir("/proc/self/fd")))
+    resource.setrlimit(resource.RLIMIT_NOFILE, (highest + 200, limits[1]))
+    try:
+        sync_packs(layout, packs)
+    finally:
+        resource.setrlimit(resource.RLIMIT_NOFILE, limits)
+
+
+def test_a_core_without_a_free_descriptor_is_started_again():
+    fatal = fatal_from_os(OSError(errno.EMFILE, "Too many open files"), "applying")
+    assert fatal.exit_code == FatalError.EXIT_BUG
+
+
+def test_large_entries_are_applied_a_few_at_a_time():
+    log = Log()
+    queue = collections.deque(log.raw(bytes(3 * 1024**2)) for _ in range(10))
+    assert apply._take_batch(queue) == log.entries[:2]
+
+
+FORK_IN_LITTLE_MEMORY = """
+import sys
+from pathlib import Path
+from quorepo.cluster.state.database import connect_writer
+from quorepo.cluster.state.machine import apply_entry
+from quorepo.cluster.raft.interface import Entry
+
+state = connect_writer(Path(sys.argv[1]))
+state.execute("PRAGMA cache_size=-2000")
+state.execute("PRAGMA hard_heap_limit=12000000")
+state.execute("BEGIN")
+apply_entry(state, Entry(1, 2, 1, 0, "command", bytes.fromhex(sys.argv[2])))
+state.execute("COMMIT")
+"""
+
+
+def test_a_fork_needs_no_memory_for_all_of_its_refs(store):
+    log, count = Log(), 100_000
+    store.apply_batch([log.command(transaction(update("refs/heads/main", 1)))], None)
+    state = sqlite3.connect(store.path)
+    with state:
+        rows = ((REPOSITORY, b"refs/tags/%0200d" % number, oid(1)) for number in range(count))
+        state.executemany("INSERT INTO refs VALUES (?, ?, ?)", rows)
+    fork = log.command(log_pb2.ForkRepository(repository_id="fork", source_id=REPOSITORY))
+    script = [sys.executable, "-c", FORK_IN_LITTLE_MEMORY, store.path, fork.data.hex()]
+    subprocess.run(script, check=True)
+    forked = state.execute("SELECT count(*) FROM refs WHERE repository_id = 'fork'").fetchone()
+    state.close()
+    assert forked == (count + 1,)

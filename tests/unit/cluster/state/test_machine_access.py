@@ -1,0 +1,112 @@
+"""The directory migrates to format 3 with its first change of access, alike on every replica."""
+
+import hashlib
+import json
+
+import pytest
+from support.state.state_log import Machine, result_of
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.machine import apply_entries
+from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1.access_pb2 import ChangeAccess
+
+
+@pytest.fixture
+def directory():
+    with Machine(0) as machine:
+        machine.apply(log_pb2.ReservePath(path="team/app", repository_id="r1", group=1))
+        yield machine
+
+
+def digest(name):
+    return hashlib.sha256(name.encode()).digest()
+
+
+def user(name):
+    token = {"user": name, "kind": "token", "digest": digest(name)}
+    return ChangeAccess(add_user={"token": token, "role": "read"})
+
+
+def format_of(machine):
+    return machine.connection.execute("PRAGMA user_version").fetchone()[0]
+
+
+EVERY_KIND = [
+    user("ada"),
+    user("bob"),
+    ChangeAccess(disable_user={"user": "ada", "disabled": True}),
+    ChangeAccess(add_credential={"user": "ada", "kind": "key", "digest": digest("key")}),
+    ChangeAccess(note_use={"digests": [digest("key")]}),
+    ChangeAccess(remove_credential={"user": "ada", "kind": "token", "id": digest("ada")[:8]}),
+    ChangeAccess(set_group_member={"group": "@devs", "user": "ada", "is_member": True}),
+    ChangeAccess(set_grant={"subject": "@devs", "scope": "r1", "role": "write"}),
+    ChangeAccess(set_policy={"kind": "rule", "scope": "r1", "name": "*", "record": b"x"}),
+    ChangeAccess(set_issuer={"name": "forge", "record": b"x"}),
+    ChangeAccess(revoke_issued={"issuer": "forge", "sub": "eve"}),
+    ChangeAccess(set_signing_key={"key": b"k"}),
+    ChangeAccess(revoke_below={"subject": "bob", "scope": "/"}),
+    ChangeAccess(remove_user={"user": "bob"}),
+]
+
+
+def test_the_format_stays_until_a_change_of_access_is_committed(directory):
+    directory.apply(log_pb2.RaiseLevel(level=5))
+    directory.apply(log_pb2.RenamePath(path="team/app", new_path="team/b", repository_id="r1"))
+    before, entry = directory.export(), directory.log.command(user("ada"))
+    directory.connection.execute("BEGIN")
+    apply_entries(directory.connection, [entry])
+    directory.connection.execute("ROLLBACK")  # as a crash does
+    assert (format_of(directory), directory.export()) == (2, before)
+    directory.apply_entry(entry)
+    assert format_of(directory) == 3
+    assert access_lookups.paths_of(directory.connection, "r1") == ["team/b"]
+
+
+def test_one_batch_gives_the_same_state_and_the_export_has_every_table(directory):
+    kinds = {change.WhichOneof("kind") for change in EVERY_KIND}
+    assert kinds == set(ChangeAccess.DESCRIPTOR.fields_by_name)
+    tables = "SELECT name FROM sqlite_schema WHERE type = 'table'"
+    old = set(directory.connection.execute(tables))
+    for change in EVERY_KIND:
+        assert result_of(directory.apply(change)).HasField("access"), change
+    directory.apply(log_pb2.ReleasePath(path="team/app", repository_id="r1"))  # ends a grant
+    with Machine(0) as other:
+        other.connection.execute("BEGIN")
+        apply_entries(other.connection, directory.log.entries)
+        other.connection.execute("COMMIT")
+        assert other.export() == directory.export()
+    exported = {(json.loads(line)[0],) for line in directory.export().splitlines()}
+    assert set(directory.connection.execute(tables)) - old <= exported
+
+
+def test_a_grant_that_a_deletion_or_a_removal_overtook_is_refused(directory):
+    directory.apply(user("ada"))
+    directory.apply(log_pb2.ReleasePath(path="team/app", repository_id="r1"))
+    for subject, scope in (("ada", "r1"), ("bob", "/")):
+        late = ChangeAccess(set_grant={"subject": subject, "scope": scope, "role": "admin"})
+        assert directory.rejection(late) == log_pb2.REJECTION_REASON_ACCESS_NOT_FOUND
+
+
+def test_a_lookup_takes_the_same_steps_for_few_and_for_many_users(directory):
+    connection = directory.connection
+
+    def steps():
+        counted = []
+        connection.set_progress_handler(lambda: counted.append(1), 1)
+        assert access_lookups.usable_credentials(connection, "token", digest("u1"))
+        assert access_lookups.groups_of(connection, "u1")
+        assert access_lookups.grants_on(connection, ("u1", "@anyone"), ("r1", "team/", "/"))
+        connection.set_progress_handler(None, 1)
+        return len(counted)
+
+    def add(numbers):
+        for number in numbers:
+            directory.apply(user(f"u{number}"))
+            member = {"group": "@devs", "user": f"u{number}", "is_member": True}
+            directory.apply(ChangeAccess(set_group_member=member))
+
+    add(range(10))
+    few = steps()
+    add(range(10, 1000))
+    assert steps() <= few + 10

@@ -1,0 +1,150 @@
+"""State format 4: its migrations, its snapshots, and cuts of the history."""
+
+import contextlib
+import json
+
+import pytest
+from support.state.state_log import (
+    REPOSITORY,
+    Machine,
+    RecordingFiles,
+    pack,
+    pruning,
+    replacement,
+    request_id,
+    result_of,
+    transaction,
+    update,
+)
+
+from quorepo.cluster.state import caller_lookups, machine_erasure
+from quorepo.cluster.state.generations import install
+from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS, apply_entries
+from quorepo.cluster.state.recovery_schema import uses_access
+from quorepo.cluster.state.store import StateStore
+from quorepo.internal.v1 import log_pb2
+from quorepo.internal.v1.access_pb2 import ChangeAccess
+from quorepo.storage.disk.layout import GroupLayout
+
+DAY_MS = 86_400_000
+MAIN = "refs/heads/main"
+GRANT = ChangeAccess(set_grant={"subject": "@devs", "scope": "/", "role": "read"})
+TIMELINE = log_pb2.BeginTimeline(number=2, cause="recover")
+CUT = log_pb2.CutHistory(before_ms=2**62)
+TABLES = ("transactions", "ref_changes", "removed_packs", "refs", "packs")
+
+
+def counts(machine, *tables):
+    rows = [json.loads(line)[0] for line in machine.export().splitlines()]
+    return [rows.count(table) for table in tables]
+
+
+def cut(machine, **fields):
+    return result_of(machine.apply(log_pb2.CutHistory(**{"before_ms": 2**62, **fields}))).cut
+
+
+@pytest.fixture
+def machine():
+    """A push of four refs and a consolidation, ten days ago."""
+    with Machine(1) as machine:
+        tags = [update(f"refs/tags/{name}", 1) for name in "abcd"]
+        machine.apply(transaction(*tags, packs=[pack(1)]))
+        machine.apply(replacement([1], [2]))
+        machine.log.now_ms += 10 * DAY_MS
+        yield machine
+
+
+@pytest.mark.parametrize("body", [TIMELINE, CUT], ids=["timeline", "cut"])
+@pytest.mark.parametrize("old_format", [2, 3])
+def test_the_first_command_of_level_6_migrates(old_format, body):
+    with Machine(0) as directory:
+        connection = directory.connection
+        if old_format == 3:
+            directory.apply(GRANT)
+        before, entry = directory.export(), directory.log.command(body)
+        connection.execute("BEGIN")
+        apply_entries(connection, [entry])
+        connection.execute("ROLLBACK")  # as a crash does
+        assert connection.execute("PRAGMA user_version").fetchone() == (old_format,)
+        assert directory.export() == before
+        directory.apply_entry(entry)
+        assert connection.execute("PRAGMA user_version").fetchone() == (4,)
+        assert uses_access(connection) == (old_format == 3)
+        assert counts(directory, "grants") == [old_format - 2]
+        directory.apply(GRANT)
+        assert uses_access(connection)
+        directory.log.now_ms += 2 * DAY_MS
+        cut(directory)
+        assert uses_access(connection)
+        assert counts(directory, "grants", "access_history") == [1, 0]
+
+
+def test_a_storage_group_of_format_4_knows_the_actor_of_a_request(machine):
+    machine.apply(TIMELINE)
+    machine.apply(transaction(update(MAIN, 1)), request=7)
+    assert [kept.actor for kept in caller_lookups.kept(machine.connection, request_id(7))] == [
+        "alice"
+    ]
+
+
+def test_one_batch_and_a_snapshot_give_the_same_state(machine, store, tmp_path):
+    for body in (
+        TIMELINE,
+        transaction(update(MAIN, 1)),
+        CUT,
+        log_pb2.DeleteRepository(repository_id=REPOSITORY),
+        log_pb2.PurgeRepository(repository_id=REPOSITORY),
+    ):
+        machine.apply(body)
+    assert all(
+        counts(machine, "timelines", "incarnations", "purged", "history_cut", "cut_repositories")
+    )
+    store.apply_batch(machine.log.entries, RecordingFiles())
+    other = GroupLayout(tmp_path / "other", 1)
+    other.create()
+    store.copy_to(copy := other.state_dir / "copy")
+    install(other, 1, copy)
+    with contextlib.closing(StateStore.open(other)) as received:
+        assert received.export() == machine.export()
+
+
+def test_a_cut_keeps_the_grace_time_the_window_of_repeats_and_retired_files(machine):
+    assert machine_erasure.HISTORY_KEPT_MS_MIN >= REQUEST_WINDOW_MS + FIRST_SEEN_AHEAD_MS_MAX
+    machine.apply(transaction(update(MAIN, 1)))
+    machine.log.now_ms += DAY_MS
+    assert cut(machine, kept_ms=14 * DAY_MS).rows == 0
+    assert cut(machine, before_ms=1).rows == 0
+    cut(machine, files_kept_ms=14 * DAY_MS)
+    assert counts(machine, *TABLES) == [1, 1, 1, 5, 1]
+    cut(machine)
+    assert counts(machine, *TABLES) == [1, 1, 0, 5, 1]
+
+
+def test_a_tombstone_is_emptied_in_bounded_steps_once_it_has_expired(machine, monkeypatch):
+    machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=3 * DAY_MS))
+    monkeypatch.setattr(machine_erasure, "_ROWS_MAX", 2)
+    machine.log.now_ms += 2 * DAY_MS
+    assert [cut(machine).rows for _ in range(4)] == [5, 2, 1, 0]
+    assert counts(machine, *TABLES) == [0, 0, 0, 4, 1]
+    machine.log.now_ms += 2 * DAY_MS
+    assert [cut(machine).more for _ in range(4)] == [True, True, True, False]
+    assert counts(machine, *TABLES, "repositories") == [0, 0, 0, 0, 0, 1]
+
+
+def test_apply_refuses_a_prune_that_reaches_into_the_cut(machine):
+    moved_ms = machine.log.now_ms
+    machine.apply(transaction(update("refs/tags/a", 0, 1)))
+    machine.log.now_ms += 2 * DAY_MS
+    cut(machine)
+    blind = pruning([2], [3], computed_from=3, before_ms=moved_ms)
+    assert machine.rejection(blind) == log_pb2.REJECTION_REASON_PACKS_CHANGED
+    later = pruning([2], [3], computed_from=3, before_ms=moved_ms + 1)
+    assert not result_of(machine.apply(later)).HasField("rejection")
+
+
+def test_the_creator_stays_and_an_older_ref_table_is_not_patched(machine, store, reader):
+    cut(machine)
+    store.apply_batch(machine.log.entries, RecordingFiles())
+    assert reader.creator(REPOSITORY) == "alice"
+    assert reader.changes_since(REPOSITORY, (1, 0), store.generation, 100) is None
+    assert reader.changes_since(REPOSITORY, (1, 2), store.generation, 100).refs == {}

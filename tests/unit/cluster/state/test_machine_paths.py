@@ -1,0 +1,78 @@
+"""State format 5: what the directory records of renames, from when, and until when."""
+
+import json
+
+import pytest
+from support.state.state_log import Machine
+
+from quorepo.cluster.state import path_lookups
+from quorepo.cluster.state.recovery_schema import uses_access
+from quorepo.internal.v1 import log_pb2
+
+DAY_MS = 86_400_000
+
+
+@pytest.fixture
+def directory():
+    with Machine(0) as directory:
+        directory.apply(log_pb2.RaiseLevel(level=7))
+        directory.apply(log_pb2.ReservePath(path="a", repository_id="r1", group=1))
+        yield directory
+
+
+def rename(directory, old, new, key="r1"):
+    directory.apply(log_pb2.RenamePath(path=old, new_path=new, repository_id=key))
+
+
+def rows(directory, table):
+    lines = map(json.loads, directory.export().splitlines())
+    return [line[1:] for line in lines if line[0] == table]
+
+
+def test_the_format_stays_until_level_7():
+    with Machine(0) as directory:
+        directory.apply(log_pb2.RaiseLevel(level=6))
+        directory.apply(log_pb2.ReservePath(path="a", repository_id="r1", group=1))
+        rename(directory, "a", "b")
+        assert directory.connection.execute("PRAGMA user_version").fetchone() == (2,)
+        for _ in range(2):
+            directory.apply(log_pb2.RaiseLevel(level=7))
+        assert directory.connection.execute("PRAGMA user_version").fetchone() == (5,)
+        assert not uses_access(directory.connection)
+        rename(directory, "b", "c")
+        assert rows(directory, "old_paths") == [["b", "r1"]]
+
+
+def test_a_path_leads_to_the_last_repository_that_left_it(directory):
+    rename(directory, "a", "b")
+    rename(directory, "b", "a")
+    assert path_lookups.renamed_from(directory.connection, "a") is None
+    assert path_lookups.renamed_from(directory.connection, "b") == ("a", "r1")
+    directory.apply(log_pb2.ReservePath(path="b", repository_id="r2", group=1))
+    rename(directory, "b", "c", "r2")
+    assert path_lookups.renamed_from(directory.connection, "b") == ("c", "r2")
+
+
+def test_a_temporary_path_and_a_deleted_repository_leave_no_old_path(directory):
+    directory.apply(log_pb2.ReservePath(path=".importing/x", repository_id="r2", group=1))
+    rename(directory, ".importing/x", "imported", "r2")
+    rename(directory, "a", "b")
+    assert rows(directory, "old_paths") == [["a", "r1"]]
+    directory.apply(log_pb2.ReleasePath(path="b", repository_id="r1"))
+    assert rows(directory, "old_paths") == []
+
+
+def test_an_undelete_records_the_path_that_a_broken_deletion_left(directory):
+    directory.apply(log_pb2.ReservePath(path="b", repository_id="r1", group=1, tombstone=3))
+    assert path_lookups.release_after(directory.connection, "r1", 2).old_path == "a"
+
+
+def test_a_cut_takes_the_history_and_leaves_the_old_paths(directory):
+    rename(directory, "a", "b")
+    ((index, *_),) = rows(directory, "path_changes")
+    directory.log.now_ms += 10 * DAY_MS
+    rename(directory, "b", "c")
+    directory.apply(log_pb2.CutHistory(before_ms=2**62))
+    assert [row[-2:] for row in rows(directory, "path_changes")] == [["b", "c"]]
+    assert rows(directory, "renames_cut") == [[1, index]]
+    assert path_lookups.renamed_from(directory.connection, "a") == ("c", "r1")

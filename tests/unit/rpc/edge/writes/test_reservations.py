@@ -1,0 +1,37 @@
+"""Paths and repositories agree, whoever creates, renames, deletes and takes back meanwhile."""
+
+from __future__ import annotations
+
+import pytest
+from support.load.one_order import explained, told
+from support.state.two_groups import run
+
+
+def check(seed: int) -> None:
+    calls = run(seed)
+    count, _ = explained(calls)
+    assert count == len(calls), f"seed {seed}: {told(calls)}"
+
+
+@pytest.mark.parametrize("seed", range(30))
+def test_one_order_explains_what_all_were_told(seed: int) -> None:
+    check(seed)
+
+
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(239, id="creation refused for a repository that was taken back elsewhere"),
+        pytest.param(1721, id="undeletion refused for one that was taken back elsewhere"),
+        pytest.param(11137, id="rename moved the path of an undeletion under way"),
+    ],
+)
+def test_what_was_wrong_once(seed: int) -> None:
+    check(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", range(0, 5000, 1000))
+def test_thousands_of_other_histories(first: int) -> None:
+    for seed in range(first, first + 1000):
+        check(seed)

@@ -1,0 +1,42 @@
+"""Archives hold what those of `git archive` hold."""
+
+from __future__ import annotations
+
+import io
+import zipfile
+from pathlib import Path
+
+from support.repositories.stored_histories import StoredHistory
+
+from quorepo.storage.history.archive import write_archive
+
+_UTF8_NAME = 1 << 11  # APPNOTE.TXT 4.4.4, bit 11
+
+
+def files_of(archive: bytes) -> list[tuple[str, bool, bytes]]:
+    """Name, whether it says that it is UTF-8, and content of each file and folder."""
+    with zipfile.ZipFile(io.BytesIO(archive)) as opened:
+        return sorted(
+            (info.filename, bool(info.flag_bits & _UTF8_NAME), opened.read(info))
+            for info in opened.infolist()
+        )
+
+
+def test_a_zip_has_files_whose_names_are_not_utf8(tmp_path: Path) -> None:
+    """Two names that differed only in such bytes became one, and a file was lost."""
+    history = StoredHistory(tmp_path / "history", 1, 1)
+    names = (b"caf\\350", b"caf\\351", b"caf\\303\\251", b"d\\351/cafe")
+    changes = [
+        b'M 100644 inline "%s"\ndata 2\n%d\n' % (name, number) for number, name in enumerate(names)
+    ]
+    commit = b"commit refs/heads/odd\ncommitter C <c@example.com> 1700000000 +0000\ndata 0\n"
+    history.git("fast-import", "--quiet", stdin=commit + b"".join(changes))
+    history.store.add(history.git("pack-objects", "--all", "--stdout", "-q"))
+    out = io.BytesIO()
+    write_archive(
+        history.history, history.tree("odd"), out,
+        kind="zip", prefix=b"", moment=1_700_000_000, comment="", bytes_max=1 << 20,
+    )  # fmt: skip
+    ours = files_of(out.getvalue())
+    assert len(ours) == 5
+    assert ours == files_of(history.git("archive", "--format=zip", "odd"))

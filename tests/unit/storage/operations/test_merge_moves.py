@@ -1,0 +1,239 @@
+"""Merges of moved files: an edit lands in the file that was edited, or there is a conflict.
+
+Compared with git's own merges. Among equal files git itself may take the wrong one; what it does
+not find for certain is a conflict here.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+import pytest
+from support.git import git
+from support.jobs import merge_operation
+from support.repositories.moved_files import commit_of, moved_files
+from support.repositories.packing import PackStore, git_bytes
+
+from quorepo.storage.errors import Rejected
+from quorepo.storage.objectformat import ObjectFormat
+from quorepo.storage.operations import merging, moves
+from quorepo.storage.operations.new_objects import NewObjects
+
+PERSON = b"A <a@example.com> 1700000000 +0000"
+CONFLICT = "conflict"
+TEXT = b"".join(b"line %d\n" % number for number in range(50))
+MAKE = b"".join(b"target %03d\n" % number for number in range(100))
+EDITED = TEXT.replace(b"line 3\n", b"edited\n")
+
+
+class Merging:
+    """Commits in a repository of git's and in a store of ours."""
+
+    def __init__(self, folder: Path, commits: bytes, object_format: str = "sha1") -> None:
+        self._folder = folder
+        self.git_dir = folder / "git"
+        form = f"--object-format={object_format}"
+        git("init", "--bare", "--quiet", form, str(self.git_dir))
+        git_bytes("fast-import", "--quiet", cwd=self.git_dir, stdin=commits)
+        self._store = PackStore(folder / "data", ObjectFormat.from_name(object_format))
+        self._store.add(git_bytes("pack-objects", "--all", "--stdout", "-q", cwd=self.git_dir))
+
+    def oid(self, name: str) -> str:
+        return git("rev-parse", name, cwd=self.git_dir).stdout.strip()
+
+    def run(self, kind: str, **spec: Any) -> tuple[str, NewObjects]:
+        """The new tip, or CONFLICT."""
+        store = self._store
+        objects = NewObjects(store.packs)
+        operation = merge_operation(kind, PERSON, b"", **spec)
+        place = self._folder / "tmp" / "merge"
+        made = merging.combine(objects, operation, place)
+        return CONFLICT if isinstance(made, merging.Conflicts) else made[0].hex(), objects
+
+    def merge(self, ours: str = "ours", theirs: str = "theirs") -> str:
+        """The tree."""
+        spec = {"ours": self.oid(ours), "theirs": self.oid(theirs), "mode": "commit"}
+        tip, objects = self.run("merge", **spec)
+        return tip if tip == CONFLICT else objects.tree_of(bytes.fromhex(tip)).hex()
+
+    def merge_of_git(self, ours: str = "ours", theirs: str = "theirs") -> str:
+        words = ("-c", "merge.directoryRenames=false", "merge-tree", "--write-tree")
+        done = git(*words, ours, theirs, cwd=self.git_dir, check=False)
+        return CONFLICT if done.returncode else done.stdout.split("\n")[0]
+
+
+def three(
+    base: Mapping[str, bytes], ours: Mapping[str, bytes], theirs: Mapping[str, bytes]
+) -> bytes:
+    lines = commit_of("base", 1, 0, base)
+    lines += commit_of("ours", 2, 1, ours) + commit_of("theirs", 3, 1, theirs)
+    return b"\n".join(lines) + b"\n"
+
+
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_edit_follows_its_own_file_when_equal_files_move(
+    tmp_path: Path, object_format: str
+) -> None:
+    """It went into apps/api/options.py, and the merge reported success."""
+    base = {"client/settings.py": TEXT, "server/options.py": TEXT}
+    moved = {"apps/web/settings.py": TEXT, "apps/api/options.py": TEXT}
+    commits = three(base, moved, base | {"client/settings.py": EDITED})
+    made = Merging(tmp_path, commits, object_format)
+    ours, theirs = made.oid("ours"), made.oid("theirs")
+    wanted = made.merge_of_git()
+    assert made.merge() == wanted != CONFLICT
+    pick = {"ours": ours, "commit": theirs, "mainline": 0, "allow_empty": False, "revert": False}
+    rebase = {"ours": theirs, "onto": ours, "upstream": ours, "commits_max": 9}
+    for kind, spec in (("pick", pick), ("rebase", rebase)):
+        tip, objects = made.run(kind, **spec)
+        assert objects.tree_of(bytes.fromhex(tip)).hex() == wanted
+
+
+def test_deleted_file_did_not_move_to_where_its_twin_went(tmp_path: Path) -> None:
+    """Its edit went into the twin, and the merge reported success."""
+    base = {"a1": TEXT, "z1": TEXT}
+    made = Merging(tmp_path, three(base, {"n/z1": TEXT}, base | {"a1": EDITED}))
+    assert made.merge() == made.merge_of_git() == CONFLICT
+
+
+def test_edit_of_one_of_many_equal_files_in_a_moved_folder_is_no_guess(tmp_path: Path) -> None:
+    """git 2.39 puts the edit into the package's neighbour."""
+    names = [f"{package}/__init__.py" for package in ("one", "two", "three")]
+    base = {f"src/{name}": TEXT for name in names}
+    moved = {f"lib/{name}": TEXT for name in names}
+    made = Merging(tmp_path, three(base, moved, base | {"src/two/__init__.py": EDITED}))
+    assert made.merge() == CONFLICT
+
+
+def test_folder_of_equal_files_that_both_sides_moved_is_no_conflict(tmp_path: Path) -> None:
+    base = {f"src/{number}/__init__.py": TEXT for number in range(5)}
+    moved = {f"lib/{number}/__init__.py": TEXT for number in range(5)}
+    made = Merging(tmp_path, three(base, moved | {"ours": b"1\n"}, moved | {"theirs": b"2\n"}))
+    assert made.merge() == made.merge_of_git() != CONFLICT
+
+
+def like(percent: int) -> bytes:
+    """A text that has so much of MAKE."""
+    lines = MAKE.splitlines(keepends=True)
+    return b"".join(
+        [*lines[:percent], *(b"other %d %03d\n" % (percent, n) for n in range(100))][:100]
+    )
+
+
+@pytest.mark.parametrize(
+    ("base", "ours", "theirs"),
+    [
+        pytest.param(
+            {"src/Makefile": MAKE, "src/a/x.c": TEXT},
+            {"lib/a/x.c": TEXT, "lib/Makefile": like(80), "lib/a/Makefile": like(90)},
+            {"src/Makefile": b"new\n" + MAKE, "src/a/x.c": TEXT, "src/new.c": b"new\n"},
+            id="the other side adds a file to a moved folder",
+        ),
+        pytest.param(
+            {"c/b": TEXT, "c/k": b"k\n", "d/a": TEXT, "d/Makefile": MAKE},
+            {"c/k": b"k\n", "x/c": TEXT, "x/Makefile": like(80), "y/Makefile": like(95)},
+            {"c/b": TEXT, "c/k": b"K\n", "d/a": TEXT, "d/Makefile": b"new\n" + MAKE},
+            id="one of two equal files shows where a folder may be",
+        ),
+    ],
+)
+def test_an_edit_never_goes_where_git_does_not_put_it(
+    tmp_path: Path, base: dict[str, bytes], ours: dict[str, bytes], theirs: dict[str, bytes]
+) -> None:
+    made = Merging(tmp_path, three(base, ours, theirs))
+    assert made.merge() in (made.merge_of_git(), CONFLICT)
+
+
+def test_large_file_that_one_side_moved_and_the_other_deleted_is_a_conflict(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(moves, "_BLOB_BYTES_MAX", 100)  # none is compared
+    made = Merging(tmp_path, three({"a": MAKE, "b": b"b\n"}, {"z": like(95)}, {"b": b"b\n"}))
+    assert made.merge() == made.merge_of_git() == CONFLICT
+
+
+def test_too_many_merge_bases_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Without an ancestor, files that one side had deleted came back."""
+    monkeypatch.setattr(merging, "_BASE_MERGES_MAX", 1)
+    lines = commit_of("base", 1, 0, {"a": b"1\n"})
+    for number, name in enumerate(("one", "two"), 2):
+        lines += commit_of(name, number, 1, {"a": b"1\n", name: b"1\n"})
+    both = {"a": b"1\n", "one": b"1\n", "two": b"1\n"}
+    for number, name, first, second in ((4, "ours", 2, 3), (5, "theirs", 3, 2)):
+        head, *files = commit_of(name, number, first, both)
+        start = files.index(b"deleteall")
+        lines += [head, *files[:start], b"merge :%d" % second, *files[start:]]
+    made = Merging(tmp_path, b"\n".join(lines) + b"\n")
+    with pytest.raises(Rejected, match="merge bases"):
+        made.merge()
+
+
+def test_moved_file_is_found_among_thousands_of_changes(tmp_path: Path) -> None:
+    """libgit2 looked for no moved and edited file where more than some 1,000 paths changed."""
+    base = {f"f/{number}": b"x%d\n" % number for number in range(1100)}
+    ours = {path: b"y" + text for path, text in base.items()}
+    ours["new"] = TEXT.replace(b"line 40\n", b"line forty\n")
+    made = Merging(tmp_path, three(base | {"old": TEXT}, ours, base | {"old": EDITED}))
+    assert made.merge() == made.merge_of_git() != CONFLICT
+
+
+def test_search_for_moved_files_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """And then a file that may have moved is a conflict."""
+    base = {f"{number}": TEXT + b"%d\n" % number for number in range(20)}
+    ours = {f"n{number}": TEXT + b"%d\nmore\n" % number for number in range(20)}
+    made = Merging(tmp_path, three(base, ours, {name: b"new\n" + base[name] for name in base}))
+    monkeypatch.setattr(moves, "COMPARED_BYTES_MAX", 10_000)
+    assert made.merge() == CONFLICT
+
+
+def compare(folder: Path, seed: int, count: int) -> None:
+    """Ours is git's tree; a conflict that git does not have is rare, and the reverse is none."""
+    made = Merging(folder, moved_files(seed, count))
+    needless = 0
+    for number in range(count):
+        sides = (f"ours{number}", f"theirs{number}")
+        ours, gits = made.merge(*sides), made.merge_of_git(*sides)
+        assert ours in (gits, CONFLICT), (seed, sides)
+        needless += ours != gits
+    assert needless <= 2 + count // 20
+
+
+def test_merges_of_moved_files_are_gits(tmp_path: Path) -> None:
+    compare(tmp_path, 1, 60)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2, 12))
+def test_many_merges_of_moved_files_are_gits(tmp_path: Path, seed: int) -> None:
+    compare(tmp_path, seed, 300)
+
+
+@pytest.mark.parametrize("kind", ["pick", "rebase"])
+@pytest.mark.parametrize("encoding", ["ISO-8859-1", "x-unknown"])
+def test_commit_that_is_not_utf8_is_made_again_readable(
+    tmp_path: Path, kind: str, encoding: str
+) -> None:
+    """The new commit had the old bytes, and nothing that said what they were."""
+    author = b"J\xf6rg <j@example.com> 1700000000 +0000"
+    lines = commit_of("theirs", 3, 1, {"a": b"1\n", "b": b"2\n"})
+    words = b"data 6\nGr\xfc\xdfe\n"
+    lines[1:3] = [b"author " + author, lines[1], b"encoding " + encoding.encode(), words]
+    before = commit_of("base", 1, 0, {"a": b"1\n"}) + commit_of(
+        "ours", 2, 1, {"a": b"1\n", "c": b"3\n"}
+    )
+    made = Merging(tmp_path, b"\n".join(before + lines) + b"\n")
+    ours, theirs = made.oid("ours"), made.oid("theirs")
+    specs = {
+        "pick": {"ours": ours, "commit": theirs, "mainline": 0, "allow_empty": 0, "revert": 0},
+        "rebase": {"ours": theirs, "onto": ours, "upstream": ours, "commits_max": 9},
+    }
+    tip, objects = made.run(kind, **specs[kind])
+    head, _, message = objects.get(bytes.fromhex(tip))[1].partition(b"\n\n")
+    if encoding == "x-unknown":
+        assert (author in head, message) == (True, b"Gr\xfc\xdfe\n")
+        assert head.endswith(b"\nencoding x-unknown")
+    else:
+        assert ("J\u00f6rg <".encode() in head, message.decode()) == (True, "Gr\u00fc\u00dfe\n")
+        assert b"\nencoding " not in head
