@@ -23,29 +23,35 @@ _sym_db = _symbol_database.Default()
 
 
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
+from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/backup.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\"\x18\n\x16GetBackupStatusRequest\"C\n\x17GetBackupStatusResponse\x12(\n\x06status\x18\x01 \x01(\x0b\x32\x18.quorepo.v1.BackupStatus\" \n\x10\x42\x61\x63kupNowRequest\x12\x0c\n\x04\x62\x61se\x18\x01 \x01(\x08\"=\n\x11\x42\x61\x63kupNowResponse\x12(\n\x06status\x18\x01 \x01(\x0b\x32\x18.quorepo.v1.BackupStatus\"\x8a\x03\n\x0c\x42\x61\x63kupStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x10\n\x08key_file\x18\x03 \x01(\t\x12\x10\n\x08timeline\x18\x04 \x01(\x04\x12\x15\n\x08\x62\x65hind_s\x18\x05 \x01(\x01H\x00\x88\x01\x01\x12\x12\n\nsize_bytes\x18\x06 \x01(\x04\x12/\n\x0boldest_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x35\n\x11verification_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1b\n\x13verification_passed\x18\t \x01(\x08\x12\'\n\x06groups\x18\n \x03(\x0b\x32\x17.quorepo.v1.BackupGroup\x12+\n\x08problems\x18\x0b \x03(\x0b\x32\x19.quorepo.v1.BackupProblem\x12\x15\n\rwritten_bytes\x18\x0c \x01(\x04\x12\x0e\n\x06key_id\x18\r \x01(\tB\x0b\n\t_behind_s\"\xb3\x01\n\x0b\x42\x61\x63kupGroup\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x16\n\x0e\x61rchived_index\x18\x03 \x01(\x04\x12\x16\n\x0e\x62\x65hind_entries\x18\x04 \x01(\x04\x12\x10\n\x08\x62\x65hind_s\x18\x05 \x01(\x01\x12-\n\tbase_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x16\n\x0e\x62\x65hind_unknown\x18\x07 \x01(\x08\"`\n\rBackupProblem\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08severity\x18\x02 \x01(\t\x12\x0c\n\x04what\x18\x03 \x01(\t\x12\x11\n\tnext_step\x18\x04 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t2\xb5\x01\n\rBackupService\x12Z\n\x0fGetBackupStatus\x12\".quorepo.v1.GetBackupStatusRequest\x1a#.quorepo.v1.GetBackupStatusResponse\x12H\n\tBackupNow\x12\x1c.quorepo.v1.BackupNowRequest\x1a\x1d.quorepo.v1.BackupNowResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/backup.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x18quorepo/v1/options.proto\"\x18\n\x16GetBackupStatusRequest\"C\n\x17GetBackupStatusResponse\x12(\n\x06status\x18\x01 \x01(\x0b\x32\x18.quorepo.v1.BackupStatus\" \n\x10\x42\x61\x63kupNowRequest\x12\x0c\n\x04\x62\x61se\x18\x01 \x01(\x08\"=\n\x11\x42\x61\x63kupNowResponse\x12(\n\x06status\x18\x01 \x01(\x0b\x32\x18.quorepo.v1.BackupStatus\"\x8a\x03\n\x0c\x42\x61\x63kupStatus\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x0b\n\x03url\x18\x02 \x01(\t\x12\x10\n\x08key_file\x18\x03 \x01(\t\x12\x10\n\x08timeline\x18\x04 \x01(\x04\x12\x15\n\x08\x62\x65hind_s\x18\x05 \x01(\x01H\x00\x88\x01\x01\x12\x12\n\nsize_bytes\x18\x06 \x01(\x04\x12/\n\x0boldest_time\x18\x07 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x35\n\x11verification_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1b\n\x13verification_passed\x18\t \x01(\x08\x12\'\n\x06groups\x18\n \x03(\x0b\x32\x17.quorepo.v1.BackupGroup\x12+\n\x08problems\x18\x0b \x03(\x0b\x32\x19.quorepo.v1.BackupProblem\x12\x15\n\rwritten_bytes\x18\x0c \x01(\x04\x12\x0e\n\x06key_id\x18\r \x01(\tB\x0b\n\t_behind_s\"\xb3\x01\n\x0b\x42\x61\x63kupGroup\x12\r\n\x05group\x18\x01 \x01(\r\x12\x0c\n\x04node\x18\x02 \x01(\t\x12\x16\n\x0e\x61rchived_index\x18\x03 \x01(\x04\x12\x16\n\x0e\x62\x65hind_entries\x18\x04 \x01(\x04\x12\x10\n\x08\x62\x65hind_s\x18\x05 \x01(\x01\x12-\n\tbase_time\x18\x06 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x16\n\x0e\x62\x65hind_unknown\x18\x07 \x01(\x08\"`\n\rBackupProblem\x12\x0c\n\x04kind\x18\x01 \x01(\t\x12\x10\n\x08severity\x18\x02 \x01(\t\x12\x0c\n\x04what\x18\x03 \x01(\t\x12\x11\n\tnext_step\x18\x04 \x01(\t\x12\x0e\n\x06\x64\x65tail\x18\x05 \x01(\t2\xd8\x01\n\rBackupService\x12k\n\x0fGetBackupStatus\x12\".quorepo.v1.GetBackupStatusRequest\x1a#.quorepo.v1.GetBackupStatusResponse\"\x0f\x90\x02\x01\xe2\x84\x1c\x08\x08\x01\x10\x00(\x01\x30\x00\x12Z\n\tBackupNow\x12\x1c.quorepo.v1.BackupNowRequest\x1a\x1d.quorepo.v1.BackupNowResponse\"\x10\x90\x02\x02\xe2\x84\x1c\t\x08\x01\x10\x00\x18\xd8\x04(\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.backup_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
-  _globals['_GETBACKUPSTATUSREQUEST']._serialized_start=72
-  _globals['_GETBACKUPSTATUSREQUEST']._serialized_end=96
-  _globals['_GETBACKUPSTATUSRESPONSE']._serialized_start=98
-  _globals['_GETBACKUPSTATUSRESPONSE']._serialized_end=165
-  _globals['_BACKUPNOWREQUEST']._serialized_start=167
-  _globals['_BACKUPNOWREQUEST']._serialized_end=199
-  _globals['_BACKUPNOWRESPONSE']._serialized_start=201
-  _globals['_BACKUPNOWRESPONSE']._serialized_end=262
-  _globals['_BACKUPSTATUS']._serialized_start=265
-  _globals['_BACKUPSTATUS']._serialized_end=659
-  _globals['_BACKUPGROUP']._serialized_start=662
-  _globals['_BACKUPGROUP']._serialized_end=841
-  _globals['_BACKUPPROBLEM']._serialized_start=843
-  _globals['_BACKUPPROBLEM']._serialized_end=939
-  _globals['_BACKUPSERVICE']._serialized_start=942
-  _globals['_BACKUPSERVICE']._serialized_end=1123
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_BACKUPSERVICE'].methods_by_name['GetBackupStatus']._loaded_options = None
+  _globals['_BACKUPSERVICE'].methods_by_name['GetBackupStatus']._serialized_options = b'\220\002\001\342\204\034\010\010\001\020\000(\0010\000'
+  _globals['_BACKUPSERVICE'].methods_by_name['BackupNow']._loaded_options = None
+  _globals['_BACKUPSERVICE'].methods_by_name['BackupNow']._serialized_options = b'\220\002\002\342\204\034\t\010\001\020\000\030\330\004(\001'
+  _globals['_GETBACKUPSTATUSREQUEST']._serialized_start=98
+  _globals['_GETBACKUPSTATUSREQUEST']._serialized_end=122
+  _globals['_GETBACKUPSTATUSRESPONSE']._serialized_start=124
+  _globals['_GETBACKUPSTATUSRESPONSE']._serialized_end=191
+  _globals['_BACKUPNOWREQUEST']._serialized_start=193
+  _globals['_BACKUPNOWREQUEST']._serialized_end=225
+  _globals['_BACKUPNOWRESPONSE']._serialized_start=227
+  _globals['_BACKUPNOWRESPONSE']._serialized_end=288
+  _globals['_BACKUPSTATUS']._serialized_start=291
+  _globals['_BACKUPSTATUS']._serialized_end=685
+  _globals['_BACKUPGROUP']._serialized_start=688
+  _globals['_BACKUPGROUP']._serialized_end=867
+  _globals['_BACKUPPROBLEM']._serialized_start=869
+  _globals['_BACKUPPROBLEM']._serialized_end=965
+  _globals['_BACKUPSERVICE']._serialized_start=968
+  _globals['_BACKUPSERVICE']._serialized_end=1184
 # @@protoc_insertion_point(module_scope)

@@ -23,43 +23,67 @@ _sym_db = _symbol_database.Default()
 
 
 from quorepo.v1 import common_pb2 as quorepo_dot_v1_dot_common__pb2
+from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/diff.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/common.proto\"@\n\tDiffRange\x12\x0c\n\x04\x62\x61se\x18\x01 \x01(\x0c\x12\x0c\n\x04head\x18\x02 \x01(\x0c\x12\x17\n\x0f\x66rom_merge_base\x18\x03 \x01(\x08\"\xa8\x01\n\x0b\x44iffOptions\x12\r\n\x05paths\x18\x01 \x03(\x0c\x12\x12\n\nno_renames\x18\x02 \x01(\x08\x12\x19\n\x11rename_similarity\x18\x03 \x01(\r\x12\x1a\n\rcontext_lines\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x13\n\x0b\x66ind_copies\x18\x05 \x01(\x08\x12\x18\n\x10\x61pply_attributes\x18\x06 \x01(\x08\x42\x10\n\x0e_context_lines\"\x91\x02\n\nFileChange\x12(\n\x06status\x18\x01 \x01(\x0e\x32\x18.quorepo.v1.ChangeStatus\x12\x10\n\x08old_path\x18\x02 \x01(\x0c\x12\x10\n\x08new_path\x18\x03 \x01(\x0c\x12\x10\n\x08old_mode\x18\x04 \x01(\r\x12\x10\n\x08new_mode\x18\x05 \x01(\r\x12\x0f\n\x07old_oid\x18\x06 \x01(\t\x12\x0f\n\x07new_oid\x18\x07 \x01(\t\x12\x12\n\nsimilarity\x18\x08 \x01(\r\x12\x11\n\tadditions\x18\t \x01(\x04\x12\x11\n\tdeletions\x18\n \x01(\x04\x12\x0e\n\x06\x62inary\x18\x0b \x01(\x08\x12\x16\n\x0epatch_left_out\x18\x0c \x01(\x08\x12\r\n\x05patch\x18\r \x01(\x0c\"\xd8\x01\n\x0b\x44iffRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12$\n\x05range\x18\x02 \x01(\x0b\x32\x15.quorepo.v1.DiffRange\x12(\n\x07options\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.DiffOptions\x12&\n\x06\x66ormat\x18\x04 \x01(\x0e\x32\x16.quorepo.v1.DiffFormat\x12,\n\x0b\x63onsistency\x18\x05 \x01(\x0b\x32\x17.quorepo.v1.Consistency\x12\x0f\n\x07grouped\x18\x06 \x01(\x08\"\xb0\x05\n\x0c\x44iffResponse\x12\x31\n\x06header\x18\x01 \x01(\x0b\x32\x1f.quorepo.v1.DiffResponse.HeaderH\x00\x12(\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x16.quorepo.v1.FileChangeH\x00\x12\x0f\n\x05\x63hunk\x18\x03 \x01(\x0cH\x00\x12\x33\n\x07trailer\x18\x04 \x01(\x0b\x32 .quorepo.v1.DiffResponse.TrailerH\x00\x12\x35\n\x05group\x18\x05 \x01(\x0b\x32$.quorepo.v1.DiffResponse.ChangeGroupH\x00\x1a\xba\x01\n\x06Header\x12\x10\n\x08\x62\x61se_oid\x18\x01 \x01(\t\x12\x10\n\x08head_oid\x18\x02 \x01(\t\x12\x15\n\rbase_tree_oid\x18\x03 \x01(\t\x12\x15\n\rhead_tree_oid\x18\x04 \x01(\t\x12&\n\x08revision\x18\x05 \x01(\x0b\x32\x14.quorepo.v1.Revision\x12\x1f\n\x12\x61ttributes_applied\x18\x06 \x01(\x08H\x00\x88\x01\x01\x42\x15\n\x13_attributes_applied\x1a\x64\n\x07Trailer\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\r\n\x05\x66iles\x18\x02 \x01(\r\x12\x11\n\tadditions\x18\x03 \x01(\x04\x12\x11\n\tdeletions\x18\x04 \x01(\x04\x12\x14\n\x0ctruncated_by\x18\x05 \x01(\t\x1a\x9a\x01\n\x0b\x43hangeGroup\x12\'\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x16.quorepo.v1.FileChange\x12/\n\x06header\x18\x02 \x01(\x0b\x32\x1f.quorepo.v1.DiffResponse.Header\x12\x31\n\x07trailer\x18\x03 \x01(\x0b\x32 .quorepo.v1.DiffResponse.TrailerB\x06\n\x04part\"\xd2\x01\n\x17ListChangedPathsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12$\n\x05range\x18\x02 \x01(\x0b\x32\x15.quorepo.v1.DiffRange\x12(\n\x07options\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.DiffOptions\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12,\n\x0b\x63onsistency\x18\x06 \x01(\x0b\x32\x17.quorepo.v1.Consistency\"\x9a\x01\n\x18ListChangedPathsResponse\x12\'\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x16.quorepo.v1.FileChange\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x14\n\x0ctruncated_by\x18\x03 \x01(\t\x12&\n\x08revision\x18\x04 \x01(\x0b\x32\x14.quorepo.v1.Revision\"\xa7\x01\n\x13GetDiffStatsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12$\n\x05range\x18\x02 \x01(\x0b\x32\x15.quorepo.v1.DiffRange\x12(\n\x07options\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.DiffOptions\x12,\n\x0b\x63onsistency\x18\x04 \x01(\x0b\x32\x17.quorepo.v1.Consistency\"\xe5\x01\n\x14GetDiffStatsResponse\x12\x10\n\x08\x62\x61se_oid\x18\x01 \x01(\t\x12\x10\n\x08head_oid\x18\x02 \x01(\t\x12\r\n\x05\x66iles\x18\x03 \x01(\r\x12\x11\n\tadditions\x18\x04 \x01(\x04\x12\x11\n\tdeletions\x18\x05 \x01(\x04\x12\x14\n\x0ctruncated_by\x18\x06 \x01(\t\x12&\n\x08revision\x18\x07 \x01(\x0b\x32\x14.quorepo.v1.Revision\x12\x1f\n\x12\x61ttributes_applied\x18\x08 \x01(\x08H\x00\x88\x01\x01\x42\x15\n\x13_attributes_applied*\x8b\x01\n\nDiffFormat\x12\x1b\n\x17\x44IFF_FORMAT_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x44IFF_FORMAT_RAW\x10\x01\x12\x1b\n\x17\x44IFF_FORMAT_NAME_STATUS\x10\x02\x12\x17\n\x13\x44IFF_FORMAT_NUMSTAT\x10\x03\x12\x15\n\x11\x44IFF_FORMAT_PATCH\x10\x04*\xd2\x01\n\x0c\x43hangeStatus\x12\x1d\n\x19\x43HANGE_STATUS_UNSPECIFIED\x10\x00\x12\x17\n\x13\x43HANGE_STATUS_ADDED\x10\x01\x12\x1a\n\x16\x43HANGE_STATUS_MODIFIED\x10\x02\x12\x19\n\x15\x43HANGE_STATUS_DELETED\x10\x03\x12\x19\n\x15\x43HANGE_STATUS_RENAMED\x10\x04\x12\x18\n\x14\x43HANGE_STATUS_COPIED\x10\x05\x12\x1e\n\x1a\x43HANGE_STATUS_TYPE_CHANGED\x10\x06\x32\xfc\x01\n\x0b\x44iffService\x12;\n\x04\x44iff\x12\x17.quorepo.v1.DiffRequest\x1a\x18.quorepo.v1.DiffResponse0\x01\x12]\n\x10ListChangedPaths\x12#.quorepo.v1.ListChangedPathsRequest\x1a$.quorepo.v1.ListChangedPathsResponse\x12Q\n\x0cGetDiffStats\x12\x1f.quorepo.v1.GetDiffStatsRequest\x1a .quorepo.v1.GetDiffStatsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/diff.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"L\n\tDiffRange\x12\x12\n\x04\x62\x61se\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x12\n\x04head\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x17\n\x0f\x66rom_merge_base\x18\x03 \x01(\x08\"\xae\x01\n\x0b\x44iffOptions\x12\x13\n\x05paths\x18\x01 \x03(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x12\n\nno_renames\x18\x02 \x01(\x08\x12\x19\n\x11rename_similarity\x18\x03 \x01(\r\x12\x1a\n\rcontext_lines\x18\x04 \x01(\rH\x00\x88\x01\x01\x12\x13\n\x0b\x66ind_copies\x18\x05 \x01(\x08\x12\x18\n\x10\x61pply_attributes\x18\x06 \x01(\x08\x42\x10\n\x0e_context_lines\"\xa3\x02\n\nFileChange\x12(\n\x06status\x18\x01 \x01(\x0e\x32\x18.quorepo.v1.ChangeStatus\x12\x16\n\x08old_path\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x16\n\x08new_path\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x10\n\x08old_mode\x18\x04 \x01(\r\x12\x10\n\x08new_mode\x18\x05 \x01(\r\x12\x0f\n\x07old_oid\x18\x06 \x01(\t\x12\x0f\n\x07new_oid\x18\x07 \x01(\t\x12\x12\n\nsimilarity\x18\x08 \x01(\r\x12\x11\n\tadditions\x18\t \x01(\x04\x12\x11\n\tdeletions\x18\n \x01(\x04\x12\x0e\n\x06\x62inary\x18\x0b \x01(\x08\x12\x16\n\x0epatch_left_out\x18\x0c \x01(\x08\x12\x13\n\x05patch\x18\r \x01(\x0c\x42\x04\xe0\x84\x1c\x00\"\xd8\x01\n\x0b\x44iffRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12$\n\x05range\x18\x02 \x01(\x0b\x32\x15.quorepo.v1.DiffRange\x12(\n\x07options\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.DiffOptions\x12&\n\x06\x66ormat\x18\x04 \x01(\x0e\x32\x16.quorepo.v1.DiffFormat\x12,\n\x0b\x63onsistency\x18\x05 \x01(\x0b\x32\x17.quorepo.v1.Consistency\x12\x0f\n\x07grouped\x18\x06 \x01(\x08\"\xbc\x05\n\x0c\x44iffResponse\x12\x31\n\x06header\x18\x01 \x01(\x0b\x32\x1f.quorepo.v1.DiffResponse.HeaderH\x00\x12(\n\x06\x63hange\x18\x02 \x01(\x0b\x32\x16.quorepo.v1.FileChangeH\x00\x12\x15\n\x05\x63hunk\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12\x33\n\x07trailer\x18\x04 \x01(\x0b\x32 .quorepo.v1.DiffResponse.TrailerH\x00\x12\x35\n\x05group\x18\x05 \x01(\x0b\x32$.quorepo.v1.DiffResponse.ChangeGroupH\x00\x1a\xba\x01\n\x06Header\x12\x10\n\x08\x62\x61se_oid\x18\x01 \x01(\t\x12\x10\n\x08head_oid\x18\x02 \x01(\t\x12\x15\n\rbase_tree_oid\x18\x03 \x01(\t\x12\x15\n\rhead_tree_oid\x18\x04 \x01(\t\x12&\n\x08revision\x18\x05 \x01(\x0b\x32\x14.quorepo.v1.Revision\x12\x1f\n\x12\x61ttributes_applied\x18\x06 \x01(\x08H\x00\x88\x01\x01\x42\x15\n\x13_attributes_applied\x1aj\n\x07Trailer\x12\x14\n\x06sha256\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12\r\n\x05\x66iles\x18\x02 \x01(\r\x12\x11\n\tadditions\x18\x03 \x01(\x04\x12\x11\n\tdeletions\x18\x04 \x01(\x04\x12\x14\n\x0ctruncated_by\x18\x05 \x01(\t\x1a\x9a\x01\n\x0b\x43hangeGroup\x12\'\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x16.quorepo.v1.FileChange\x12/\n\x06header\x18\x02 \x01(\x0b\x32\x1f.quorepo.v1.DiffResponse.Header\x12\x31\n\x07trailer\x18\x03 \x01(\x0b\x32 .quorepo.v1.DiffResponse.TrailerB\x06\n\x04part\"\xd2\x01\n\x17ListChangedPathsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12$\n\x05range\x18\x02 \x01(\x0b\x32\x15.quorepo.v1.DiffRange\x12(\n\x07options\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.DiffOptions\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12,\n\x0b\x63onsistency\x18\x06 \x01(\x0b\x32\x17.quorepo.v1.Consistency\"\x9a\x01\n\x18ListChangedPathsResponse\x12\'\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x16.quorepo.v1.FileChange\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x14\n\x0ctruncated_by\x18\x03 \x01(\t\x12&\n\x08revision\x18\x04 \x01(\x0b\x32\x14.quorepo.v1.Revision\"\xa7\x01\n\x13GetDiffStatsRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12$\n\x05range\x18\x02 \x01(\x0b\x32\x15.quorepo.v1.DiffRange\x12(\n\x07options\x18\x03 \x01(\x0b\x32\x17.quorepo.v1.DiffOptions\x12,\n\x0b\x63onsistency\x18\x04 \x01(\x0b\x32\x17.quorepo.v1.Consistency\"\xe5\x01\n\x14GetDiffStatsResponse\x12\x10\n\x08\x62\x61se_oid\x18\x01 \x01(\t\x12\x10\n\x08head_oid\x18\x02 \x01(\t\x12\r\n\x05\x66iles\x18\x03 \x01(\r\x12\x11\n\tadditions\x18\x04 \x01(\x04\x12\x11\n\tdeletions\x18\x05 \x01(\x04\x12\x14\n\x0ctruncated_by\x18\x06 \x01(\t\x12&\n\x08revision\x18\x07 \x01(\x0b\x32\x14.quorepo.v1.Revision\x12\x1f\n\x12\x61ttributes_applied\x18\x08 \x01(\x08H\x00\x88\x01\x01\x42\x15\n\x13_attributes_applied*\x8b\x01\n\nDiffFormat\x12\x1b\n\x17\x44IFF_FORMAT_UNSPECIFIED\x10\x00\x12\x13\n\x0f\x44IFF_FORMAT_RAW\x10\x01\x12\x1b\n\x17\x44IFF_FORMAT_NAME_STATUS\x10\x02\x12\x17\n\x13\x44IFF_FORMAT_NUMSTAT\x10\x03\x12\x15\n\x11\x44IFF_FORMAT_PATCH\x10\x04*\xd2\x01\n\x0c\x43hangeStatus\x12\x1d\n\x19\x43HANGE_STATUS_UNSPECIFIED\x10\x00\x12\x17\n\x13\x43HANGE_STATUS_ADDED\x10\x01\x12\x1a\n\x16\x43HANGE_STATUS_MODIFIED\x10\x02\x12\x19\n\x15\x43HANGE_STATUS_DELETED\x10\x03\x12\x19\n\x15\x43HANGE_STATUS_RENAMED\x10\x04\x12\x18\n\x14\x43HANGE_STATUS_COPIED\x10\x05\x12\x1e\n\x1a\x43HANGE_STATUS_TYPE_CHANGED\x10\x06\x32\xa3\x02\n\x0b\x44iffService\x12H\n\x04\x44iff\x12\x17.quorepo.v1.DiffRequest\x1a\x18.quorepo.v1.DiffResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x30\x01\x12j\n\x10ListChangedPaths\x12#.quorepo.v1.ListChangedPathsRequest\x1a$.quorepo.v1.ListChangedPathsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x12^\n\x0cGetDiffStats\x12\x1f.quorepo.v1.GetDiffStatsRequest\x1a .quorepo.v1.GetDiffStatsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x00\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.diff_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
-  _globals['_DIFFFORMAT']._serialized_start=2258
-  _globals['_DIFFFORMAT']._serialized_end=2397
-  _globals['_CHANGESTATUS']._serialized_start=2400
-  _globals['_CHANGESTATUS']._serialized_end=2610
-  _globals['_DIFFRANGE']._serialized_start=62
-  _globals['_DIFFRANGE']._serialized_end=126
-  _globals['_DIFFOPTIONS']._serialized_start=129
-  _globals['_DIFFOPTIONS']._serialized_end=297
-  _globals['_FILECHANGE']._serialized_start=300
-  _globals['_FILECHANGE']._serialized_end=573
-  _globals['_DIFFREQUEST']._serialized_start=576
-  _globals['_DIFFREQUEST']._serialized_end=792
-  _globals['_DIFFRESPONSE']._serialized_start=795
-  _globals['_DIFFRESPONSE']._serialized_end=1483
-  _globals['_DIFFRESPONSE_HEADER']._serialized_start=1030
-  _globals['_DIFFRESPONSE_HEADER']._serialized_end=1216
-  _globals['_DIFFRESPONSE_TRAILER']._serialized_start=1218
-  _globals['_DIFFRESPONSE_TRAILER']._serialized_end=1318
-  _globals['_DIFFRESPONSE_CHANGEGROUP']._serialized_start=1321
-  _globals['_DIFFRESPONSE_CHANGEGROUP']._serialized_end=1475
-  _globals['_LISTCHANGEDPATHSREQUEST']._serialized_start=1486
-  _globals['_LISTCHANGEDPATHSREQUEST']._serialized_end=1696
-  _globals['_LISTCHANGEDPATHSRESPONSE']._serialized_start=1699
-  _globals['_LISTCHANGEDPATHSRESPONSE']._serialized_end=1853
-  _globals['_GETDIFFSTATSREQUEST']._serialized_start=1856
-  _globals['_GETDIFFSTATSREQUEST']._serialized_end=2023
-  _globals['_GETDIFFSTATSRESPONSE']._serialized_start=2026
-  _globals['_GETDIFFSTATSRESPONSE']._serialized_end=2255
-  _globals['_DIFFSERVICE']._serialized_start=2613
-  _globals['_DIFFSERVICE']._serialized_end=2865
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_DIFFRANGE'].fields_by_name['base']._loaded_options = None
+  _globals['_DIFFRANGE'].fields_by_name['base']._serialized_options = b'\340\204\034\001'
+  _globals['_DIFFRANGE'].fields_by_name['head']._loaded_options = None
+  _globals['_DIFFRANGE'].fields_by_name['head']._serialized_options = b'\340\204\034\001'
+  _globals['_DIFFOPTIONS'].fields_by_name['paths']._loaded_options = None
+  _globals['_DIFFOPTIONS'].fields_by_name['paths']._serialized_options = b'\340\204\034\001'
+  _globals['_FILECHANGE'].fields_by_name['old_path']._loaded_options = None
+  _globals['_FILECHANGE'].fields_by_name['old_path']._serialized_options = b'\340\204\034\001'
+  _globals['_FILECHANGE'].fields_by_name['new_path']._loaded_options = None
+  _globals['_FILECHANGE'].fields_by_name['new_path']._serialized_options = b'\340\204\034\001'
+  _globals['_FILECHANGE'].fields_by_name['patch']._loaded_options = None
+  _globals['_FILECHANGE'].fields_by_name['patch']._serialized_options = b'\340\204\034\000'
+  _globals['_DIFFRESPONSE_TRAILER'].fields_by_name['sha256']._loaded_options = None
+  _globals['_DIFFRESPONSE_TRAILER'].fields_by_name['sha256']._serialized_options = b'\340\204\034\000'
+  _globals['_DIFFRESPONSE'].fields_by_name['chunk']._loaded_options = None
+  _globals['_DIFFRESPONSE'].fields_by_name['chunk']._serialized_options = b'\340\204\034\000'
+  _globals['_DIFFSERVICE'].methods_by_name['Diff']._loaded_options = None
+  _globals['_DIFFSERVICE'].methods_by_name['Diff']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\000'
+  _globals['_DIFFSERVICE'].methods_by_name['ListChangedPaths']._loaded_options = None
+  _globals['_DIFFSERVICE'].methods_by_name['ListChangedPaths']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\000'
+  _globals['_DIFFSERVICE'].methods_by_name['GetDiffStats']._loaded_options = None
+  _globals['_DIFFSERVICE'].methods_by_name['GetDiffStats']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\000'
+  _globals['_DIFFFORMAT']._serialized_start=2332
+  _globals['_DIFFFORMAT']._serialized_end=2471
+  _globals['_CHANGESTATUS']._serialized_start=2474
+  _globals['_CHANGESTATUS']._serialized_end=2684
+  _globals['_DIFFRANGE']._serialized_start=88
+  _globals['_DIFFRANGE']._serialized_end=164
+  _globals['_DIFFOPTIONS']._serialized_start=167
+  _globals['_DIFFOPTIONS']._serialized_end=341
+  _globals['_FILECHANGE']._serialized_start=344
+  _globals['_FILECHANGE']._serialized_end=635
+  _globals['_DIFFREQUEST']._serialized_start=638
+  _globals['_DIFFREQUEST']._serialized_end=854
+  _globals['_DIFFRESPONSE']._serialized_start=857
+  _globals['_DIFFRESPONSE']._serialized_end=1557
+  _globals['_DIFFRESPONSE_HEADER']._serialized_start=1098
+  _globals['_DIFFRESPONSE_HEADER']._serialized_end=1284
+  _globals['_DIFFRESPONSE_TRAILER']._serialized_start=1286
+  _globals['_DIFFRESPONSE_TRAILER']._serialized_end=1392
+  _globals['_DIFFRESPONSE_CHANGEGROUP']._serialized_start=1395
+  _globals['_DIFFRESPONSE_CHANGEGROUP']._serialized_end=1549
+  _globals['_LISTCHANGEDPATHSREQUEST']._serialized_start=1560
+  _globals['_LISTCHANGEDPATHSREQUEST']._serialized_end=1770
+  _globals['_LISTCHANGEDPATHSRESPONSE']._serialized_start=1773
+  _globals['_LISTCHANGEDPATHSRESPONSE']._serialized_end=1927
+  _globals['_GETDIFFSTATSREQUEST']._serialized_start=1930
+  _globals['_GETDIFFSTATSREQUEST']._serialized_end=2097
+  _globals['_GETDIFFSTATSRESPONSE']._serialized_start=2100
+  _globals['_GETDIFFSTATSRESPONSE']._serialized_end=2329
+  _globals['_DIFFSERVICE']._serialized_start=2687
+  _globals['_DIFFSERVICE']._serialized_end=2978
 # @@protoc_insertion_point(module_scope)

@@ -22,27 +22,37 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 _sym_db = _symbol_database.Default()
 
 
+from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/errors.proto\x12\nquorepo.v1\"\x93\x01\n\x11ReferenceMismatch\x12:\n\nmismatches\x18\x01 \x03(\x0b\x32&.quorepo.v1.ReferenceMismatch.Mismatch\x1a\x42\n\x08Mismatch\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x14\n\x0c\x65xpected_oid\x18\x02 \x01(\t\x12\x12\n\nactual_oid\x18\x03 \x01(\t\"?\n\x15ReferenceNameConflict\x12\x0c\n\x04name\x18\x01 \x01(\x0c\x12\x18\n\x10\x63onflicting_name\x18\x02 \x01(\x0c\"\xc6\x01\n\rMergeConflict\x12\x35\n\tconflicts\x18\x01 \x03(\x0b\x32\".quorepo.v1.MergeConflict.Conflict\x12\x16\n\x0e\x63onflict_count\x18\x02 \x01(\x04\x12\x12\n\ncommit_oid\x18\x03 \x01(\t\x1aR\n\x08\x43onflict\x12\x0c\n\x04path\x18\x01 \x01(\x0c\x12\x14\n\x0c\x61ncestor_oid\x18\x02 \x01(\t\x12\x0f\n\x07our_oid\x18\x03 \x01(\t\x12\x11\n\ttheir_oid\x18\x04 \x01(\t\"=\n\x0eLimitViolation\x12\r\n\x05limit\x18\x01 \x01(\t\x12\x0f\n\x07\x61t_most\x18\x02 \x01(\x04J\x04\x08\x03\x10\x04R\x05\x61sked\";\n\x11\x41mbiguousObjectId\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x16\n\x0e\x63\x61ndidate_oids\x18\x02 \x03(\tb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17quorepo/v1/errors.proto\x12\nquorepo.v1\x1a\x18quorepo/v1/options.proto\"\x99\x01\n\x11ReferenceMismatch\x12:\n\nmismatches\x18\x01 \x03(\x0b\x32&.quorepo.v1.ReferenceMismatch.Mismatch\x1aH\n\x08Mismatch\x12\x12\n\x04name\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x14\n\x0c\x65xpected_oid\x18\x02 \x01(\t\x12\x12\n\nactual_oid\x18\x03 \x01(\t\"K\n\x15ReferenceNameConflict\x12\x12\n\x04name\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x1e\n\x10\x63onflicting_name\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\"\xcc\x01\n\rMergeConflict\x12\x35\n\tconflicts\x18\x01 \x03(\x0b\x32\".quorepo.v1.MergeConflict.Conflict\x12\x16\n\x0e\x63onflict_count\x18\x02 \x01(\x04\x12\x12\n\ncommit_oid\x18\x03 \x01(\t\x1aX\n\x08\x43onflict\x12\x12\n\x04path\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x01\x12\x14\n\x0c\x61ncestor_oid\x18\x02 \x01(\t\x12\x0f\n\x07our_oid\x18\x03 \x01(\t\x12\x11\n\ttheir_oid\x18\x04 \x01(\t\"=\n\x0eLimitViolation\x12\r\n\x05limit\x18\x01 \x01(\t\x12\x0f\n\x07\x61t_most\x18\x02 \x01(\x04J\x04\x08\x03\x10\x04R\x05\x61sked\";\n\x11\x41mbiguousObjectId\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x16\n\x0e\x63\x61ndidate_oids\x18\x02 \x03(\tB\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.errors_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
-  _globals['_REFERENCEMISMATCH']._serialized_start=40
-  _globals['_REFERENCEMISMATCH']._serialized_end=187
-  _globals['_REFERENCEMISMATCH_MISMATCH']._serialized_start=121
-  _globals['_REFERENCEMISMATCH_MISMATCH']._serialized_end=187
-  _globals['_REFERENCENAMECONFLICT']._serialized_start=189
-  _globals['_REFERENCENAMECONFLICT']._serialized_end=252
-  _globals['_MERGECONFLICT']._serialized_start=255
-  _globals['_MERGECONFLICT']._serialized_end=453
-  _globals['_MERGECONFLICT_CONFLICT']._serialized_start=371
-  _globals['_MERGECONFLICT_CONFLICT']._serialized_end=453
-  _globals['_LIMITVIOLATION']._serialized_start=455
-  _globals['_LIMITVIOLATION']._serialized_end=516
-  _globals['_AMBIGUOUSOBJECTID']._serialized_start=518
-  _globals['_AMBIGUOUSOBJECTID']._serialized_end=577
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_REFERENCEMISMATCH_MISMATCH'].fields_by_name['name']._loaded_options = None
+  _globals['_REFERENCEMISMATCH_MISMATCH'].fields_by_name['name']._serialized_options = b'\340\204\034\001'
+  _globals['_REFERENCENAMECONFLICT'].fields_by_name['name']._loaded_options = None
+  _globals['_REFERENCENAMECONFLICT'].fields_by_name['name']._serialized_options = b'\340\204\034\001'
+  _globals['_REFERENCENAMECONFLICT'].fields_by_name['conflicting_name']._loaded_options = None
+  _globals['_REFERENCENAMECONFLICT'].fields_by_name['conflicting_name']._serialized_options = b'\340\204\034\001'
+  _globals['_MERGECONFLICT_CONFLICT'].fields_by_name['path']._loaded_options = None
+  _globals['_MERGECONFLICT_CONFLICT'].fields_by_name['path']._serialized_options = b'\340\204\034\001'
+  _globals['_REFERENCEMISMATCH']._serialized_start=66
+  _globals['_REFERENCEMISMATCH']._serialized_end=219
+  _globals['_REFERENCEMISMATCH_MISMATCH']._serialized_start=147
+  _globals['_REFERENCEMISMATCH_MISMATCH']._serialized_end=219
+  _globals['_REFERENCENAMECONFLICT']._serialized_start=221
+  _globals['_REFERENCENAMECONFLICT']._serialized_end=296
+  _globals['_MERGECONFLICT']._serialized_start=299
+  _globals['_MERGECONFLICT']._serialized_end=503
+  _globals['_MERGECONFLICT_CONFLICT']._serialized_start=415
+  _globals['_MERGECONFLICT_CONFLICT']._serialized_end=503
+  _globals['_LIMITVIOLATION']._serialized_start=505
+  _globals['_LIMITVIOLATION']._serialized_end=566
+  _globals['_AMBIGUOUSOBJECTID']._serialized_start=568
+  _globals['_AMBIGUOUSOBJECTID']._serialized_end=627
 # @@protoc_insertion_point(module_scope)

@@ -23,25 +23,33 @@ _sym_db = _symbol_database.Default()
 
 
 from quorepo.v1 import access_pb2 as quorepo_dot_v1_dot_access__pb2
+from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/rule.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/access.proto\"\xad\x01\n\x04Rule\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x13\n\x0bref_pattern\x18\x02 \x01(\t\x12\x10\n\x08no_force\x18\x03 \x01(\x08\x12\x11\n\tno_delete\x18\x04 \x01(\x08\x12\x0f\n\x07pushers\x18\x05 \x03(\t\x12\x16\n\x0emax_file_bytes\x18\x06 \x01(\x04\x12\x16\n\x0emax_push_bytes\x18\x07 \x01(\x04\x12\x1c\n\x14max_repository_bytes\x18\x08 \x01(\x04\"D\n\x0eSetRuleRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x1e\n\x04rule\x18\x02 \x01(\x0b\x32\x10.quorepo.v1.Rule\"J\n\x11RemoveRuleRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x13\n\x0bref_pattern\x18\x03 \x01(\t\"G\n\x10ListRulesRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"M\n\x11ListRulesResponse\x12\x1f\n\x05rules\x18\x01 \x03(\x0b\x32\x10.quorepo.v1.Rule\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\xdf\x01\n\x0bRuleService\x12?\n\x07SetRule\x12\x1a.quorepo.v1.SetRuleRequest\x1a\x18.quorepo.v1.AccessChange\x12\x45\n\nRemoveRule\x12\x1d.quorepo.v1.RemoveRuleRequest\x1a\x18.quorepo.v1.AccessChange\x12H\n\tListRules\x12\x1c.quorepo.v1.ListRulesRequest\x1a\x1d.quorepo.v1.ListRulesResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/rule.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\xad\x01\n\x04Rule\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x13\n\x0bref_pattern\x18\x02 \x01(\t\x12\x10\n\x08no_force\x18\x03 \x01(\x08\x12\x11\n\tno_delete\x18\x04 \x01(\x08\x12\x0f\n\x07pushers\x18\x05 \x03(\t\x12\x16\n\x0emax_file_bytes\x18\x06 \x01(\x04\x12\x16\n\x0emax_push_bytes\x18\x07 \x01(\x04\x12\x1c\n\x14max_repository_bytes\x18\x08 \x01(\x04\"D\n\x0eSetRuleRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x1e\n\x04rule\x18\x02 \x01(\x0b\x32\x10.quorepo.v1.Rule\"J\n\x11RemoveRuleRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x13\n\x0bref_pattern\x18\x03 \x01(\t\"G\n\x10ListRulesRequest\x12\x0c\n\x04path\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"M\n\x11ListRulesResponse\x12\x1f\n\x05rules\x18\x01 \x03(\x0b\x32\x10.quorepo.v1.Rule\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\x86\x02\n\x0bRuleService\x12L\n\x07SetRule\x12\x1a.quorepo.v1.SetRuleRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12R\n\nRemoveRule\x12\x1d.quorepo.v1.RemoveRuleRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12U\n\tListRules\x12\x1c.quorepo.v1.ListRulesRequest\x1a\x1d.quorepo.v1.ListRulesResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.rule_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
-  _globals['_RULE']._serialized_start=63
-  _globals['_RULE']._serialized_end=236
-  _globals['_SETRULEREQUEST']._serialized_start=238
-  _globals['_SETRULEREQUEST']._serialized_end=306
-  _globals['_REMOVERULEREQUEST']._serialized_start=308
-  _globals['_REMOVERULEREQUEST']._serialized_end=382
-  _globals['_LISTRULESREQUEST']._serialized_start=384
-  _globals['_LISTRULESREQUEST']._serialized_end=455
-  _globals['_LISTRULESRESPONSE']._serialized_start=457
-  _globals['_LISTRULESRESPONSE']._serialized_end=534
-  _globals['_RULESERVICE']._serialized_start=537
-  _globals['_RULESERVICE']._serialized_end=760
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_RULESERVICE'].methods_by_name['SetRule']._loaded_options = None
+  _globals['_RULESERVICE'].methods_by_name['SetRule']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_RULESERVICE'].methods_by_name['RemoveRule']._loaded_options = None
+  _globals['_RULESERVICE'].methods_by_name['RemoveRule']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_RULESERVICE'].methods_by_name['ListRules']._loaded_options = None
+  _globals['_RULESERVICE'].methods_by_name['ListRules']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\001'
+  _globals['_RULE']._serialized_start=89
+  _globals['_RULE']._serialized_end=262
+  _globals['_SETRULEREQUEST']._serialized_start=264
+  _globals['_SETRULEREQUEST']._serialized_end=332
+  _globals['_REMOVERULEREQUEST']._serialized_start=334
+  _globals['_REMOVERULEREQUEST']._serialized_end=408
+  _globals['_LISTRULESREQUEST']._serialized_start=410
+  _globals['_LISTRULESREQUEST']._serialized_end=481
+  _globals['_LISTRULESRESPONSE']._serialized_start=483
+  _globals['_LISTRULESRESPONSE']._serialized_end=560
+  _globals['_RULESERVICE']._serialized_start=563
+  _globals['_RULESERVICE']._serialized_end=825
 # @@protoc_insertion_point(module_scope)

@@ -23,27 +23,47 @@ _sym_db = _symbol_database.Default()
 
 
 from quorepo.v1 import common_pb2 as quorepo_dot_v1_dot_common__pb2
+from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quorepo/v1/transfer.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/common.proto\"a\n\x0eTransferHeader\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x11\n\tadvertise\x18\x02 \x01(\x08\x12\x14\n\x0cgit_protocol\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"W\n\x0fTransferTrailer\x12\x0e\n\x06sha256\x18\x01 \x01(\x0c\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12&\n\x08revision\x18\x03 \x01(\x0b\x32\x14.quorepo.v1.Revision\"l\n\x11UploadPackRequest\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1a.quorepo.v1.TransferHeaderH\x00\x12\x0f\n\x05\x63hunk\x18\x02 \x01(\x0cH\x00\x12\x10\n\x06sha256\x18\x03 \x01(\x0cH\x00\x42\x06\n\x04part\"]\n\x12UploadPackResponse\x12\x0f\n\x05\x63hunk\x18\x01 \x01(\x0cH\x00\x12.\n\x07trailer\x18\x02 \x01(\x0b\x32\x1b.quorepo.v1.TransferTrailerH\x00\x42\x06\n\x04part\"m\n\x12ReceivePackRequest\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1a.quorepo.v1.TransferHeaderH\x00\x12\x0f\n\x05\x63hunk\x18\x02 \x01(\x0cH\x00\x12\x10\n\x06sha256\x18\x03 \x01(\x0cH\x00\x42\x06\n\x04part\"^\n\x13ReceivePackResponse\x12\x0f\n\x05\x63hunk\x18\x01 \x01(\x0cH\x00\x12.\n\x07trailer\x18\x02 \x01(\x0b\x32\x1b.quorepo.v1.TransferTrailerH\x00\x42\x06\n\x04part2\xb6\x01\n\x0fTransferService\x12O\n\nUploadPack\x12\x1d.quorepo.v1.UploadPackRequest\x1a\x1e.quorepo.v1.UploadPackResponse(\x01\x30\x01\x12R\n\x0bReceivePack\x12\x1e.quorepo.v1.ReceivePackRequest\x1a\x1f.quorepo.v1.ReceivePackResponse(\x01\x30\x01\x62\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19quorepo/v1/transfer.proto\x12\nquorepo.v1\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"a\n\x0eTransferHeader\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x11\n\tadvertise\x18\x02 \x01(\x08\x12\x14\n\x0cgit_protocol\x18\x03 \x01(\t\x12\x12\n\nrequest_id\x18\x04 \x01(\t\"]\n\x0fTransferTrailer\x12\x14\n\x06sha256\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12&\n\x08revision\x18\x03 \x01(\x0b\x32\x14.quorepo.v1.Revision\"x\n\x11UploadPackRequest\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1a.quorepo.v1.TransferHeaderH\x00\x12\x15\n\x05\x63hunk\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12\x16\n\x06sha256\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x42\x06\n\x04part\"c\n\x12UploadPackResponse\x12\x15\n\x05\x63hunk\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12.\n\x07trailer\x18\x02 \x01(\x0b\x32\x1b.quorepo.v1.TransferTrailerH\x00\x42\x06\n\x04part\"y\n\x12ReceivePackRequest\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1a.quorepo.v1.TransferHeaderH\x00\x12\x15\n\x05\x63hunk\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12\x16\n\x06sha256\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x42\x06\n\x04part\"d\n\x13ReceivePackResponse\x12\x15\n\x05\x63hunk\x18\x01 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12.\n\x07trailer\x18\x02 \x01(\x0b\x32\x1b.quorepo.v1.TransferTrailerH\x00\x42\x06\n\x04part2\xdd\x01\n\x0fTransferService\x12\x63\n\nUploadPack\x12\x1d.quorepo.v1.UploadPackRequest\x1a\x1e.quorepo.v1.UploadPackResponse\"\x12\x90\x02\x01\xe2\x84\x1c\x0b\x08\x01\x10\x00:\x05\x66\x65tch(\x01\x30\x01\x12\x65\n\x0bReceivePack\x12\x1e.quorepo.v1.ReceivePackRequest\x1a\x1f.quorepo.v1.ReceivePackResponse\"\x11\x90\x02\x02\xe2\x84\x1c\n\x08\x02\x10\x00:\x04push(\x01\x30\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.transfer_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
-  _globals['_TRANSFERHEADER']._serialized_start=66
-  _globals['_TRANSFERHEADER']._serialized_end=163
-  _globals['_TRANSFERTRAILER']._serialized_start=165
-  _globals['_TRANSFERTRAILER']._serialized_end=252
-  _globals['_UPLOADPACKREQUEST']._serialized_start=254
-  _globals['_UPLOADPACKREQUEST']._serialized_end=362
-  _globals['_UPLOADPACKRESPONSE']._serialized_start=364
-  _globals['_UPLOADPACKRESPONSE']._serialized_end=457
-  _globals['_RECEIVEPACKREQUEST']._serialized_start=459
-  _globals['_RECEIVEPACKREQUEST']._serialized_end=568
-  _globals['_RECEIVEPACKRESPONSE']._serialized_start=570
-  _globals['_RECEIVEPACKRESPONSE']._serialized_end=664
-  _globals['_TRANSFERSERVICE']._serialized_start=667
-  _globals['_TRANSFERSERVICE']._serialized_end=849
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_TRANSFERTRAILER'].fields_by_name['sha256']._loaded_options = None
+  _globals['_TRANSFERTRAILER'].fields_by_name['sha256']._serialized_options = b'\340\204\034\000'
+  _globals['_UPLOADPACKREQUEST'].fields_by_name['chunk']._loaded_options = None
+  _globals['_UPLOADPACKREQUEST'].fields_by_name['chunk']._serialized_options = b'\340\204\034\000'
+  _globals['_UPLOADPACKREQUEST'].fields_by_name['sha256']._loaded_options = None
+  _globals['_UPLOADPACKREQUEST'].fields_by_name['sha256']._serialized_options = b'\340\204\034\000'
+  _globals['_UPLOADPACKRESPONSE'].fields_by_name['chunk']._loaded_options = None
+  _globals['_UPLOADPACKRESPONSE'].fields_by_name['chunk']._serialized_options = b'\340\204\034\000'
+  _globals['_RECEIVEPACKREQUEST'].fields_by_name['chunk']._loaded_options = None
+  _globals['_RECEIVEPACKREQUEST'].fields_by_name['chunk']._serialized_options = b'\340\204\034\000'
+  _globals['_RECEIVEPACKREQUEST'].fields_by_name['sha256']._loaded_options = None
+  _globals['_RECEIVEPACKREQUEST'].fields_by_name['sha256']._serialized_options = b'\340\204\034\000'
+  _globals['_RECEIVEPACKRESPONSE'].fields_by_name['chunk']._loaded_options = None
+  _globals['_RECEIVEPACKRESPONSE'].fields_by_name['chunk']._serialized_options = b'\340\204\034\000'
+  _globals['_TRANSFERSERVICE'].methods_by_name['UploadPack']._loaded_options = None
+  _globals['_TRANSFERSERVICE'].methods_by_name['UploadPack']._serialized_options = b'\220\002\001\342\204\034\013\010\001\020\000:\005fetch'
+  _globals['_TRANSFERSERVICE'].methods_by_name['ReceivePack']._loaded_options = None
+  _globals['_TRANSFERSERVICE'].methods_by_name['ReceivePack']._serialized_options = b'\220\002\002\342\204\034\n\010\002\020\000:\004push'
+  _globals['_TRANSFERHEADER']._serialized_start=92
+  _globals['_TRANSFERHEADER']._serialized_end=189
+  _globals['_TRANSFERTRAILER']._serialized_start=191
+  _globals['_TRANSFERTRAILER']._serialized_end=284
+  _globals['_UPLOADPACKREQUEST']._serialized_start=286
+  _globals['_UPLOADPACKREQUEST']._serialized_end=406
+  _globals['_UPLOADPACKRESPONSE']._serialized_start=408
+  _globals['_UPLOADPACKRESPONSE']._serialized_end=507
+  _globals['_RECEIVEPACKREQUEST']._serialized_start=509
+  _globals['_RECEIVEPACKREQUEST']._serialized_end=630
+  _globals['_RECEIVEPACKRESPONSE']._serialized_start=632
+  _globals['_RECEIVEPACKRESPONSE']._serialized_end=732
+  _globals['_TRANSFERSERVICE']._serialized_start=735
+  _globals['_TRANSFERSERVICE']._serialized_end=956
 # @@protoc_insertion_point(module_scope)

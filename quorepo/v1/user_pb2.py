@@ -24,51 +24,77 @@ _sym_db = _symbol_database.Default()
 
 from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__pb2
 from quorepo.v1 import access_pb2 as quorepo_dot_v1_dot_access__pb2
+from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/user.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/access.proto\"\xd5\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x64isabled\x18\x02 \x01(\x08\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1e\n\x04role\x18\x04 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\x0e\n\x06groups\x18\x05 \x03(\t\x12&\n\x06tokens\x18\x06 \x03(\x0b\x32\x16.quorepo.v1.Credential\x12$\n\x04keys\x18\x07 \x03(\x0b\x32\x16.quorepo.v1.Credential\"\xb4\x01\n\nCredential\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05label\x18\x02 \x01(\t\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0clast_use_day\x18\x05 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x06 \x01(\t\"S\n\x0cTokenOptions\x12\r\n\x05label\x18\x01 \x01(\t\x12\r\n\x05ttl_s\x18\x02 \x01(\x01\x12\x15\n\rnever_expires\x18\x03 \x01(\x08\x12\x0e\n\x06sha256\x18\x04 \x01(\x0c\"\x93\x01\n\rNewCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x06\x63hange\x18\x05 \x01(\x0b\x32\x18.quorepo.v1.AccessChange\"{\n\x0e\x41\x64\x64UserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x1e\n\x04role\x18\x03 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\'\n\x05token\x18\x04 \x01(\x0b\x32\x18.quorepo.v1.TokenOptions\"\x1e\n\x0eGetUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"H\n\x10ListUsersRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"M\n\x11ListUsersResponse\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.quorepo.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"F\n\x12\x44isableUserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0e\n\x06\x65nable\x18\x03 \x01(\x08\"5\n\x11RemoveUserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"_\n\x12\x43reateTokenRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\'\n\x05token\x18\x03 \x01(\x0b\x32\x18.quorepo.v1.TokenOptions\"T\n\rAddKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x12\n\npublic_key\x18\x03 \x01(\t\x12\r\n\x05label\x18\x04 \x01(\t\"B\n\x12RevokeTokenRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"@\n\x10RemoveKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"X\n\x15SetGroupMemberRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06remove\x18\x04 \x01(\x08\":\n\x11ListGroupsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"\x90\x01\n\x12ListGroupsResponse\x12\x34\n\x06groups\x18\x01 \x03(\x0b\x32$.quorepo.v1.ListGroupsResponse.Group\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x1a+\n\x05Group\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cmember_count\x18\x02 \x01(\r2\x96\x06\n\x0bUserService\x12@\n\x07\x41\x64\x64User\x12\x1a.quorepo.v1.AddUserRequest\x1a\x19.quorepo.v1.NewCredential\x12\x37\n\x07GetUser\x12\x1a.quorepo.v1.GetUserRequest\x1a\x10.quorepo.v1.User\x12H\n\tListUsers\x12\x1c.quorepo.v1.ListUsersRequest\x1a\x1d.quorepo.v1.ListUsersResponse\x12G\n\x0b\x44isableUser\x12\x1e.quorepo.v1.DisableUserRequest\x1a\x18.quorepo.v1.AccessChange\x12\x45\n\nRemoveUser\x12\x1d.quorepo.v1.RemoveUserRequest\x1a\x18.quorepo.v1.AccessChange\x12H\n\x0b\x43reateToken\x12\x1e.quorepo.v1.CreateTokenRequest\x1a\x19.quorepo.v1.NewCredential\x12G\n\x0bRevokeToken\x12\x1e.quorepo.v1.RevokeTokenRequest\x1a\x18.quorepo.v1.AccessChange\x12>\n\x06\x41\x64\x64Key\x12\x19.quorepo.v1.AddKeyRequest\x1a\x19.quorepo.v1.NewCredential\x12\x43\n\tRemoveKey\x12\x1c.quorepo.v1.RemoveKeyRequest\x1a\x18.quorepo.v1.AccessChange\x12M\n\x0eSetGroupMember\x12!.quorepo.v1.SetGroupMemberRequest\x1a\x18.quorepo.v1.AccessChange\x12K\n\nListGroups\x12\x1d.quorepo.v1.ListGroupsRequest\x1a\x1e.quorepo.v1.ListGroupsResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x15quorepo/v1/user.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/access.proto\x1a\x18quorepo/v1/options.proto\"\xd5\x01\n\x04User\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x10\n\x08\x64isabled\x18\x02 \x01(\x08\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x1e\n\x04role\x18\x04 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\x0e\n\x06groups\x18\x05 \x03(\t\x12&\n\x06tokens\x18\x06 \x03(\x0b\x32\x16.quorepo.v1.Credential\x12$\n\x04keys\x18\x07 \x03(\x0b\x32\x16.quorepo.v1.Credential\"\xb4\x01\n\nCredential\x12\n\n\x02id\x18\x01 \x01(\t\x12\r\n\x05label\x18\x02 \x01(\t\x12/\n\x0b\x63reate_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x0clast_use_day\x18\x05 \x01(\t\x12\x13\n\x0b\x66ingerprint\x18\x06 \x01(\t\"Y\n\x0cTokenOptions\x12\r\n\x05label\x18\x01 \x01(\t\x12\r\n\x05ttl_s\x18\x02 \x01(\x01\x12\x15\n\rnever_expires\x18\x03 \x01(\x08\x12\x14\n\x06sha256\x18\x04 \x01(\x0c\x42\x04\xe0\x84\x1c\x00\"\x93\x01\n\rNewCredential\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\n\n\x02id\x18\x02 \x01(\t\x12\r\n\x05token\x18\x03 \x01(\t\x12/\n\x0b\x65xpire_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12(\n\x06\x63hange\x18\x05 \x01(\x0b\x32\x18.quorepo.v1.AccessChange\"{\n\x0e\x41\x64\x64UserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x1e\n\x04role\x18\x03 \x01(\x0e\x32\x10.quorepo.v1.Role\x12\'\n\x05token\x18\x04 \x01(\x0b\x32\x18.quorepo.v1.TokenOptions\"\x1e\n\x0eGetUserRequest\x12\x0c\n\x04user\x18\x01 \x01(\t\"H\n\x10ListUsersRequest\x12\r\n\x05group\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"M\n\x11ListUsersResponse\x12\x1f\n\x05users\x18\x01 \x03(\x0b\x32\x10.quorepo.v1.User\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"F\n\x12\x44isableUserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x0e\n\x06\x65nable\x18\x03 \x01(\x08\"5\n\x11RemoveUserRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\"_\n\x12\x43reateTokenRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\'\n\x05token\x18\x03 \x01(\x0b\x32\x18.quorepo.v1.TokenOptions\"T\n\rAddKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\x12\n\npublic_key\x18\x03 \x01(\t\x12\r\n\x05label\x18\x04 \x01(\t\"B\n\x12RevokeTokenRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"@\n\x10RemoveKeyRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x0c\n\x04user\x18\x02 \x01(\t\x12\n\n\x02id\x18\x03 \x01(\t\"X\n\x15SetGroupMemberRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\r\n\x05group\x18\x02 \x01(\t\x12\x0c\n\x04user\x18\x03 \x01(\t\x12\x0e\n\x06remove\x18\x04 \x01(\x08\":\n\x11ListGroupsRequest\x12\x11\n\tpage_size\x18\x01 \x01(\x05\x12\x12\n\npage_token\x18\x02 \x01(\t\"\x90\x01\n\x12ListGroupsResponse\x12\x34\n\x06groups\x18\x01 \x03(\x0b\x32$.quorepo.v1.ListGroupsResponse.Group\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x1a+\n\x05Group\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x14\n\x0cmember_count\x18\x02 \x01(\r2\xa5\x07\n\x0bUserService\x12M\n\x07\x41\x64\x64User\x12\x1a.quorepo.v1.AddUserRequest\x1a\x19.quorepo.v1.NewCredential\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12\x44\n\x07GetUser\x12\x1a.quorepo.v1.GetUserRequest\x1a\x10.quorepo.v1.User\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12U\n\tListUsers\x12\x1c.quorepo.v1.ListUsersRequest\x1a\x1d.quorepo.v1.ListUsersResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12T\n\x0b\x44isableUser\x12\x1e.quorepo.v1.DisableUserRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12R\n\nRemoveUser\x12\x1d.quorepo.v1.RemoveUserRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12U\n\x0b\x43reateToken\x12\x1e.quorepo.v1.CreateTokenRequest\x1a\x19.quorepo.v1.NewCredential\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12T\n\x0bRevokeToken\x12\x1e.quorepo.v1.RevokeTokenRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12K\n\x06\x41\x64\x64Key\x12\x19.quorepo.v1.AddKeyRequest\x1a\x19.quorepo.v1.NewCredential\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12P\n\tRemoveKey\x12\x1c.quorepo.v1.RemoveKeyRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12Z\n\x0eSetGroupMember\x12!.quorepo.v1.SetGroupMemberRequest\x1a\x18.quorepo.v1.AccessChange\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x03\x10\x01\x12X\n\nListGroups\x12\x1d.quorepo.v1.ListGroupsRequest\x1a\x1e.quorepo.v1.ListGroupsResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.user_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
-  DESCRIPTOR._loaded_options = None
-  _globals['_USER']._serialized_start=96
-  _globals['_USER']._serialized_end=309
-  _globals['_CREDENTIAL']._serialized_start=312
-  _globals['_CREDENTIAL']._serialized_end=492
-  _globals['_TOKENOPTIONS']._serialized_start=494
-  _globals['_TOKENOPTIONS']._serialized_end=577
-  _globals['_NEWCREDENTIAL']._serialized_start=580
-  _globals['_NEWCREDENTIAL']._serialized_end=727
-  _globals['_ADDUSERREQUEST']._serialized_start=729
-  _globals['_ADDUSERREQUEST']._serialized_end=852
-  _globals['_GETUSERREQUEST']._serialized_start=854
-  _globals['_GETUSERREQUEST']._serialized_end=884
-  _globals['_LISTUSERSREQUEST']._serialized_start=886
-  _globals['_LISTUSERSREQUEST']._serialized_end=958
-  _globals['_LISTUSERSRESPONSE']._serialized_start=960
-  _globals['_LISTUSERSRESPONSE']._serialized_end=1037
-  _globals['_DISABLEUSERREQUEST']._serialized_start=1039
-  _globals['_DISABLEUSERREQUEST']._serialized_end=1109
-  _globals['_REMOVEUSERREQUEST']._serialized_start=1111
-  _globals['_REMOVEUSERREQUEST']._serialized_end=1164
-  _globals['_CREATETOKENREQUEST']._serialized_start=1166
-  _globals['_CREATETOKENREQUEST']._serialized_end=1261
-  _globals['_ADDKEYREQUEST']._serialized_start=1263
-  _globals['_ADDKEYREQUEST']._serialized_end=1347
-  _globals['_REVOKETOKENREQUEST']._serialized_start=1349
-  _globals['_REVOKETOKENREQUEST']._serialized_end=1415
-  _globals['_REMOVEKEYREQUEST']._serialized_start=1417
-  _globals['_REMOVEKEYREQUEST']._serialized_end=1481
-  _globals['_SETGROUPMEMBERREQUEST']._serialized_start=1483
-  _globals['_SETGROUPMEMBERREQUEST']._serialized_end=1571
-  _globals['_LISTGROUPSREQUEST']._serialized_start=1573
-  _globals['_LISTGROUPSREQUEST']._serialized_end=1631
-  _globals['_LISTGROUPSRESPONSE']._serialized_start=1634
-  _globals['_LISTGROUPSRESPONSE']._serialized_end=1778
-  _globals['_LISTGROUPSRESPONSE_GROUP']._serialized_start=1735
-  _globals['_LISTGROUPSRESPONSE_GROUP']._serialized_end=1778
-  _globals['_USERSERVICE']._serialized_start=1781
-  _globals['_USERSERVICE']._serialized_end=2571
+  _globals['DESCRIPTOR']._loaded_options = None
+  _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
+  _globals['_TOKENOPTIONS'].fields_by_name['sha256']._loaded_options = None
+  _globals['_TOKENOPTIONS'].fields_by_name['sha256']._serialized_options = b'\340\204\034\000'
+  _globals['_USERSERVICE'].methods_by_name['AddUser']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['AddUser']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_USERSERVICE'].methods_by_name['GetUser']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['GetUser']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\001'
+  _globals['_USERSERVICE'].methods_by_name['ListUsers']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['ListUsers']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\001'
+  _globals['_USERSERVICE'].methods_by_name['DisableUser']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['DisableUser']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_USERSERVICE'].methods_by_name['RemoveUser']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['RemoveUser']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_USERSERVICE'].methods_by_name['CreateToken']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['CreateToken']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_USERSERVICE'].methods_by_name['RevokeToken']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['RevokeToken']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_USERSERVICE'].methods_by_name['AddKey']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['AddKey']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_USERSERVICE'].methods_by_name['RemoveKey']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['RemoveKey']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_USERSERVICE'].methods_by_name['SetGroupMember']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['SetGroupMember']._serialized_options = b'\220\002\002\342\204\034\004\010\003\020\001'
+  _globals['_USERSERVICE'].methods_by_name['ListGroups']._loaded_options = None
+  _globals['_USERSERVICE'].methods_by_name['ListGroups']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\001'
+  _globals['_USER']._serialized_start=122
+  _globals['_USER']._serialized_end=335
+  _globals['_CREDENTIAL']._serialized_start=338
+  _globals['_CREDENTIAL']._serialized_end=518
+  _globals['_TOKENOPTIONS']._serialized_start=520
+  _globals['_TOKENOPTIONS']._serialized_end=609
+  _globals['_NEWCREDENTIAL']._serialized_start=612
+  _globals['_NEWCREDENTIAL']._serialized_end=759
+  _globals['_ADDUSERREQUEST']._serialized_start=761
+  _globals['_ADDUSERREQUEST']._serialized_end=884
+  _globals['_GETUSERREQUEST']._serialized_start=886
+  _globals['_GETUSERREQUEST']._serialized_end=916
+  _globals['_LISTUSERSREQUEST']._serialized_start=918
+  _globals['_LISTUSERSREQUEST']._serialized_end=990
+  _globals['_LISTUSERSRESPONSE']._serialized_start=992
+  _globals['_LISTUSERSRESPONSE']._serialized_end=1069
+  _globals['_DISABLEUSERREQUEST']._serialized_start=1071
+  _globals['_DISABLEUSERREQUEST']._serialized_end=1141
+  _globals['_REMOVEUSERREQUEST']._serialized_start=1143
+  _globals['_REMOVEUSERREQUEST']._serialized_end=1196
+  _globals['_CREATETOKENREQUEST']._serialized_start=1198
+  _globals['_CREATETOKENREQUEST']._serialized_end=1293
+  _globals['_ADDKEYREQUEST']._serialized_start=1295
+  _globals['_ADDKEYREQUEST']._serialized_end=1379
+  _globals['_REVOKETOKENREQUEST']._serialized_start=1381
+  _globals['_REVOKETOKENREQUEST']._serialized_end=1447
+  _globals['_REMOVEKEYREQUEST']._serialized_start=1449
+  _globals['_REMOVEKEYREQUEST']._serialized_end=1513
+  _globals['_SETGROUPMEMBERREQUEST']._serialized_start=1515
+  _globals['_SETGROUPMEMBERREQUEST']._serialized_end=1603
+  _globals['_LISTGROUPSREQUEST']._serialized_start=1605
+  _globals['_LISTGROUPSREQUEST']._serialized_end=1663
+  _globals['_LISTGROUPSRESPONSE']._serialized_start=1666
+  _globals['_LISTGROUPSRESPONSE']._serialized_end=1810
+  _globals['_LISTGROUPSRESPONSE_GROUP']._serialized_start=1767
+  _globals['_LISTGROUPSRESPONSE_GROUP']._serialized_end=1810
+  _globals['_USERSERVICE']._serialized_start=1813
+  _globals['_USERSERVICE']._serialized_end=2746
 # @@protoc_insertion_point(module_scope)

@@ -29,7 +29,7 @@ CHANNEL_OPTIONS: list[tuple[str, int]] = [
     # costs more time than a small answer.
     ("SingleThreadedUnaryStream", 1),  # of grpc.experimental.ChannelOptions
 ]
-# Calls that may work for long (quick_calls.py) wait in silence, on a connection of their own. Its
+# Calls that may work for long (`quick: false`) wait in silence, on a connection of their own. Its
 # pings tell within 15 s that a node is frozen or gone: after 10 s, 20 s and then every minute.
 # Streams and uploads stay off it: on a slow link the answer to a ping comes behind their data.
 WORK_CHANNEL_OPTIONS: list[tuple[str, int]] = [

@@ -32,8 +32,8 @@ from support.waiting import eventually
 
 import quorepo
 from quorepo.rpc.cli.demo import demo_folder as layout
+from quorepo.rpc.common.methods import all_methods
 from quorepo.rpc.edge.access.refused_logins import LINES_MAX
-from quorepo.rpc.edge.grpc.call_record import CHANGES
 from quorepo.types import FileAction, RefUpdate
 from quorepo.v1 import access_pb2, cluster_pb2, import_pb2, ref_pb2, repository_pb2
 
@@ -311,7 +311,7 @@ def test_a_call_that_changes_something_has_one_line(cluster: Cluster, name: str)
         wanted = str(uuid.UUID(bytes=wanted)) if isinstance(wanted, bytes) else wanted
         line = cluster.record(lambda line: line["request"] == wanted)  # noqa: B023
         told = by("admin", "admin", "grpc", outcome="applied")
-        told["action"] = CHANGES[f"/quorepo.v1.{call.method}"]
+        told["action"] = "push" if method == "ReceivePack" else method
         has_path = any(hasattr(first, field) for field in ("path", "rule", "callback"))
         if name.startswith("ClusterService") or (name in ACCESS and not has_path):
             told["path"] = ""
@@ -380,7 +380,7 @@ def test_every_method_that_changes_something_is_tried_here() -> None:
         "CreateJoinToken", "TransferLeader", "AddNode", "PromoteNode", "RemoveNode", "ReplaceNode",
         "CancelMembershipChange", "CutHistory", "DemoteNode",
     )} | {"ImportService/CancelOperation"}  # fmt: skip
-    assert {method.removeprefix("/quorepo.v1.") for method in CHANGES} == tried
+    assert {method.name for method in all_methods() if method.changes} == tried
 
 
 def test_a_refused_call_has_one_line(cluster: Cluster) -> None:

@@ -27,10 +27,10 @@ from quorepo.rpc.client.errors import (
 )
 from quorepo.rpc.client.first_message import first_message_sync
 from quorepo.rpc.client.options import CHANNEL_OPTIONS, WORK_CHANNEL_OPTIONS, ClientOptions
-from quorepo.rpc.client.quick_calls import QUICK_CALLS
 from quorepo.rpc.client.sent_messages import SentMessages
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.common.endpoints import is_refusal, wrong_port
+from quorepo.rpc.common.methods import method_named
 
 _Answer = TypeVar("_Answer", bound=Message)
 
@@ -113,7 +113,7 @@ class Transport:
             [self._one_message(kind, method, request)],
             request,
             attempts or self.attempts(getattr(request, "request_id", ""), timeout_s),
-            patient=method not in QUICK_CALLS,
+            patient=not method_named(method).quick,
             unready_will_do=unready_will_do,
         )
         return answer
@@ -229,7 +229,7 @@ class Transport:
         """A request of one message; on the wire that is a stream too, sent in one write."""
 
         def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
-            is_quick = method in QUICK_CALLS
+            is_quick = method_named(method).quick
             channel = endpoint.channel if is_quick else endpoint.work_channel
             return channel.unary_unary(
                 f"/quorepo.v1.{method}",
@@ -350,7 +350,7 @@ class Transport:
 
     def _works(self, method: str, endpoint: _Endpoint, attempts: Attempts) -> bool:
         """Whether a node that says nothing yet may still be at work on a call."""
-        if method in QUICK_CALLS or not attempts.time_left_s():
+        if method_named(method).quick or not attempts.time_left_s():
             return False
         self._check(endpoint, attempts.time_left_s())
         return endpoint.answers

@@ -1,13 +1,11 @@
 """Describes a call of the public API for the record of changes (`rpc/edge/record.py`).
 
-Owns which fields of a request and of an answer are told there, and which methods change something
-at all. Must not know how a change is made.
+Owns the fields of requests and answers that the record shows. Must not know how a change is made.
 """
 
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping
 from typing import Any
 from urllib.parse import unquote
 
@@ -15,7 +13,6 @@ from quorepo.rpc.edge.record import REFS_MAX, Change
 from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.storage.logs import request_text
 from quorepo.v1 import (
-    access_pb2,
     callback_pb2,
     cluster_pb2,
     import_pb2,
@@ -23,50 +20,7 @@ from quorepo.v1 import (
     ref_pb2,
     repository_pb2,
     rule_pb2,
-    user_pb2,
 )
-
-
-def _writing_methods() -> frozenset[str]:
-    """Full names of the methods that change repositories: those whose request, its header, or the
-    requests in it have a request id. Changes of the cluster itself are not among them: they take a
-    node's drain back.
-    """
-    found = set()
-    for file in (import_pb2, operation_pb2, ref_pb2, repository_pb2):
-        for service in file.DESCRIPTOR.services_by_name.values():
-            for method in service.methods:
-                fields = method.input_type.fields_by_name
-                inner = [fields[n].message_type for n in ("header", "requests") if n in fields]
-                if any("request_id" in m.fields_by_name for m in (method.input_type, *inner)):
-                    found.add(f"/{service.full_name}/{method.name}")
-    return frozenset(found)
-
-
-WRITING_METHODS = _writing_methods()
-
-# Full names of the methods that are recorded, and what the record calls them.
-CHANGES: Mapping[str, str] = {
-    **{method: method.rpartition("/")[2] for method in WRITING_METHODS},
-    "/quorepo.v1.TransferService/ReceivePack": "push",
-    "/quorepo.v1.ImportService/CancelOperation": "CancelOperation",
-    "/quorepo.v1.AccessService/MintToken": "MintToken",
-    **{
-        f"/{service.full_name}/{method.name}": method.name
-        for file in (access_pb2, callback_pb2, rule_pb2, user_pb2)
-        for service in file.DESCRIPTOR.services_by_name.values()
-        for method in service.methods
-        if "request_id" in method.input_type.fields_by_name
-    },
-    **{
-        f"/quorepo.v1.ClusterService/{name}": name
-        for name in (
-            *("CreateJoinToken", "RevokeJoinToken", "AddNode", "PromoteNode", "RemoveNode"),
-            *("DemoteNode", "ReplaceNode", "CancelMembershipChange", "DrainNode", "UndrainNode"),
-            *("TransferLeader", "CutHistory"),
-        )
-    },
-}
 
 # The request fields that name a call's subject, and their names in the record. In the record,
 # `node` means the node that writes the line.

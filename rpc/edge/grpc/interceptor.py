@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import copy
+import dataclasses
 import logging
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, NoReturn
@@ -19,19 +20,14 @@ import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
+from quorepo.rpc.common.methods import PACKAGE, method_named
 from quorepo.rpc.edge.access.rights import Identity
 from quorepo.rpc.edge.access.visits import current_visit, user_served
 from quorepo.rpc.edge.audit.witness import AuditedVisit
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.applied_before import judged
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
-from quorepo.rpc.edge.grpc.call_record import (
-    CHANGES,
-    WRITING_METHODS,
-    address_of,
-    answered,
-    describe,
-)
+from quorepo.rpc.edge.grpc.call_record import address_of, answered, describe
 from quorepo.rpc.edge.grpc.error_status import Context, abort
 from quorepo.rpc.edge.grpc.named_repository import Requests, named_repository
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
@@ -45,7 +41,6 @@ from quorepo.storage.errors import (
 )
 from quorepo.storage.logs import work_for
 from quorepo.storage.workers.shares import Shares
-from quorepo.v1 import cluster_pb2
 
 log = logging.getLogger(__name__)
 
@@ -56,14 +51,6 @@ _OPEN_SERVICES = frozenset(
         "grpc.reflection.v1alpha.ServerReflection",
     }
 )
-# Monitoring polls the cluster, and an audit that recorded its own pages might never end.
-_UNAUDITED_READS = frozenset(
-    {
-        "ListAuditRecords",
-        "GetBackupStatus",
-        *cluster_pb2.DESCRIPTOR.services_by_name["ClusterService"].methods_by_name,
-    }
-)
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
 
 
@@ -72,6 +59,27 @@ def caller() -> Identity:
     visit = current_visit()
     assert visit is not None
     return visit.identity
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Facts:
+    """The facts of a method that decide what happens around its calls."""
+
+    name: str
+    action: str
+    changes: bool = False
+    needs_open_slots: bool = False
+    audited_as_read: bool = True
+
+
+def _facts(path: str) -> _Facts:
+    name = path.rpartition("/")[2]
+    if not path.startswith(f"/{PACKAGE}."):  # channelz
+        return _Facts(name, name)
+    method = method_named(path)
+    # A push asks for a slot itself, and answers a refusal in git's protocol.
+    needs_open_slots = method.changes_repository and method.action != "push"
+    return _Facts(name, method.action, method.changes, needs_open_slots, method.audited_as_read)
 
 
 class Methods(grpc.GenericRpcHandler):
@@ -103,7 +111,7 @@ class Methods(grpc.GenericRpcHandler):
             self._handlers[method] = handler if is_open else self._wrap(handler, method)
 
     def _wrap(self, handler: Any, method: str) -> Any:
-        writes = method in WRITING_METHODS
+        facts = _facts(method)
         serializers = (
             _never_raising(handler.request_deserializer, method),
             handler.response_serializer,
@@ -118,14 +126,14 @@ class Methods(grpc.GenericRpcHandler):
                 if handler.request_streaming
                 else grpc.unary_unary_rpc_method_handler
             )
-            return make(self._unary(unary, received, writes, method), *serializers)
+            return make(self._unary(unary, received, facts), *serializers)
         make = (
             grpc.stream_stream_rpc_method_handler
             if handler.request_streaming
             else grpc.unary_stream_rpc_method_handler
         )
         stream = handler.unary_stream or handler.stream_stream
-        return make(self._stream(stream, received, writes, method), *serializers)
+        return make(self._stream(stream, received, facts), *serializers)
 
     def _for_readers_of_all(self, behaviour: Any) -> Any:
         """For channelz, which is not our code and so checks no right."""
@@ -136,16 +144,14 @@ class Methods(grpc.GenericRpcHandler):
 
         return call
 
-    def _unary(self, behaviour: Any, received: Any, writes: bool, method: str) -> Any:
-        name, action = method.rpartition("/")[2], CHANGES.get(method)
-
+    def _unary(self, behaviour: Any, received: Any, facts: _Facts) -> Any:
         async def call(request: Any, context: Context) -> Any:
-            change = self._begin(action, request, context)
+            change = self._begin(facts, request, context)
             if received is _all_decoded:
                 request = Requests(request)
             try:
                 with (
-                    await self._admit(request, context, name, writes, change),
+                    await self._admit(request, context, facts, change),
                     _CallPlace(self._calls),
                 ):
                     response = await behaviour(received(request, change), context)
@@ -155,7 +161,7 @@ class Methods(grpc.GenericRpcHandler):
             except grpc.aio.AbortError:
                 raise
             except asyncio.CancelledError as error:
-                self._cancelled(name, change, error)
+                self._cancelled(facts.name, change, error)
                 raise
             except (Exception, FatalError) as error:  # noqa: BLE001 - the last place before the wire
                 await self._fail(context, error, change)
@@ -164,16 +170,14 @@ class Methods(grpc.GenericRpcHandler):
 
         return call
 
-    def _stream(self, behaviour: Any, received: Any, writes: bool, method: str) -> Any:
-        name, action = method.rpartition("/")[2], CHANGES.get(method)
-
+    def _stream(self, behaviour: Any, received: Any, facts: _Facts) -> Any:
         async def call(request: Any, context: Context) -> None:
-            change = self._begin(action, request, context)
+            change = self._begin(facts, request, context)
             if received is _all_decoded:
                 request = Requests(request)
             try:
                 with (
-                    await self._admit(request, context, name, writes, change) as visit,
+                    await self._admit(request, context, facts, change) as visit,
                     _CallPlace(self._calls),
                 ):
                     answers = behaviour(received(request, change), context)
@@ -184,7 +188,7 @@ class Methods(grpc.GenericRpcHandler):
             except grpc.aio.AbortError:
                 raise
             except asyncio.CancelledError as error:
-                self._cancelled(name, change, error)
+                self._cancelled(facts.name, change, error)
                 raise
             except (Exception, FatalError) as error:  # noqa: BLE001 - the last place before the wire
                 await self._fail(context, error, change)
@@ -193,18 +197,18 @@ class Methods(grpc.GenericRpcHandler):
 
         return call
 
-    def _begin(self, action: str | None, request: Any, context: Context) -> Change | None:
+    def _begin(self, facts: _Facts, request: Any, context: Context) -> Change | None:
         """The record of a call that may change something; None: it only reads."""
-        if action is None:
+        if not facts.changes:
             return None
-        change = Change(action, "grpc", address_of(context.peer()))
+        change = Change(facts.action, "grpc", address_of(context.peer()))
         if isinstance(request, Message):
             change.request = request
         work_for(change)  # this task ends with the call
         return change
 
     async def _admit(
-        self, request: Any, context: Context, name: str, writes: bool, change: Change | None
+        self, request: Any, context: Context, facts: _Facts, change: Change | None
     ) -> AuditedVisit:
         if self._edge.stopping:
             raise Unavailable("this node is stopping", next_step="use another node")
@@ -223,10 +227,11 @@ class Methods(grpc.GenericRpcHandler):
             raise
         if change is not None:
             change.identity = identity
-        if writes:
+        if facts.needs_open_slots:
             self._edge.push_slots.check_open()
-        visit = AuditedVisit(self._edge, identity, name, "grpc", address_of(context.peer()), change)
-        if name in _UNAUDITED_READS:
+        client = address_of(context.peer())
+        visit = AuditedVisit(self._edge, identity, facts.action, "grpc", client, change)
+        if not facts.audited_as_read:
             visit.is_read_due = False
         return visit
 

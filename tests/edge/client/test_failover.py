@@ -20,12 +20,10 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
-from support.api.api_writes import all_methods
 
 import quorepo
 from quorepo import aio, errors
 from quorepo.rpc.client.attempts import Attempts
-from quorepo.rpc.client.quick_calls import QUICK_CALLS
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.edge.grpc.error_status import to_status
 from quorepo.storage.errors import (
@@ -513,11 +511,6 @@ async def test_one_attempt_of_a_call_that_may_work_for_long_gets_all_the_time_th
             await other.operations.merge("r", "main", "topic")
             await other.refs.get("r", "HEAD")
         assert [given_s > 50 for given_s in node.given_s] == [True, True, False] * 2
-
-
-def test_quick_calls_are_calls_of_the_api() -> None:
-    names = {f"{method.containing_service.name}/{method.name}" for method in all_methods()}
-    assert names >= QUICK_CALLS
 
 
 SMALL_COMMIT: dict[str, Any] = {

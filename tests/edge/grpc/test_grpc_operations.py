@@ -17,8 +17,8 @@ from support.grpc_api import Api, Refused
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.common.methods import all_methods
 from quorepo.rpc.config.api_config import ApiSection
-from quorepo.rpc.edge.grpc.call_record import WRITING_METHODS
 from quorepo.rpc.edge.grpc.commit_stream import CommitStream
 from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.storage.objectformat import ObjectFormat
@@ -416,7 +416,8 @@ def test_a_drained_node_takes_no_write_and_answers_reads(
     api.under_test.core.draining = True
     try:
         eventually(lambda: slots.drained, timeout_s=60, what="the edge knows")
-        for name in sorted(WRITING_METHODS):
+        writes = {method.path for method in all_methods() if method.changes_repository}
+        for name in sorted(writes - {"/quorepo.v1.TransferService/ReceivePack"}):
             # The wire is the same for a request and for a stream of one.
             method = api.channel.unary_unary(name, bytes, bytes)
             error = api.refused(method, b"")

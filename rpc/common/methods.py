@@ -1,0 +1,113 @@
+"""The methods of the public API, with the facts that their protos state (`options.proto`).
+
+Owns the reading of the descriptors. Must not name any method.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+import importlib
+import pkgutil
+from typing import Any
+
+from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
+
+import quorepo.v1
+from quorepo.v1 import options_pb2
+
+PACKAGE = "quorepo.v1"
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Method:
+    """One method. `CallFacts` in `options.proto` explains the facts.
+
+    Attributes:
+        path: `/quorepo.v1.SERVICE/METHOD`, as on the wire.
+        request, response: the classes of the messages.
+        repeatable: a repeat with the same request id is harmless.
+    """
+
+    descriptor: MethodDescriptor
+    path: str
+    request: Any
+    response: Any
+    changes: bool
+    changes_repository: bool
+    quick: bool
+    repeatable: bool
+    timeout_s: float | None
+    endless: bool
+    while_unready: bool
+    audited_as_read: bool
+    action: str
+
+    @property
+    def name(self) -> str:
+        """SERVICE/METHOD."""
+        return self.path.removeprefix(f"/{PACKAGE}.")
+
+
+def described(descriptor: MethodDescriptor) -> Method:
+    """Reads the facts of a method.
+
+    Raises:
+        ValueError: the proto does not state them all.
+    """
+    options: Any = descriptor.GetOptions()
+    facts = options.Extensions[options_pb2.call]
+    if not (facts.effect and facts.HasField("quick") and options.HasField("idempotency_level")):
+        raise ValueError(
+            f"{descriptor.full_name} must state `option (call) = {{effect: ..., quick: ...}}` and "
+            "`option idempotency_level`: see protos/quorepo/v1/options.proto"
+        )
+    changes = facts.effect != options_pb2.EFFECT_NONE
+    return Method(
+        descriptor=descriptor,
+        path=f"/{descriptor.containing_service.full_name}/{descriptor.name}",
+        request=message_factory.GetMessageClass(descriptor.input_type),
+        response=message_factory.GetMessageClass(descriptor.output_type),
+        changes=changes,
+        changes_repository=facts.effect == options_pb2.EFFECT_REPOSITORY,
+        quick=facts.quick,
+        repeatable=options.idempotency_level != descriptor_pb2.MethodOptions.IDEMPOTENCY_UNKNOWN,
+        timeout_s=facts.timeout_s or None,
+        endless=facts.endless,
+        while_unready=facts.while_unready,
+        audited_as_read=facts.audited_as_read if facts.HasField("audited_as_read") else not changes,
+        action=facts.action or descriptor.name,
+    )
+
+
+@functools.cache
+def method_named(name: str) -> Method:
+    """The method SERVICE/METHOD, with or without the package. Its stubs must be imported."""
+    full = name.removeprefix("/").removeprefix(f"{PACKAGE}.").replace("/", ".")
+    return described(descriptor_pool.Default().FindMethodByName(f"{PACKAGE}.{full}"))
+
+
+@functools.cache
+def method_taking(request: type[Any]) -> Method | None:
+    """The method whose request has this class; None: the class is no request of the API."""
+    message = getattr(request, "DESCRIPTOR", None)
+    if message is None or message.file.package != PACKAGE:
+        return None
+    for service in message.file.services_by_name.values():
+        for method in service.methods:
+            if method.input_type is message:
+                return described(method)
+    return None
+
+
+def all_services() -> list[ServiceDescriptor]:
+    """All services of the API. Imports all its messages."""
+    names = sorted(module.name for module in pkgutil.iter_modules(quorepo.v1.__path__))
+    files = (importlib.import_module(f"{PACKAGE}.{n}") for n in names if n.endswith("_pb2"))
+    return [service for file in files for service in file.DESCRIPTOR.services_by_name.values()]
+
+
+def all_methods() -> list[Method]:
+    """All methods of the API, in the order of their protos."""
+    return [described(method) for service in all_services() for method in service.methods]
