@@ -184,7 +184,7 @@ def _serving_lines(document: dict[str, Any]) -> str:
 
 
 def _ages(serving: dict[str, Any]) -> str:
-    from quorepo.rpc.edge.fetch.old_reads import age_text
+    from quorepo.rpc.edge.reads.stale_reads import age_text
 
     text = ""
     if (state_age_ms := serving.get("state_age_ms")) is not None:

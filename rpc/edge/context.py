@@ -20,21 +20,21 @@ from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.access.users_file import FileUsers
-from quorepo.rpc.edge.access.visits import current_visit, user_served
+from quorepo.rpc.edge.audit.auditor import login_refused
 from quorepo.rpc.edge.audit.trail import Trail
-from quorepo.rpc.edge.audit.witness import login_refused
 from quorepo.rpc.edge.callbacks.callback_sender import Sender
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
-from quorepo.rpc.edge.fetch.old_reads import OldReads
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
-from quorepo.rpc.edge.health.picture import ClusterPicture
+from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import Reads
-from quorepo.rpc.edge.record import current_change
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.rpc.edge.writes.repository_paths import Repositories
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
@@ -133,9 +133,9 @@ class EdgeContext:
     _running: set[asyncio.Task[Any]] = dataclasses.field(default_factory=set)
     guard: Guard = dataclasses.field(init=False)
     callbacks: Sender = dataclasses.field(init=False)
-    picture: ClusterPicture = dataclasses.field(init=False)
+    picture: ClusterStatus = dataclasses.field(init=False)
     readiness: Readiness = dataclasses.field(init=False)
-    old_reads: OldReads = dataclasses.field(init=False)
+    old_reads: StaleReads = dataclasses.field(init=False)
     questions: QuestionWorkers = dataclasses.field(init=False)
     # config.git as it was at the start, except that `fsck` follows the current file.
     git: GitSection = dataclasses.field(init=False)
@@ -144,9 +144,9 @@ class EdgeContext:
         self.git = self.config.git
         self.guard = Guard(self)
         self.callbacks = Sender(self)
-        self.picture = ClusterPicture(self)
+        self.picture = ClusterStatus(self)
         self.readiness = Readiness(self)
-        self.old_reads = OldReads(self)
+        self.old_reads = StaleReads(self)
         count, queue_max = self.config.workers.count, self.config.workers.queue_max
         self.questions = QuestionWorkers(self.workers, count, queue_max, self.config.limits)
         folder = self.config.node.data_dir / "audit"

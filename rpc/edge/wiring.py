@@ -14,7 +14,6 @@ from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import FileUsers
-from quorepo.rpc.edge.access.visits import user_served
 from quorepo.rpc.edge.context import EdgeContext, Slots
 from quorepo.rpc.edge.core_client.client import Core, CoreClient
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
@@ -22,8 +21,9 @@ from quorepo.rpc.edge.fetch.fetch_files import FetchFiles
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
+from quorepo.rpc.edge.request.visits import user_served
 from quorepo.rpc.edge.writes.repository_paths import Repositories
-from quorepo.rpc.edge.writes.uploads import remove_abandoned_uploads
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError

@@ -1,6 +1,6 @@
 """Completes or undoes the operations that have steps in two groups, when the states of the groups
-end at different steps. rpc/edge/writes/reservations.py and rpc/edge/writes/unfinished.py define the
-steps.
+end at different steps. rpc/edge/writes/reservations.py and rpc/edge/writes/staged_repositories.py
+define the steps.
 
 The storage group decides whether a repository exists. Afterwards every path names a living
 repository, and every living repository has a path.

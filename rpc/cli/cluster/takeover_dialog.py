@@ -77,7 +77,7 @@ def after_claim() -> Iterator[None]:
 
 def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) -> TakeoverSettings:
     from quorepo.cluster.backup.site.takeover import TakeoverSettings
-    from quorepo.rpc.edge.reads.noted_time import MAJORITY_SEEN, NotedTime
+    from quorepo.rpc.edge.reads.timestamp_file import MAJORITY_SEEN, TimestampFile
 
     cluster = node.cluster
     return TakeoverSettings(
@@ -89,7 +89,7 @@ def takeover_settings(node: NodeConfig, cause: str, *, without_archive: bool) ->
         key_file=node.backup.key_file,
         lease_s=node.backup.lease_s,
         without_archive=without_archive,
-        fresh_ms=NotedTime(node.node.data_dir / MAJORITY_SEEN).read(),
+        fresh_ms=TimestampFile(node.node.data_dir / MAJORITY_SEEN).read(),
     )
 
 

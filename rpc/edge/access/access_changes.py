@@ -22,12 +22,12 @@ from quorepo.internal.v1.access_pb2 import (
     SetGrant,
     SetSigningKey,
 )
-from quorepo.rpc.edge.access.rights import Place
 from quorepo.rpc.edge.callbacks.records import KIND
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import check_result, foreign_request
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.rights import Place
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.v1.callback_pb2 import SetCallbackRequest

@@ -14,9 +14,10 @@ from typing import TYPE_CHECKING
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import GrantRow
-from quorepo.rpc.edge.access.directory import Directory
 from quorepo.rpc.edge.access.logins import Logins, no_credential
-from quorepo.rpc.edge.access.rights import (
+from quorepo.rpc.edge.callbacks.previews import PreviewReader
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import (
     ALLOWED,
     ANONYMOUS,
     ANYONE,
@@ -30,8 +31,7 @@ from quorepo.rpc.edge.access.rights import (
     highest,
     normalize_scope,
 )
-from quorepo.rpc.edge.access.visits import Visit, current_visit
-from quorepo.rpc.edge.callbacks.previews import PreviewReader
+from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.storage.errors import (
     NotFound,
     PermissionDenied,

@@ -17,8 +17,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
-from quorepo.rpc.edge.access.directory import Directory
-from quorepo.rpc.edge.access.rights import ANONYMOUS, Identity, Proof, Voucher
+from quorepo.rpc.edge.access.guests import Credential, Guests, NobodyToAsk
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
     Issued,
@@ -29,8 +28,9 @@ from quorepo.rpc.edge.access.signed_tokens import (
     issuer_of,
 )
 from quorepo.rpc.edge.access.users_file import FileUsers
-from quorepo.rpc.edge.callbacks.guests import Credential, Guests, NobodyToAsk
 from quorepo.rpc.edge.callbacks.records import authenticating
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof, Voucher
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import access_pb2

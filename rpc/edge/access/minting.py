@@ -7,9 +7,9 @@ from urllib.parse import quote
 
 from quorepo.rpc.edge.access.access_changes import signing_key
 from quorepo.rpc.edge.access.logins import HEADER_CHARACTERS_MAX
-from quorepo.rpc.edge.access.rights import Identity, Place
 from quorepo.rpc.edge.access.signed_tokens import Minted, Reach, sign
 from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import InvalidArgument
 from quorepo.v1 import access_pb2

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from quorepo.rpc.edge.access.rights import Place
+from quorepo.rpc.edge.request.rights import Place
 from quorepo.v1 import access_pb2, callback_pb2
 
 

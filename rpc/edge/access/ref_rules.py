@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from quorepo.cluster.state import access_lookups
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
-from quorepo.rpc.edge.access.rights import Identity, Place
+from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.v1 import rule_pb2
 
 RULE = "rule"  # the kind in the table `policies`

@@ -7,7 +7,7 @@ from sqlite3 import Connection
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import GrantRow
-from quorepo.rpc.edge.access.rights import ANYONE, Place, deciding_grants
+from quorepo.rpc.edge.request.rights import ANYONE, Place, deciding_grants
 
 
 def reaching(

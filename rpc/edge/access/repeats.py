@@ -14,7 +14,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.visible_repositories import may_read
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.rejections import foreign_request
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 
 # The names that `Origin.step` gets for the later attempts at a change.

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, starts_of
-from quorepo.rpc.edge.access.rights import Place
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.rights import Place
 
 _COUNTING_S = 2.0  # a rule on `/` must not wait for all refs of a cluster
 _PAGE_SIZE = 1000

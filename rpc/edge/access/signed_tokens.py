@@ -18,7 +18,7 @@ from jwt.algorithms import OKPAlgorithm
 from pydantic import AfterValidator, BaseModel, ConfigDict, Field, ValidationError, field_validator
 
 from quorepo.cluster.state.access_schema import ID_BYTES
-from quorepo.rpc.edge.access.rights import Action, Limit, RefLimit, normalize_scope
+from quorepo.rpc.edge.request.rights import Action, Limit, RefLimit, normalize_scope
 from quorepo.storage.errors import InvalidArgument, Unauthenticated
 from quorepo.v1 import access_pb2
 

@@ -13,9 +13,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
 from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.access.rights import Identity
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.git.advertise import RefsView
 from quorepo.storage.git.ref_table import RefMap

@@ -10,7 +10,9 @@ from collections.abc import Iterable
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.caller_lookups import Selection
 from quorepo.cluster.state.rows import RepositoryRow
-from quorepo.rpc.edge.access.rights import (
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.rights import (
     ALLOWED,
     ANONYMOUS,
     ANYONE,
@@ -20,8 +22,6 @@ from quorepo.rpc.edge.access.rights import (
     deciding_grants,
     highest,
 )
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.reads.repository_view import RepositoryView
 
 _JUDGED_AT_ONCE = 200  # paths: a few milliseconds of the event loop
 

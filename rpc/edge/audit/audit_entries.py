@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from quorepo.rpc.edge.access.rights import ANYONE
+from quorepo.rpc.edge.request.rights import ANYONE
 
 Kind = Literal["change", "refusal", "read"]
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.rights import Place
 from quorepo.rpc.edge.callbacks.previews import Preview
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
 from quorepo.rpc.edge.callbacks.ref_changes import (
@@ -14,7 +13,8 @@ from quorepo.rpc.edge.callbacks.ref_changes import (
 )
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused
 from quorepo.storage.errors import PermissionDenied, Unavailable
 

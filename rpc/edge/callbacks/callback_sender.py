@@ -158,7 +158,7 @@ class Sender:
     def _prepare(self, url: SplitResult) -> list[str]:
         """Loads the CAs, and gives the allowed addresses of a URL as HOST:PORT. Blocks."""
         # It loads urllib3, which an edge without callbacks does not need.
-        from quorepo.rpc.edge.imports.allowed_connections import AddressRefused, allowed_addresses
+        from quorepo.rpc.edge.allowed_connections import AddressRefused, allowed_addresses
 
         is_plain = url.scheme == "http"
         if is_plain and not self._config.allow_http:

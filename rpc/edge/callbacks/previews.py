@@ -20,9 +20,9 @@ from quorepo.cluster.state.machine_transactions import first_head
 from quorepo.cluster.state.rows import PackRow, PathRow, RefRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1.log_pb2 import PackAddition
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
-from quorepo.rpc.edge.access.rights import ALLOWED, Identity, Limit
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path, new_repository_id
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import RepositoryNotFound, Unauthenticated, Unavailable

@@ -6,7 +6,7 @@ import dataclasses
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import PolicyRow
-from quorepo.rpc.edge.access.directory import Directory
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.v1 import callback_pb2
 
 KIND = "callback"  # in the table `policies`

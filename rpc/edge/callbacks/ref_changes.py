@@ -17,7 +17,7 @@ from quorepo.rpc.edge.callbacks.callback_sender import Answer, CallbackFailed
 from quorepo.rpc.edge.callbacks.previews import Preview
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 
 _REASON_CHARACTERS_MAX = 300  # each refused ref repeats it
 

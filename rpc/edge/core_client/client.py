@@ -28,7 +28,7 @@ from quorepo.rpc.edge.core_client.rejections import (
     NeededAgain,
     check_result,
 )
-from quorepo.rpc.edge.record import current_change
+from quorepo.rpc.edge.request.record import current_change
 from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import (
     InvalidArgument,

@@ -19,11 +19,11 @@ from cryptography.fernet import Fernet
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.levels import SINCE
 from quorepo.rpc.edge.access.access_changes import signing_key
-from quorepo.rpc.edge.access.rights import ANONYMOUS, Identity, Proof
 from quorepo.rpc.edge.access.visible_repositories import may_read
-from quorepo.rpc.edge.access.visits import current_visit
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof
+from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.storage.errors import PermissionDenied, Rejected
 from quorepo.storage.logs import fields
 

@@ -17,11 +17,11 @@ from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 from urllib.parse import urlencode
 
-from quorepo.rpc.edge.access.visits import opened
-from quorepo.rpc.edge.audit.witness import AuditedVisit, bundle_read
+from quorepo.rpc.edge.audit.auditor import AuditedVisit, bundle_read
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.fetch.bundle_urls import NEXT_STEP, checked_holder, signed_query
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.visits import note_repository
 from quorepo.storage.errors import (
     DamagedPack,
     NotFound,
@@ -108,7 +108,7 @@ async def open_bundle(
         with AuditedVisit(edge, guard.logins.again(holder), "bundle", "http", client, None):
             await guard.authorize("read", path)
             if view is not None:
-                opened(path, view.repository_id)
+                note_repository(path, view.repository_id)
             yield await _still_offered(edge, view, digest)
     except (Unauthenticated, RepositoryNotFound) as error:  # a 401 would make git ask its user
         raise PermissionDenied(

@@ -32,16 +32,16 @@ from quorepo.rpc.edge.fetch.fetch_keys import (
     negotiation_key,
     view_digest,
 )
-from quorepo.rpc.edge.fetch.old_reads import OldReads
 from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
 from quorepo.rpc.edge.fetch.small_replies import SmallReply
 from quorepo.rpc.edge.reads.forks import unreached
 from quorepo.rpc.edge.reads.opened import are_open
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reply import Liveness, Reply
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.reply import Liveness, Reply
+from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Tell
-from quorepo.rpc.edge.writes.uploads import Incoming
 from quorepo.storage.errors import (
     DamagedPack,
     InvalidArgument,
@@ -115,7 +115,7 @@ async def upload_pack(
         path: normalized.
         version: of the protocol: 0, 1 or 2.
         has_url: the client came over HTTP, where it finds bundles, too.
-        may_be_old: it is served without a majority, too (`OldReads`).
+        may_be_old: it is served without a majority, too (`StaleReads`).
         warning: a line for its terminal, before the pack.
 
     Returns:
@@ -223,7 +223,7 @@ class _Fetch:
     def __init__(
         self,
         edge: EdgeContext,
-        reads: Reads | OldReads,
+        reads: Reads | StaleReads,
         view: RepositoryView,
         request: FetchRequest,
         reply: Reply,

@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 
 from quorepo.rpc.edge.fetch.fetch_cache import Answer
-from quorepo.rpc.edge.reply import Bytes, Reply
+from quorepo.rpc.edge.request.reply import Bytes, Reply
 from quorepo.storage.errors import DamagedPack, Unavailable
 from quorepo.storage.git.fetch_answer import BAND_PACK, fetch_epilogue, pack_frames
 from quorepo.storage.git.fetch_request import FetchRequest

@@ -14,7 +14,15 @@ from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
 from quorepo.rpc.edge.access.access_changes import new_key, nodes_behind, propose
 from quorepo.rpc.edge.access.minting import Minting, checked_ttl_s
 from quorepo.rpc.edge.access.remaining_grants import reaching
-from quorepo.rpc.edge.access.rights import (
+from quorepo.rpc.edge.access.signed_tokens import OPERATIONS, OWN_ISSUER, public_key
+from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, telling_request_id
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
+from quorepo.rpc.edge.request.rights import (
     ANYONE,
     ROLES,
     Place,
@@ -23,14 +31,6 @@ from quorepo.rpc.edge.access.rights import (
     highest,
     normalize_scope,
 )
-from quorepo.rpc.edge.access.signed_tokens import OPERATIONS, OWN_ISSUER, public_key
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
-from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
-from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, telling_request_id
-from quorepo.rpc.edge.grpc.error_status import Context
-from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.health.picture import CORE_TIMEOUT_S
 from quorepo.storage.errors import (
     AlreadyExists,
     InvalidArgument,

@@ -11,10 +11,10 @@ import uuid
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.repeats import own_change
-from quorepo.rpc.edge.access.rights import Identity
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import (
     AppliedBefore,
     NotFound,

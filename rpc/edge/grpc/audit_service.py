@@ -10,17 +10,17 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import group_cut
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.rpc.edge.access.visible_refs import hidden_from
-from quorepo.rpc.edge.access.visits import user_served
 from quorepo.rpc.edge.audit.audit_entries import Query
 from quorepo.rpc.edge.audit.history_entries import scan_changes
-from quorepo.rpc.edge.audit.pages import Page
 from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.grpc.audit_pages import Page
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.grpc.peer_channels import PeerChannels, was_passed_on
+from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.workers.shares import Places
 from quorepo.v1 import audit_pb2_grpc
 from quorepo.v1.audit_pb2 import AuditNode, ListAuditRecordsRequest, ListAuditRecordsResponse

@@ -15,7 +15,7 @@ from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.health.picture import CORE_TIMEOUT_S
+from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.v1 import backup_pb2, backup_pb2_grpc
 

@@ -7,11 +7,9 @@ import hashlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from quorepo.rpc.edge.access.visits import user_served
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.conversions import PageKey, open_view, page_size, revision_message
 from quorepo.rpc.edge.grpc.error_status import Context
-from quorepo.rpc.edge.grpc.listings import open_page
 from quorepo.rpc.edge.grpc.message_groups import INLINE_BYTES_MAX, Group
 from quorepo.rpc.edge.grpc.read_messages import (
     decoded_page,
@@ -20,9 +18,11 @@ from quorepo.rpc.edge.grpc.read_messages import (
     read_timeout_s,
     tree_start,
 )
+from quorepo.rpc.edge.grpc.views import open_page
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import questions
 from quorepo.storage.history.history_source import History

@@ -11,7 +11,7 @@ import hashlib
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
-from quorepo.rpc.edge.reply import Bytes
+from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.storage.errors import InvalidArgument
 from quorepo.v1 import common_pb2
 

@@ -1,4 +1,4 @@
-"""Describes a call of the public API for the record of changes (`rpc/edge/record.py`).
+"""Describes a call of the public API for the record of changes (`rpc/edge/request/record.py`).
 
 Owns the fields of requests and answers that the record shows. Must not know how a change is made.
 """
@@ -9,7 +9,7 @@ import functools
 from typing import Any
 from urllib.parse import unquote
 
-from quorepo.rpc.edge.record import REFS_MAX, Change
+from quorepo.rpc.edge.request.record import REFS_MAX, Change
 from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.storage.logs import request_text
 from quorepo.v1 import (

@@ -14,15 +14,15 @@ from quorepo.rpc.edge.grpc.call_record import TOKEN_ID_CHARACTERS
 from quorepo.rpc.edge.grpc.conversions import timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.grpc.member_views import (
+from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
+from quorepo.rpc.edge.members.member_changes import MemberRequest, Members
+from quorepo.rpc.edge.members.member_views import (
     change_message,
     configuration_messages,
     join_token_message,
     verification_message,
 )
-from quorepo.rpc.edge.health.picture import CORE_TIMEOUT_S
-from quorepo.rpc.edge.members.member_changes import Asked, Members
-from quorepo.rpc.edge.record import current_change
+from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.upkeep.history_cuts import cut_history
 from quorepo.storage.errors import InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
@@ -108,7 +108,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.RevokeJoinTokenRequest, context: Context
     ) -> cluster_pb2.RevokeJoinTokenResponse:
         await self._edge.guard.authorize("admin")
-        row = await self._members.revoke(request.id, Asked(caller().user, request.request_id))
+        row = await self._members.revoke(
+            request.id, MemberRequest(caller().user, request.request_id)
+        )
         message = join_token_message(row, time.time_ns() // 1_000_000)
         return cluster_pb2.RevokeJoinTokenResponse(token=message)
 
@@ -201,7 +203,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.CancelMembershipChangeRequest, context: Context
     ) -> cluster_pb2.MembershipChange:
         await self._edge.guard.authorize("admin")
-        asked = Asked(caller().user, request.request_id)
+        asked = MemberRequest(caller().user, request.request_id)
         row = await self._members.cancel(_change_id(request.change_id), asked)
         return change_message(row, await self._core_status(context))
 
@@ -223,7 +225,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         draining: bool,
     ) -> cluster_pb2.DrainNodeResponse:
         await self._edge.guard.authorize("admin")
-        asked = Asked(caller().user, request.request_id, request.dry_run)
+        asked = MemberRequest(caller().user, request.request_id, request.dry_run)
         plan = await self._members.drain(request.node, draining, asked)
         status = await self._status(context, this_node_only=False)
         node = next((node for node in status.nodes if node.name == request.node), None)
@@ -234,7 +236,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.TransferLeaderResponse:
         await self._edge.guard.authorize("admin")
         groups = [request.group] if request.HasField("group") else []
-        asked = Asked(caller().user, dry_run=request.dry_run)
+        asked = MemberRequest(caller().user, dry_run=request.dry_run)
         plan, transfers = await self._members.transfer(groups, request.to_node, asked)
         return cluster_pb2.TransferLeaderResponse(plan=plan, transfers=transfers)
 
@@ -259,9 +261,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
             rows=rows, before=timestamp(before_ms) if before_ms else None
         )
 
-    async def _asked(self, request: _Change) -> Asked:
+    async def _asked(self, request: _Change) -> MemberRequest:
         await self._edge.guard.authorize("admin")
-        return Asked(
+        return MemberRequest(
             caller().user,
             request.request_id,
             request.dry_run,

@@ -12,7 +12,6 @@ from quorepo.rpc.edge.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.edge.grpc.conversions import PageKey, open_view, page_size, revision_message
 from quorepo.rpc.edge.grpc.diff_service import comparison_of
 from quorepo.rpc.edge.grpc.error_status import Context
-from quorepo.rpc.edge.grpc.listings import open_page
 from quorepo.rpc.edge.grpc.read_messages import (
     ANSWER_BYTES_MAX,
     TYPES,
@@ -30,6 +29,7 @@ from quorepo.rpc.edge.grpc.read_messages import (
     tree_start,
     unhexed,
 )
+from quorepo.rpc.edge.grpc.views import open_page
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.forks import NeedsLongWalk
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, resolve, tree_of

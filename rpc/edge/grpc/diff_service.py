@@ -12,7 +12,6 @@ from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.conversions import PageKey, open_view, page_size, revision_message
 from quorepo.rpc.edge.grpc.diff_stream import diff_messages
 from quorepo.rpc.edge.grpc.error_status import Context
-from quorepo.rpc.edge.grpc.listings import open_page
 from quorepo.rpc.edge.grpc.read_messages import (
     change_message,
     decoded_page,
@@ -22,6 +21,7 @@ from quorepo.rpc.edge.grpc.read_messages import (
     read_timeout_s,
     unhexed,
 )
+from quorepo.rpc.edge.grpc.views import open_page
 from quorepo.rpc.edge.reads.history import HistoryReads, resolve
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument

@@ -16,9 +16,9 @@ from quorepo.cluster.state.lookups import repository_in
 from quorepo.cluster.state.path_lookups import PathChange, first_change, release_after
 from quorepo.cluster.state.path_schema import has_path_tables, is_temporary
 from quorepo.cluster.state.rows import RepositoryRow, TransactionRow
-from quorepo.rpc.edge.access.rights import Identity, Place
 from quorepo.rpc.edge.access.visible_repositories import could_read
 from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.request.rights import Identity, Place
 
 
 class Whereabouts(NamedTuple):

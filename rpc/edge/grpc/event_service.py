@@ -25,7 +25,6 @@ from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_s
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.visible_refs import hidden_from
 from quorepo.rpc.edge.access.visible_repositories import may_read
-from quorepo.rpc.edge.access.visits import user_served
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import timestamp
@@ -36,6 +35,7 @@ from quorepo.rpc.edge.grpc.event_paths import Paths, paths_shown, whereabouts
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.reads.applied_feed import AppliedFeed
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.errors import (
     LimitExceeded,
     RepositoryNotFound,

@@ -24,13 +24,13 @@ from quorepo.rpc.edge.grpc.conversions import (
 )
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.grpc.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.edge.imports.fetching import Source
 from quorepo.rpc.edge.imports.running import Imports, Operation
+from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories, telling_the_end
-from quorepo.rpc.edge.writes.origin import Origin
-from quorepo.rpc.edge.writes.uploads import Incoming, Upload
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.bundle_header import BundleHeaderParser
 from quorepo.storage.names import normalize_path

@@ -21,9 +21,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from quorepo.rpc.common.methods import PACKAGE, method_named
-from quorepo.rpc.edge.access.rights import Identity
-from quorepo.rpc.edge.access.visits import current_visit, user_served
-from quorepo.rpc.edge.audit.witness import AuditedVisit
+from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.applied_before import judged
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
@@ -31,7 +29,9 @@ from quorepo.rpc.edge.grpc.call_record import address_of, answered, describe
 from quorepo.rpc.edge.grpc.error_status import Context, abort
 from quorepo.rpc.edge.grpc.named_repository import Requests, named_repository
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
-from quorepo.rpc.edge.record import Change
+from quorepo.rpc.edge.request.record import Change
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.storage.errors import (
     FatalError,
     InvalidArgument,

@@ -1,5 +1,5 @@
 """The repository that a call names, for a login that depends on it
-(`rpc/edge/callbacks/guests.py`)."""
+(`rpc/edge/access/guests.py`)."""
 
 from __future__ import annotations
 

@@ -37,8 +37,8 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, resolve
 from quorepo.rpc.edge.reads.objects import parse_oid
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
-from quorepo.rpc.edge.writes.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.errors import (
     InvalidArgument,

@@ -21,8 +21,8 @@ from quorepo.rpc.edge.grpc.conversions import (
 )
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.grpc.listings import open_page
 from quorepo.rpc.edge.grpc.read_messages import decoded_page, encoded_page, fitting, read_timeout_s
+from quorepo.rpc.edge.grpc.views import open_page
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import (

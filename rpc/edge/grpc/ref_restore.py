@@ -32,8 +32,8 @@ from quorepo.rpc.edge.grpc.read_messages import fitting
 from quorepo.rpc.edge.grpc.ref_log import full_name
 from quorepo.rpc.edge.grpc.ref_updates import raise_refusal
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryWasCut
-from quorepo.rpc.edge.writes.origin import Origin
 from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.rpc.edge.writes.ref_parts import Room
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE

@@ -26,7 +26,6 @@ from quorepo.rpc.edge.grpc.conversions import (
 )
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.grpc.listings import open_page
 from quorepo.rpc.edge.grpc.read_messages import (
     check_count,
     decoded_page,
@@ -45,6 +44,7 @@ from quorepo.rpc.edge.grpc.ref_pages import (
 )
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
+from quorepo.rpc.edge.grpc.views import open_page
 from quorepo.rpc.edge.reads.forks import unusable
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of, resolve
 from quorepo.rpc.edge.reads.objects import parse_oid

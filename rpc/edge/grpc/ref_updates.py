@@ -15,9 +15,7 @@ import uuid
 from collections.abc import Container, Iterable, Sequence
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.rights import Identity
 from quorepo.rpc.edge.access.visible_refs import check_not_hidden
-from quorepo.rpc.edge.access.visits import opened
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.applied_before import judged
 from quorepo.rpc.edge.grpc.conversions import request_uuid, telling_request_id
@@ -28,7 +26,9 @@ from quorepo.rpc.edge.reads.forks import unusable
 from quorepo.rpc.edge.reads.objects import parse_oid
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.record import Change, current_change
+from quorepo.rpc.edge.request.record import Change, current_change
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.visits import note_repository
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.rpc.edge.writes.ref_parts import Room
@@ -261,7 +261,7 @@ class RefUpdates:
         self, request: _Request, ready: _Ready, identity: Identity, timeout_s: float
     ) -> ref_pb2.UpdateRefsResponse:
         view, changes = ready.view, ready.changes
-        opened(view.path, view.repository_id)
+        note_repository(view.path, view.repository_id)
         if isinstance(changes, QuorepoError):
             raise changes
 

@@ -16,7 +16,7 @@ from quorepo.rpc.edge.grpc.conversions import request_uuid, telling_request_id
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, READ_INDEX_TIMEOUT_S
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 from quorepo.storage.names import normalize_path
 from quorepo.v1.common_pb2 import Revision

@@ -17,7 +17,6 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.access_changes import make_creator_admin
 from quorepo.rpc.edge.access.minting import Minting
 from quorepo.rpc.edge.access.repeats import check_answer, own_change
-from quorepo.rpc.edge.access.rights import Action, Place
 from quorepo.rpc.edge.access.visible_refs import shown_to
 from quorepo.rpc.edge.access.visible_repositories import may_read, may_undelete, readable_views
 from quorepo.rpc.edge.context import EdgeContext
@@ -45,19 +44,20 @@ from quorepo.rpc.edge.grpc.conversions import (
 )
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.grpc.listings import confirm_page, spanning_key
 from quorepo.rpc.edge.grpc.read_messages import check_count, fitting, read_timeout_s
 from quorepo.rpc.edge.grpc.repository_purge import purge_repository
+from quorepo.rpc.edge.grpc.views import confirm_page, spanning_key
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.archives import Archive
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.rights import Action, Place
 from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome
 from quorepo.rpc.edge.writes import repository_rules
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
-from quorepo.rpc.edge.writes.origin import Origin
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import (
     InvalidArgument,

@@ -8,7 +8,6 @@ from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.ref_patterns import advice_on, checked_pattern
 from quorepo.rpc.edge.access.ref_rules import RULE
-from quorepo.rpc.edge.access.rights import NAME, Place, normalize_scope
 from quorepo.rpc.edge.access.rule_reach import count_matches
 from quorepo.rpc.edge.access.visible_refs import hidden_from
 from quorepo.rpc.edge.callbacks.records import authenticating
@@ -18,6 +17,7 @@ from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.read_messages import fitting
+from quorepo.rpc.edge.request.rights import NAME, Place, normalize_scope
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.v1 import access_pb2, rule_pb2, rule_pb2_grpc
 

@@ -12,9 +12,13 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.rights import Action
 from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.fetch.advertisement import (
+from quorepo.rpc.edge.fetch.fetch import upload_pack
+from quorepo.rpc.edge.grpc.byte_streams import ByteRequest, StreamReply
+from quorepo.rpc.edge.grpc.conversions import request_uuid, revision_of
+from quorepo.rpc.edge.grpc.error_status import Context
+from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.reads.advertisement import (
     RECEIVE_PACK,
     UPLOAD_PACK,
     Advertisement,
@@ -22,13 +26,9 @@ from quorepo.rpc.edge.fetch.advertisement import (
     advertise_pushes,
     protocol_version,
 )
-from quorepo.rpc.edge.fetch.fetch import upload_pack
-from quorepo.rpc.edge.grpc.byte_streams import ByteRequest, StreamReply
-from quorepo.rpc.edge.grpc.conversions import request_uuid, revision_of
-from quorepo.rpc.edge.grpc.error_status import Context
-from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.request.rights import Action
+from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.writes.push import receive_pack
-from quorepo.rpc.edge.writes.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument, Unavailable
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import transfer_pb2, transfer_pb2_grpc

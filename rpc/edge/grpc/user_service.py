@@ -15,15 +15,15 @@ from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.common.public_keys import openssh_line
 from quorepo.rpc.common.tokens import new_token, token_digest
 from quorepo.rpc.edge.access.minting import checked_ttl_s
-from quorepo.rpc.edge.access.node_reports import nodes_with_file_user
 from quorepo.rpc.edge.access.remaining_grants import reaching_as_group
-from quorepo.rpc.edge.access.rights import ANYONE, EVERYTHING, checked_name
 from quorepo.rpc.edge.access.users_file import ssh_key
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.access_service import commit, commit_removal, role_message, role_of
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.health.node_reports import nodes_with_file_user
+from quorepo.rpc.edge.request.rights import ANYONE, EVERYTHING, checked_name
 from quorepo.storage.errors import AppliedBefore, InvalidArgument, LimitExceeded, NotFound, Rejected
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
 

@@ -15,9 +15,9 @@ import time
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from quorepo.rpc.edge.access.node_reports import report_to_core
+from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
 from quorepo.rpc.edge.health.judgement import Service, service_of
-from quorepo.rpc.edge.health.picture import CORE_TIMEOUT_S
+from quorepo.rpc.edge.health.node_reports import report_to_core
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.storage.errors import QuorepoError
 

@@ -12,8 +12,8 @@ import html
 
 from aiohttp import web
 
-from quorepo.rpc.edge.access.rights import ANONYMOUS, Place
 from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Place
 from quorepo.storage.errors import InvalidArgument, QuorepoError
 from quorepo.storage.names import normalize_path
 

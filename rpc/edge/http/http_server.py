@@ -19,11 +19,11 @@ from aiohttp.http_exceptions import HttpProcessingError
 
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.config.config_types import split_address
-from quorepo.rpc.edge.access.rights import EVERYTHING
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.http.smart_http import RECORD, SmartHttp, error_response
 from quorepo.rpc.edge.listening import when_free
+from quorepo.rpc.edge.request.rights import EVERYTHING
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields

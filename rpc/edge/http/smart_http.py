@@ -18,10 +18,12 @@ from typing import Any
 
 from aiohttp import HttpVersion11, StreamReader, web
 
-from quorepo.rpc.edge.access.rights import Action, Identity
-from quorepo.rpc.edge.audit.witness import AuditedVisit
+from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.fetch.advertisement import (
+from quorepo.rpc.edge.fetch.bundles import open_bundle
+from quorepo.rpc.edge.fetch.fetch import upload_pack
+from quorepo.rpc.edge.http.go_import import asks_for_go_import, go_import
+from quorepo.rpc.edge.reads.advertisement import (
     RECEIVE_PACK,
     UPLOAD_PACK,
     advertise_fetches,
@@ -29,13 +31,11 @@ from quorepo.rpc.edge.fetch.advertisement import (
     protocol_version,
     push_client,
 )
-from quorepo.rpc.edge.fetch.bundles import open_bundle
-from quorepo.rpc.edge.fetch.fetch import upload_pack
-from quorepo.rpc.edge.http.go_import import asks_for_go_import, go_import
-from quorepo.rpc.edge.record import Change, current_change
-from quorepo.rpc.edge.reply import Bytes
+from quorepo.rpc.edge.request.record import Change, current_change
+from quorepo.rpc.edge.request.reply import Bytes
+from quorepo.rpc.edge.request.rights import Action, Identity
+from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.writes.push import receive_pack
-from quorepo.rpc.edge.writes.uploads import Incoming
 from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,

@@ -19,17 +19,17 @@ from typing import Literal
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.repeats import may_have_answer
-from quorepo.rpc.edge.access.rights import Identity, Place
 from quorepo.rpc.edge.access.visible_repositories import may_read
-from quorepo.rpc.edge.access.visits import user_served
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.imports.fetching import Source, fetch
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
-from quorepo.rpc.edge.record import current_change
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.request.uploads import Upload
+from quorepo.rpc.edge.request.visits import user_served
 from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories, telling_the_end
-from quorepo.rpc.edge.writes.origin import Origin
-from quorepo.rpc.edge.writes.uploads import Upload
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,

@@ -140,7 +140,7 @@ def _reason(error: BaseException, host: str, idle_timeout_s: float) -> _Failed:
     """What urllib3 and dulwich wrapped, in our words."""
     from urllib3.exceptions import MaxRetryError, TimeoutError, URLSchemeUnknown
 
-    from quorepo.rpc.edge.imports.allowed_connections import AddressRefused
+    from quorepo.rpc.edge.allowed_connections import AddressRefused
 
     for seen in _wrapped(error):
         if isinstance(seen, AddressRefused):
@@ -178,7 +178,7 @@ def _client(request: dict[str, Any], tally: _Tally) -> Any:
     """dulwich's client, which counts what is read and speaks the smart protocol only."""
     from dulwich.client import Urllib3HttpGitClient
 
-    from quorepo.rpc.edge.imports.allowed_connections import pool_manager
+    from quorepo.rpc.edge.allowed_connections import pool_manager
 
     authorization, ca_file = request["authorization"], request["ca_file"]
 

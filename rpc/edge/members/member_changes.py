@@ -29,7 +29,6 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.config.config_types import NODE_NAME
-from quorepo.rpc.edge.access.visits import current_visit
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.members.membership_plan import (
     add_plan,
@@ -43,7 +42,8 @@ from quorepo.rpc.edge.members.membership_plan import (
     transfer_plan,
 )
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
-from quorepo.rpc.edge.record import current_change
+from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected, Unavailable
@@ -62,7 +62,7 @@ _TOKEN_ID_CHARS_MIN = 8
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Asked:
+class MemberRequest:
     """The user that asks for a change, and whether the change is forced."""
 
     actor: str
@@ -130,7 +130,7 @@ class Members:
         await self._confirm()
         return await self._read(GROUP_DIRECTORY, join_tokens)
 
-    async def revoke(self, token_id: str, asked: Asked) -> JoinTokenRow:
+    async def revoke(self, token_id: str, asked: MemberRequest) -> JoinTokenRow:
         """Revokes an unused token. A repeat returns only the id, since nothing of the token is
         kept. Raises NotFound, Rejected.
         """
@@ -155,7 +155,7 @@ class Members:
     # ---- changes
 
     async def add(
-        self, node: str, peer_address: str, keep_learner: bool, asked: Asked
+        self, node: str, peer_address: str, keep_learner: bool, asked: MemberRequest
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
         """A new node. Raises Rejected when it can't be."""
         _check_name(node)
@@ -178,7 +178,7 @@ class Members:
         return await self._begin(status, plan, begin, asked)
 
     async def promote(
-        self, node: str, asked: Asked
+        self, node: str, asked: MemberRequest
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
         """A learner that was kept one."""
         _check_name(node)
@@ -192,7 +192,7 @@ class Members:
         return await self._begin(status, plan, begin, asked)
 
     async def demote(
-        self, node: str, asked: Asked
+        self, node: str, asked: MemberRequest
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
         """Also keeps a learner that is still catching up from getting the vote."""
         _check_name(node)
@@ -208,7 +208,7 @@ class Members:
         return await self._begin(status, demote_plan(status, node), begin, asked)
 
     async def remove(
-        self, node: str, asked: Asked
+        self, node: str, asked: MemberRequest
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
         """Removes a member, dead or alive, or the record of a member that a recovery removed."""
         _check_name(node)
@@ -234,7 +234,7 @@ class Members:
         return next((r for r in rows if r.name == node and r.replica_id in removed), None)
 
     async def replace(
-        self, node: str, peer_address: str, asked: Asked
+        self, node: str, peer_address: str, asked: MemberRequest
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
         """A member that comes back on an empty disk."""
         _check_name(node)
@@ -259,7 +259,7 @@ class Members:
         )
         return await self._begin(status, plan, begin, asked)
 
-    async def cancel(self, change_id: bytes, asked: Asked) -> ChangeRow:
+    async def cancel(self, change_id: bytes, asked: MemberRequest) -> ChangeRow:
         """Takes a running change back. Raises NotFound, Rejected.
 
         A promotion adds and removes no replica, so it ends where it is: as done, which the oldest
@@ -286,7 +286,9 @@ class Members:
         await self._propose(asked, end_membership_change=ends)
         return await self.change(row.change_id)
 
-    async def drain(self, node: str, draining: bool, asked: Asked) -> cluster_pb2.MembershipPlan:
+    async def drain(
+        self, node: str, draining: bool, asked: MemberRequest
+    ) -> cluster_pb2.MembershipPlan:
         """Marks a node to be drained, or takes the mark back."""
         _check_name(node)
         if await self._kept(asked) is not None:
@@ -306,7 +308,7 @@ class Members:
         return plan
 
     async def transfer(
-        self, groups: Sequence[int], to_node: str, asked: Asked
+        self, groups: Sequence[int], to_node: str, asked: MemberRequest
     ) -> tuple[cluster_pb2.MembershipPlan, list[cluster_pb2.LeaderTransfer]]:
         """Hands leaderships over."""
         unknown = [group for group in groups if group not in GROUPS]
@@ -336,7 +338,7 @@ class Members:
         status: core_pb2.CoreStatus,
         plan: cluster_pb2.MembershipPlan,
         begin: log_pb2.BeginMembershipChange,
-        asked: Asked,
+        asked: MemberRequest,
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
         running = (await self.intentions()).running
         if running is not None:
@@ -354,14 +356,14 @@ class Members:
         result = await self._propose(asked, level=level, begin_membership_change=begin)
         return plan, await self.change(result.membership.change_id)
 
-    async def _repeated(self, asked: Asked) -> ChangeRow | None:
+    async def _repeated(self, asked: MemberRequest) -> ChangeRow | None:
         """The change that this very request began before."""
         if not asked.request_id or asked.dry_run:
             return None
         await self._kept(asked)  # waits for the read index, and refuses another caller's id
         return await self._read(GROUP_DIRECTORY, lambda c: change_by_id(c, asked.request_id))
 
-    async def _kept(self, asked: Asked) -> log_pb2.Result | None:
+    async def _kept(self, asked: MemberRequest) -> log_pb2.Result | None:
         """What became of this very request, if it was applied before."""
         if not asked.request_id or asked.dry_run:
             return None
@@ -369,7 +371,7 @@ class Members:
         result = await self._edge.reads.kept(GROUP_DIRECTORY, asked.request_id, None)
         return None if result is None or result.HasField("rejection") else result
 
-    async def _propose(self, asked: Asked, **kind: object) -> log_pb2.Result:
+    async def _propose(self, asked: MemberRequest, **kind: object) -> log_pb2.Result:
         request_id = asked.request_id or new_request_uuid().bytes
         if (change := current_change()) is not None:
             change.request_id = request_id
@@ -398,7 +400,7 @@ class Members:
         return await self._edge.reads.in_thread(lambda: self._readers[group].read(function))
 
 
-def _refuse(plan: cluster_pb2.MembershipPlan, asked: Asked, cluster_id: str) -> None:
+def _refuse(plan: cluster_pb2.MembershipPlan, asked: MemberRequest, cluster_id: str) -> None:
     """Raises Rejected for a plan that must not be carried out."""
     arithmetic = "; ".join(f"group {g.group}: {g.arithmetic}" for g in plan.groups)
     if plan.impossible:

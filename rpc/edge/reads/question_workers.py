@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Final
 
-from quorepo.rpc.edge.access.visits import user_served
+from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.workers.shares import Places
 from quorepo.storage.workers.worker_pool import WorkerPool

@@ -19,14 +19,14 @@ from quorepo.cluster.state.glance import Glance
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.visits import current_visit, opened
 from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.reads.forks import Forks
-from quorepo.rpc.edge.reads.glances import Glances
+from quorepo.rpc.edge.reads.nonblocking_reads import NonblockingReads
 from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.view_cache import ViewCache
+from quorepo.rpc.edge.request.visits import current_visit, note_repository
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, RepositoryNotFound, Unavailable
@@ -62,7 +62,8 @@ class Reads:
         changes: Changes | None = None,
     ) -> None:
         """`readers` and `layouts` by group id; the directory's reader is `readers[0]`.
-        `hidden_prefixes` are those of refs that git clients may not see. `changes`: see `Glances`.
+        `hidden_prefixes` are those of refs that git clients may not see. `changes`: see
+        `NonblockingReads`.
         """
         self._core = core
         self.changes = changes
@@ -82,7 +83,7 @@ class Reads:
         self._views = ViewCache(_VIEW_COST_MAX, held_open_max)
         self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
         glances = {group: Glance(layouts[group]) for group in readers}
-        self._glances = Glances(glances, GROUP_DIRECTORY, changes)
+        self._nonblocking = NonblockingReads(glances, GROUP_DIRECTORY, changes)
         # A reader thread calls this with every new picture.
         self.on_new_view: Callable[[RepositoryView], None] = lambda view: None
         self._threads = ThreadPoolExecutor(_READER_THREADS, thread_name_prefix="reads")
@@ -90,7 +91,7 @@ class Reads:
     def close(self) -> None:
         """Ends the reader threads."""
         self._threads.shutdown(wait=True, cancel_futures=True)
-        self._glances.close()
+        self._nonblocking.close()
 
     async def let_removed_packs_go(self) -> None:
         """Runs for ever and closes deleted packs, because only closing frees their disk space."""
@@ -222,7 +223,7 @@ class Reads:
             finding.add_done_callback(lambda task: self._found(path, task))
         view = await asyncio.shield(finding)
         if view is not None:
-            opened(path, view.repository_id)
+            note_repository(path, view.repository_id)
         return view
 
     def _found(self, path: str, finding: asyncio.Task[RepositoryView | None]) -> None:
@@ -233,17 +234,17 @@ class Reads:
     def at_hand(self, path: str) -> RepositoryView | None:
         """The picture that is remembered, if it is what this node's state shows now. That of a
         small repository is renewed here: a thread would take three times as long."""
-        found = self._glances.look(path)
+        found = self._nonblocking.look(path)
         view = None if found is None else self._views.get(found.row.repository_id)
         if found is None or view is None:
             return None
-        opened(path, found.row.repository_id)
+        note_repository(path, found.row.repository_id)
         if view.path == path and view.row == found.row:
             view.let_healed_packs_close()
             return view
         if len(view.pack_rows) > _RENEWED_AT_ONCE_MAX:
             return None
-        snapshot = self._glances.snapshot(found, _RENEWED_AT_ONCE_MAX)
+        snapshot = self._nonblocking.snapshot(found, _RENEWED_AT_ONCE_MAX)
         return None if snapshot is None else self._made(found.path, snapshot)
 
     async def kept(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
@@ -256,7 +257,7 @@ class Reads:
             Rejected: another caller has used the id for a request that is not the current visit's.
         """
         try:
-            kept = self._glances.result(group, request_id, scope)
+            kept = self._nonblocking.result(group, request_id, scope)
         except TooMuchWork:
             kept = await self.in_thread(lambda: self._readers[group].result_of(request_id, scope))
         if kept is not None and (visit := current_visit()) and visit.is_foreign(kept):
@@ -267,12 +268,12 @@ class Reads:
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
         """The old values of the first refs that a request changed; None if that needs waiting."""
-        return self._glances.changed(group, repository_id, counter, request_id, limit)
+        return self._nonblocking.changed(group, repository_id, counter, request_id, limit)
 
     def lost_races(self, view: RepositoryView, ref: bytes, age_ms: int, limit: int) -> list[bytes]:
         """The ids of requests, through any node, that lost the race for a ref. Looks at the
         repository's last `limit` requests within `age_ms`. None if that needs waiting."""
-        return self._glances.lost_races(view.group, view.repository_id, ref, age_ms, limit)
+        return self._nonblocking.lost_races(view.group, view.repository_id, ref, age_ms, limit)
 
     async def named_before(
         self, view: RepositoryView, oids: Collection[bytes], age_s: float
@@ -289,7 +290,7 @@ class Reads:
         """The reservation of a path on this node, whether or not its repository exists."""
         row = await self.in_thread(lambda: self._directory.path(path))
         if row is not None:
-            opened(path, row.repository_id)
+            note_repository(path, row.repository_id)
         return row
 
     async def creator(self, repository_id: str) -> str:

@@ -15,8 +15,8 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
 from quorepo.cluster.peer.certificates import read_private
 from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.rpc.edge.access.rights import Identity
 from quorepo.rpc.edge.access.users_file import load_ssh_keys
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import ConfigError
 
 _PURPOSE = b"quorepo ssh host key"

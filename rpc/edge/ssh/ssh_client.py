@@ -11,8 +11,8 @@ from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
 from quorepo.rpc.common.stateful import Commands, Sections, look_at
-from quorepo.rpc.edge.reply import Bytes
-from quorepo.rpc.edge.writes.uploads import Incoming
+from quorepo.rpc.edge.request.reply import Bytes
+from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument
 
 _READ_BYTES = 256 * 1024

@@ -16,13 +16,13 @@ from collections.abc import Iterator
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.common.stateful import ARCHIVE, TRANSFERS, parse_command
 from quorepo.rpc.config.config_types import split_address
-from quorepo.rpc.edge.access.rights import Identity
-from quorepo.rpc.edge.access.visits import Visit
-from quorepo.rpc.edge.audit.witness import AuditedVisit
+from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.fetch.advertisement import RECEIVE_PACK
 from quorepo.rpc.edge.listening import when_free
-from quorepo.rpc.edge.record import Change
+from quorepo.rpc.edge.reads.advertisement import RECEIVE_PACK
+from quorepo.rpc.edge.request.record import Change
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
 from quorepo.rpc.edge.ssh.ssh_session import GitCommand
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable

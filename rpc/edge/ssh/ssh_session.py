@@ -9,19 +9,19 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from quorepo.rpc.common.stateful import ARCHIVE, TRANSFERS, parse_command
-from quorepo.rpc.edge.access.rights import Identity
-from quorepo.rpc.edge.access.visits import current_visit
-from quorepo.rpc.edge.audit.witness import AuditedVisit
+from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.fetch.advertisement import (
+from quorepo.rpc.edge.fetch.fetch import upload_pack
+from quorepo.rpc.edge.reads.advertisement import (
     UPLOAD_PACK,
     advertise_fetches,
     advertise_pushes,
     protocol_version,
 )
-from quorepo.rpc.edge.fetch.fetch import upload_pack
-from quorepo.rpc.edge.record import current_change
-from quorepo.rpc.edge.reply import Reply
+from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.request.reply import Reply
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.edge.ssh.fetches import serve_stateful
 from quorepo.rpc.edge.ssh.ssh_client import Client, SshReply, Streams, whole
 from quorepo.rpc.edge.ssh.upload_archive import send_archive

@@ -14,7 +14,7 @@ from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.archives import Archive
 from quorepo.rpc.edge.reads.history import HistoryReads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.reply import Reply
+from quorepo.rpc.edge.request.reply import Reply
 from quorepo.storage.errors import InvalidArgument, NotFound
 from quorepo.storage.git.fetch_answer import sideband
 from quorepo.storage.git.pktline import FLUSH, PktLineReader, encode

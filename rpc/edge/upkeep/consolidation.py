@@ -31,6 +31,7 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import PacksChanged, check_result
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.upkeep.pack_switch import (
     Outcome,
     Progress,
@@ -42,7 +43,6 @@ from quorepo.rpc.edge.upkeep.pack_switch import (
     switched,
 )
 from quorepo.rpc.edge.upkeep.pruning import Pruning
-from quorepo.rpc.edge.writes.origin import Origin
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.errors import QuorepoError, Unavailable

@@ -10,7 +10,7 @@ from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.storage.errors import OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import fields
 

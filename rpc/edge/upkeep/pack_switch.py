@@ -26,7 +26,7 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.rejections import PacksChanged
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.verify.ingest import IngestResult

@@ -33,6 +33,7 @@ from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import NeededAgain, PacksChanged, check_result
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryWasCut
 from quorepo.rpc.edge.upkeep.pack_switch import (
     Outcome,
@@ -44,7 +45,6 @@ from quorepo.rpc.edge.upkeep.pack_switch import (
     silent,
     switched,
 )
-from quorepo.rpc.edge.writes.origin import Origin
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.errors import NotFound, Unavailable

@@ -19,16 +19,17 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.access.access_changes import make_creator_admin
 from quorepo.rpc.edge.access.repeats import check_answer
-from quorepo.rpc.edge.access.rights import Place
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
-from quorepo.rpc.edge.record import Change, current_change
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.record import Change, current_change
+from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.rpc.edge.writes.push_checks import early_refusals
 from quorepo.rpc.edge.writes.ref_parts import Room, default_branch
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
+from quorepo.rpc.edge.writes.staged_repositories import StagedRepositories
 from quorepo.rpc.edge.writes.transactions import (
     Series,
     Target,
@@ -36,7 +37,6 @@ from quorepo.rpc.edge.writes.transactions import (
     Verified,
     refusal_reasons,
 )
-from quorepo.rpc.edge.writes.unfinished import Unfinished
 from quorepo.rpc.edge.writes.verification import Verifier
 from quorepo.storage.errors import (
     AlreadyExists,
@@ -95,12 +95,12 @@ class NewRepositories:
         self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
         self._room = Room.of(edge.config)
         self._transactions = Transactions(edge)
-        self._unfinished = Unfinished(edge, self._transactions, self._storage)
+        self._staged = StagedRepositories(edge, self._transactions, self._storage)
 
     def close(self) -> None:
         """Closes the connection to the state."""
         self._storage.close()
-        self._unfinished.close()
+        self._staged.close()
 
     async def made_before(self, path: str, origin: Origin) -> Made | None:
         """What this same request made already; None when it may still make it.
@@ -192,7 +192,7 @@ class NewRepositories:
         if len(parts) == 1:
             place = await self._transactions.place(target, origin)
         else:
-            target, place = await self._unfinished.place(target, origin)
+            target, place = await self._staged.place(target, origin)
             verified = dataclasses.replace(verified, target=target)
         try:
             for addition in beside_the_log(verified.packs):
@@ -203,7 +203,7 @@ class NewRepositories:
                 )
         except BaseException:
             if len(parts) > 1:
-                self._edge.spawn(self._unfinished.drop(place, origin), f"drop {place.path}")
+                self._edge.spawn(self._staged.drop(place, origin), f"drop {place.path}")
             raise
         tell(self.COMMITTING)
         series = Series(place, final_path=path)
@@ -244,7 +244,7 @@ class NewRepositories:
         head = content.head or default_branch([name for name, _oid in content.refs])
         try:
             if len(parts) > 1:
-                result = await self._unfinished.fill(
+                result = await self._staged.fill(
                     path, verified, parts, series, origin, verifier, head
                 )
             else:
@@ -301,11 +301,9 @@ class NewRepositories:
         for attempt in range(_EMPTY_ATTEMPTS):
             step = _empty_step(origin, attempt)
             for repository_id, kept in self._storage.results_of(step.request_id):
-                if kept.HasField("repository") and (
-                    path := self._unfinished.path_of(repository_id)
-                ):
+                if kept.HasField("repository") and (path := self._staged.path_of(repository_id)):
                     return Made(path, kept.repository.revision, repository_id)
-        finished = self._unfinished.finished(origin.request_id)
+        finished = self._staged.finished(origin.request_id)
         return None if finished is None else Made(*finished)
 
 

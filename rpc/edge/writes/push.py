@@ -25,22 +25,22 @@ from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.access_changes import make_creator_admin
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.access.repeats import own_change
-from quorepo.rpc.edge.access.rights import Identity, Place
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
-from quorepo.rpc.edge.fetch.advertisement import check_push_creates
+from quorepo.rpc.edge.reads.advertisement import check_push_creates
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.record import Change, current_change
-from quorepo.rpc.edge.reply import Liveness, Reply
+from quorepo.rpc.edge.request.record import Change, current_change
+from quorepo.rpc.edge.request.reply import Liveness, Reply
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
 from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.rpc.edge.writes.push_outcome import Outcome, is_fault
 from quorepo.rpc.edge.writes.push_parts import PushParts
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecks
 from quorepo.rpc.edge.writes.transactions import Series, Target, Transactions, Verified
-from quorepo.rpc.edge.writes.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.verification import Verifier
 from quorepo.storage.errors import (
     CorruptPack,

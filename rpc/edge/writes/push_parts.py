@@ -16,7 +16,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.rpc.edge.writes.push_outcome import Outcome
 from quorepo.rpc.edge.writes.ref_parts import Room, in_order

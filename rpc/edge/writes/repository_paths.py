@@ -14,7 +14,7 @@ from quorepo.rpc.edge.reads.reads import (
     Reads,
 )
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes.push_checks import require_usable_name
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.storage.errors import (

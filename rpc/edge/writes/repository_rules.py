@@ -13,10 +13,8 @@ from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.ref_rules import RULE, RefRule, rules_for
-from quorepo.rpc.edge.access.rights import Place
 from quorepo.rpc.edge.access.visible_refs import shown_to
 from quorepo.rpc.edge.access.visible_repositories import former_role
-from quorepo.rpc.edge.access.visits import Visit, current_visit
 from quorepo.rpc.edge.callbacks.beside_the_gate import (
     ask_about_arrival,
     ask_about_rename,
@@ -25,7 +23,9 @@ from quorepo.rpc.edge.callbacks.beside_the_gate import (
 )
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.rights import Place
+from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecks, own_bytes
 from quorepo.storage.errors import PermissionDenied, Unavailable

@@ -25,11 +25,11 @@ from quorepo.rpc.edge.reads.opened import are_open
 from quorepo.rpc.edge.reads.read_deadlines import took_too_long
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.writes.giving_way import GivingWay
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.writes.branch_backoff import BranchBackoff
+from quorepo.rpc.edge.writes.branch_queues import BranchQueues
 from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.rpc.edge.writes.transactions import Target, Transactions, Verified
-from quorepo.rpc.edge.writes.turns import Turns
 from quorepo.storage.errors import LimitExceeded, Unavailable
 from quorepo.storage.operations.merging import Answer, CleanMerge, Conflicts
 from quorepo.storage.operations.operation_jobs import (
@@ -121,8 +121,8 @@ class Operations:
         self._edge = edge
         self._transactions = Transactions(edge)
         api = edge.config.api
-        self._turns = Turns(api.branch_turn_s, api.branch_writers_max)
-        self._giving_way = GivingWay(edge.reads)
+        self._queues = BranchQueues(api.branch_turn_s, api.branch_writers_max)
+        self._backoff = BranchBackoff(edge.reads)
 
     @contextlib.asynccontextmanager
     async def confirming(self, timeout_s: float) -> AsyncIterator[asyncio.Task[None]]:
@@ -158,15 +158,15 @@ class Operations:
         if not again:
             return await self._race(path, ref, origin, build, False, confirmed, left_s)
         branch = path, ref
-        if not self._turns.is_free(branch):
+        if not self._queues.is_free(branch):
             # A request queues only if it can run now and is not done yet.
             await self._confirm(confirmed, left_s)
             view = await self._edge.reads.open(path, consistency="local")
             _, result = await self._recorded(origin, 0, view, again)
             if result is not None:
                 return Done(json.loads(result.answer or b"{}"), result, Change(ref, None, None))
-        async with self._turns.turn(branch, left_s(math.inf)):
-            await self._giving_way.before(branch, left_s(math.inf))
+        async with self._queues.turn(branch, left_s(math.inf)):
+            await self._backoff.before(branch, left_s(math.inf))
             return await self._race(path, ref, origin, build, True, confirmed, left_s)
 
     async def _race(
@@ -192,14 +192,14 @@ class Operations:
                 # From here on a client that goes away changes nothing any more.
                 result = await self._edge.finish(work, f"operation {path}")
                 if result.refs[0].status == log_pb2.REF_STATUS_OK:
-                    self._giving_way.won((path, ref), change.new)
+                    self._backoff.won((path, ref), change.new)
             early = None
             assert result is not None
             # Prepares the new picture for the next reader, which is often this client.
             self._edge.spawn(self._edge.reads.find(path, consistency="local"), f"look at {path}")
             if not (again and _is_stale(result)):
                 return Done(json.loads(result.answer or b"{}"), result, change)
-            self._giving_way.lost(origin.attempt(attempt).request_id)
+            self._backoff.lost(origin.attempt(attempt).request_id)
             attempt += 1
             if left_s(math.inf) <= _TIME_LEFT_S_MIN:
                 raise Unavailable(

@@ -15,15 +15,15 @@ from typing import TYPE_CHECKING
 
 from quorepo.cluster.state import access_lookups
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
-from quorepo.rpc.edge.access.rights import Place
-from quorepo.rpc.edge.access.visits import Visit
 from quorepo.rpc.edge.callbacks.previews import Preview
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
 from quorepo.rpc.edge.callbacks.ref_changes import RefQuestion, refusal_by
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.rejections import Reverify
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.rights import Place
+from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.rule_checks import (

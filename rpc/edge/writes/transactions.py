@@ -19,8 +19,8 @@ from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify, check_result
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.record import REFS_MAX, current_change
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.record import REFS_MAX, current_change
 from quorepo.rpc.edge.writes.push_checks import (
     ATOMIC_FAILURE,
     Change,

@@ -12,9 +12,9 @@ from support.raw_http import FETCH_TYPE, packet, request
 from support.waiting import eventually
 
 import quorepo
-from quorepo.rpc.edge.access.rights import Identity
-from quorepo.rpc.edge.access.visits import Visit
 from quorepo.rpc.edge.fetch import bundle_urls, bundles
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.v1 import access_pb2
 

@@ -7,11 +7,11 @@ from support.access import add_user
 from support.edge import edge_config, running_edge
 from support.waiting import eventually
 
-from quorepo.rpc.edge.access import directory
 from quorepo.rpc.edge.access.access_changes import new_key, propose
 from quorepo.rpc.edge.access.ref_rules import rules_for
-from quorepo.rpc.edge.access.rights import ANONYMOUS, Identity, Place
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.reads import directory
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Place
 from quorepo.storage.errors import Unavailable
 
 

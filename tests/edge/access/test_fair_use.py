@@ -14,9 +14,9 @@ from support.access import add_user, create, mint, outcome, reading
 from support.grpc_api import Refused, serving_api
 from support.waiting import eventually
 
-from quorepo.rpc.edge.access.rights import ANONYMOUS, Identity
-from quorepo.rpc.edge.access.visits import Visit, user_served
-from quorepo.rpc.edge.writes.turns import Turns
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity
+from quorepo.rpc.edge.request.visits import Visit, user_served
+from quorepo.rpc.edge.writes.branch_queues import BranchQueues
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import access_pb2, event_pb2, import_pb2
 
@@ -59,7 +59,7 @@ def test_another_user_pushes_while_a_flood_holds_all_slots(api, team, work):
 
 
 def test_users_take_turns_at_a_branch_even_when_its_line_is_full(api):
-    turns, served = Turns(1000, 3), []
+    turns, served = BranchQueues(1000, 3), []
 
     async def write(user):
         with Visit(api.under_test.edge.guard, Identity(user)):

@@ -9,7 +9,7 @@ from support.edge import TOKEN
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.edge.access.rights import ROLES
+from quorepo.rpc.edge.request.rights import ROLES
 
 
 @pytest.fixture

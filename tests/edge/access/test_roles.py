@@ -9,8 +9,8 @@ import pytest
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
-from quorepo.rpc.edge.access.rights import Role
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
+from quorepo.rpc.edge.request.rights import Role
 from quorepo.v1 import cluster_pb2, common_pb2, repository_pb2
 
 CALLS: list[tuple[str, Callable[[Api, str], Any]]] = [

@@ -12,7 +12,7 @@ from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.common.tokens import new_token, token_digest
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import Unauthenticated
 from quorepo.v1 import user_pb2

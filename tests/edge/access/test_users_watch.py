@@ -4,10 +4,10 @@ import pytest
 from support.access import add_user, create, reading
 from support.edge import TOKEN
 
-from quorepo.rpc.edge.access import node_reports
-from quorepo.rpc.edge.access.rights import Identity
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
 from quorepo.rpc.edge.access.users_watch import UsersWatch
+from quorepo.rpc.edge.health import node_reports
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import user_pb2
 

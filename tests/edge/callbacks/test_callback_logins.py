@@ -15,7 +15,7 @@ from support.ssh import make_key, needs_openssh, with_key
 
 from quorepo import errors
 from quorepo.rpc.common.tokens import new_token
-from quorepo.rpc.edge.callbacks import guests
+from quorepo.rpc.edge.access import guests
 from quorepo.types import FileAction, Signature
 
 EXAMPLE = Path(__file__).parents[3] / "deploy/examples/forge.py"

@@ -13,8 +13,8 @@ import pytest
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, serving_api
 
-from quorepo.rpc.edge.access.rights import Identity
-from quorepo.rpc.edge.access.visits import Visit
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 from quorepo.v1 import commit_pb2, common_pb2, errors_pb2, operation_pb2, repository_pb2
 

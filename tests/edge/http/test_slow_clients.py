@@ -31,8 +31,8 @@ from support.waiting import eventually
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
 from quorepo.rpc.edge.fetch.fetch_files import FetchFiles
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
-from quorepo.rpc.edge.writes import uploads
-from quorepo.rpc.edge.writes.uploads import Incoming
+from quorepo.rpc.edge.request import uploads
+from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.disk.disk_space import RESERVE_KEY, DiskReserve
 from quorepo.storage.errors import LimitExceeded, StorageFull, Unavailable
 from quorepo.storage.limits import StorageLimits

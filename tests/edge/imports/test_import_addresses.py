@@ -19,7 +19,7 @@ from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.rpc.config.imports_config import ImportsSection
-from quorepo.rpc.edge.imports.allowed_connections import AddressRefused, is_public, pool_manager
+from quorepo.rpc.edge.allowed_connections import AddressRefused, is_public, pool_manager
 from quorepo.v1 import import_pb2
 
 PB = import_pb2
@@ -111,8 +111,8 @@ def test_what_was_judged_is_connected_to_and_a_name_is_asked_once(
         judged.append(address)
         return address == "127.0.0.1"
 
-    monkeypatch.setattr("quorepo.rpc.edge.imports.allowed_connections.socket.getaddrinfo", resolve)
-    monkeypatch.setattr("quorepo.rpc.edge.imports.allowed_connections.is_public", judge)
+    monkeypatch.setattr("quorepo.rpc.edge.allowed_connections.socket.getaddrinfo", resolve)
+    monkeypatch.setattr("quorepo.rpc.edge.allowed_connections.is_public", judge)
     manager = pool_manager(
         allow_http=True, allow_private=False, redirects_max=0, idle_timeout_s=10, ca_file=None
     )

@@ -12,7 +12,7 @@ from support.http_backend import Backend
 from support.importing import begin, configure, exists, hanging, imported
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.grpc.peer_channels import PeerChannels
+from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import cluster_pb2, import_pb2
 

@@ -16,7 +16,7 @@ from support.raw_http import blob_entry, blob_id, pack
 
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.writes.unfinished import UNFINISHED
+from quorepo.rpc.edge.writes.staged_repositories import STAGING_PREFIX
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.storage.errors import OutcomeUnknown, Unavailable
 from quorepo.v1 import import_pb2, repository_pb2
@@ -87,7 +87,7 @@ def paths(api: Api) -> set[str]:
 
 
 def unfinished(api: Api) -> set[str]:
-    return {path for path in paths(api) if path.startswith(UNFINISHED)}
+    return {path for path in paths(api) if path.startswith(STAGING_PREFIX)}
 
 
 def test_nobody_sees_a_part_of_it_at_its_path(api: Api, path: str, before: Before) -> None:
@@ -105,7 +105,7 @@ def test_nobody_sees_a_part_of_it_at_its_path(api: Api, path: str, before: Befor
     assert len(seen) == 2
     for paths_then in seen:
         assert path not in paths_then
-        assert any(other.startswith(UNFINISHED) for other in paths_then)
+        assert any(other.startswith(STAGING_PREFIX) for other in paths_then)
     assert not unfinished(api)
 
 
@@ -161,7 +161,7 @@ def test_what_a_dead_node_left_is_cleared_by_the_repeat(
     finally:
         core.has_leader = True
     (left,) = unfinished(api)
-    assert left.startswith(UNFINISHED + request_id)
+    assert left.startswith(STAGING_PREFIX + request_id)
     assert create(api, path, request_id).path == path
     assert not unfinished(api)
 
@@ -179,7 +179,7 @@ def test_a_pack_that_no_majority_takes_leaves_not_even_a_name(
         create(api, path, bundle=b"# v2 git bundle\n" + lines + b"\n" + pack(blob_entry(large)))
     api.under_test.settle()
     with closing(StateReader(api.under_test.edge.reads.layout(0))) as directory:
-        assert not directory.paths(prefix=UNFINISHED)
+        assert not directory.paths(prefix=STAGING_PREFIX)
 
 
 @pytest.mark.parametrize("is_applied", [False, True])

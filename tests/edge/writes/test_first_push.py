@@ -9,7 +9,7 @@ from support.git import WorkTree, clone, git, refs_of
 from support.raw_http import commands, push
 from support.ssh import needs_openssh, running_ssh, with_key
 
-from quorepo.rpc.edge.fetch.advertisement import push_client
+from quorepo.rpc.edge.reads.advertisement import push_client
 from quorepo.storage.objectformat import ObjectFormat
 
 FORMATS = ("sha1", "sha256")

@@ -19,8 +19,8 @@ from unittest import mock
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.rejections import NotDeleted, check_result
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes import reservations
-from quorepo.rpc.edge.writes.origin import Origin
 from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.storage.errors import AlreadyExists, NotFound
 from support.load.one_order import ABSENT, TAKEN, Call, choose

@@ -15,7 +15,7 @@ from support.load.operators import ADA
 from quorepo.errors import PermissionDenied, ReferenceMismatch
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.edge.access.access_changes import propose
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.types import FileAction, RefTransaction, RefUpdate
 
 MAIN, OTHER = "refs/heads/main", "refs/heads/other"

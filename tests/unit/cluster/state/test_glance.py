@@ -15,7 +15,7 @@ from quorepo.cluster.state.glance import Glance
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.reads.glances import Found, Glances
+from quorepo.rpc.edge.reads.nonblocking_reads import Found, NonblockingReads
 from quorepo.storage.disk.layout import GroupLayout
 
 MAIN = "refs/heads/main"
@@ -126,8 +126,10 @@ def test_a_path_is_looked_up_again_when_the_core_has_counted(
     directory = Writer(directory_layout)
     with (tmp_path / "changes").open("w+b") as file:
         core, edge = Changes(file.fileno()), Changes(file.fileno())
-    asked = Glances({0: Glance(directory_layout), 1: Glance(layout)}, directory=0)
-    told = Glances({0: Glance(directory_layout), 1: Glance(layout)}, directory=0, changes=edge)
+    asked = NonblockingReads({0: Glance(directory_layout), 1: Glance(layout)}, directory=0)
+    told = NonblockingReads(
+        {0: Glance(directory_layout), 1: Glance(layout)}, directory=0, changes=edge
+    )
     directory.apply(reserve("a/b"))
     assert told.look("a/b") is None
     writer.apply(transaction(update(MAIN, 1)))  # what is not there is asked for every time
@@ -149,7 +151,7 @@ def test_a_path_names_what_both_groups_say_now(layout: GroupLayout, writer: Writ
     directory_layout = GroupLayout(layout.data_dir, 0)
     directory_layout.create()
     directory = Writer(directory_layout)
-    glances = Glances({0: Glance(directory_layout), 1: Glance(layout)}, directory=0)
+    glances = NonblockingReads({0: Glance(directory_layout), 1: Glance(layout)}, directory=0)
     assert glances.look("a/b") is None
     directory.apply(reserve("a/b"))
     assert glances.look("a/b") is None  # reserved, and no repository yet

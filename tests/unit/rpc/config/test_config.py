@@ -21,8 +21,8 @@ from quorepo.rpc.config.node_config import (
     section_model,
 )
 from quorepo.rpc.config_reference import reference
-from quorepo.rpc.edge.access.rights import Place
 from quorepo.rpc.edge.access.users_file import FileUsers, load_tokens
+from quorepo.rpc.edge.request.rights import Place
 from quorepo.storage.errors import ConfigError, PermissionDenied
 
 PEERS = 'peers = { n1 = "127.0.0.1:7423", n2 = "127.0.0.1:7433" }'

@@ -7,8 +7,8 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from quorepo.rpc.edge.reply import Bytes, Liveness
-from quorepo.rpc.edge.writes.uploads import Incoming
+from quorepo.rpc.edge.request.reply import Bytes, Liveness
+from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import LimitExceeded, Unavailable
 
 KEEPALIVE = b"0005\x01"

@@ -9,8 +9,8 @@ from support.backup.lost_cluster import LostCluster, id_of
 
 from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.rights import ROLES, Place, deciding_grants, highest
 from quorepo.rpc.edge.callbacks.records import record_of
+from quorepo.rpc.edge.request.rights import ROLES, Place, deciding_grants, highest
 from quorepo.v1 import access_pb2, callback_pb2
 
 

@@ -8,7 +8,7 @@ from support.backup.lost_cluster import id_of
 from support.state.state_log import transaction, update
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.writes.unfinished import UNFINISHED
+from quorepo.rpc.edge.writes.staged_repositories import STAGING_PREFIX
 from quorepo.storage.logs import request_text
 
 
@@ -84,7 +84,7 @@ def test_undeletions(lost, node):
 @pytest.mark.parametrize("is_filled", [False, True])
 @pytest.mark.parametrize("step", ["nothing", "reserved", "renamed"])
 def test_an_import_is_whole_or_gone(lost, node, step, is_filled):
-    hidden = f"{UNFINISHED}{request_text(uuid.uuid4().bytes)}-0123abcd"
+    hidden = f"{STAGING_PREFIX}{request_text(uuid.uuid4().bytes)}-0123abcd"
     if step != "nothing":
         lost.reserve(hidden if step == "reserved" else "big", "big")
     for number, filled in enumerate([False, is_filled], 1):

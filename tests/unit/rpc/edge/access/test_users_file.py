@@ -9,8 +9,8 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 
-from quorepo.rpc.edge.access.rights import Identity
 from quorepo.rpc.edge.access.users_file import load_ssh_keys, load_tokens
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import ConfigError
 
 TOKEN = f'admin = "{"a" * 20}"\n'

@@ -6,18 +6,18 @@ import asyncio
 
 import pytest
 
-from quorepo.rpc.edge.writes.turns import Turns
+from quorepo.rpc.edge.writes.branch_queues import BranchQueues
 from quorepo.storage.errors import Unavailable
 
 
 class Writer:
     """Has its turn until the test ends it."""
 
-    def __init__(self, turns: Turns, branch: str = "main", timeout_s: float = 1000) -> None:
+    def __init__(self, turns: BranchQueues, branch: str = "main", timeout_s: float = 1000) -> None:
         self.began, self.end = asyncio.Event(), asyncio.Event()
         self.task = asyncio.create_task(self._write(turns, branch, timeout_s))
 
-    async def _write(self, turns: Turns, branch: str, timeout_s: float) -> None:
+    async def _write(self, turns: BranchQueues, branch: str, timeout_s: float) -> None:
         async with turns.turn(branch, timeout_s):
             self.began.set()
             await self.end.wait()
@@ -27,7 +27,7 @@ class Writer:
         await self.task
 
 
-async def _in_line(turns: Turns, count: int) -> list[Writer]:
+async def _in_line(turns: BranchQueues, count: int) -> list[Writer]:
     writers = []
     for _ in range(count):
         writers.append(Writer(turns))
@@ -36,7 +36,7 @@ async def _in_line(turns: Turns, count: int) -> list[Writer]:
 
 
 async def test_turns_come_in_order_of_arrival_and_one_at_a_time() -> None:
-    turns = Turns(1000, 10)
+    turns = BranchQueues(1000, 10)
     writers = await _in_line(turns, 5)
     for number, writer in enumerate(writers):
         await writer.began.wait()
@@ -46,14 +46,14 @@ async def test_turns_come_in_order_of_arrival_and_one_at_a_time() -> None:
 
 
 async def test_another_branch_does_not_wait() -> None:
-    turns = Turns(1000, 10)
+    turns = BranchQueues(1000, 10)
     first, other = Writer(turns), Writer(turns, "topic")
     await asyncio.gather(first.began.wait(), other.began.wait())
     await asyncio.gather(first.finish(), other.finish())
 
 
 async def test_who_leaves_gives_up_the_place_and_the_turn() -> None:
-    turns = Turns(1000, 10)
+    turns = BranchQueues(1000, 10)
     first, second, third, fourth = await _in_line(turns, 4)
     await first.began.wait()
     second.task.cancel()
@@ -68,7 +68,7 @@ async def test_who_leaves_gives_up_the_place_and_the_turn() -> None:
 
 
 async def test_a_slow_one_keeps_others_only_for_its_turn() -> None:
-    turns = Turns(0.01, 10)
+    turns = BranchQueues(0.01, 10)
     slow, other, last = await _in_line(turns, 3)
     await other.began.wait()
     assert not slow.task.done()
@@ -79,7 +79,7 @@ async def test_a_slow_one_keeps_others_only_for_its_turn() -> None:
 
 
 async def test_one_too_many_is_refused_at_once_and_one_without_time_in_time() -> None:
-    turns = Turns(1000, 1)
+    turns = BranchQueues(1000, 1)
     first = Writer(turns)
     await first.began.wait()
     hurried = Writer(turns, timeout_s=0.01)

@@ -15,7 +15,7 @@ MAJORITY_SEEN = "majority-seen"  # in the data directory: the node has all write
 _DIGITS = 16  # the file is overwritten in place and never cut
 
 
-class NotedTime:
+class TimestampFile:
     """The file may hold an earlier time than the last write, but never a later time."""
 
     def __init__(self, file: Path) -> None:

@@ -23,7 +23,7 @@ from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
-from quorepo.rpc.edge.writes.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.transactions import (
@@ -39,10 +39,10 @@ from quorepo.storage.logs import fields, request_text
 
 log = logging.getLogger(__name__)
 
-UNFINISHED = ".importing/"  # the start of these paths
+STAGING_PREFIX = ".importing/"  # the start of these paths
 
 
-class Unfinished:
+class StagedRepositories:
     """Repositories that are being filled."""
 
     def __init__(self, edge: EdgeContext, transactions: Transactions, storage: StateReader) -> None:
@@ -63,7 +63,7 @@ class Unfinished:
         Raises:
             Unavailable: not known; nothing happened.
         """
-        start = UNFINISHED + request_text(origin.request_id)
+        start = STAGING_PREFIX + request_text(origin.request_id)
         for left, counter in await self._edge.reads.in_thread(lambda: self._living(start)):
             needs_grants = origin.visit is not None and not origin.visit.identity.reads_all
             if needs_grants and await self._edge.reads.creator(left.repository_id) != origin.actor:
@@ -164,10 +164,10 @@ class Unfinished:
         """The path of a repository, or its last one; empty while it is being filled."""
         row = self._storage.repository(repository_id)
         if row is not None and row.deleted:
-            paths = [row.deleted_path or UNFINISHED]
+            paths = [row.deleted_path or STAGING_PREFIX]
         else:
             paths = [named.path for named in self._directory.paths_of(repository_id)]
-        return next((path for path in paths if not path.startswith(UNFINISHED)), "")
+        return next((path for path in paths if not path.startswith(STAGING_PREFIX)), "")
 
     def _living(self, start: str) -> list[tuple[Reservation, int]]:
         """The repositories whose paths have this prefix, each with its revision."""

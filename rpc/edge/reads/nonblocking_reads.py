@@ -35,7 +35,7 @@ class _Known(NamedTuple):
     found: Found
 
 
-class Glances:
+class NonblockingReads:
     """The groups of a node, for the thread of the event loop."""
 
     def __init__(

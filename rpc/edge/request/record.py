@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.rights import Identity
+from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.storage.errors import (
     AppliedBefore,

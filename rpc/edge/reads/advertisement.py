@@ -47,7 +47,7 @@ async def advertise_fetches(
 ) -> Advertisement:
     """The refs (protocol 0 and 1), or the capabilities (2: no preamble), for a fetch.
 
-    `may_be_old`: the client is served without a majority, too (`OldReads`).
+    `may_be_old`: the client is served without a majority, too (`StaleReads`).
 
     Raises:
         NotFound, Unavailable

@@ -7,9 +7,9 @@ from collections.abc import Callable
 import msgspec
 
 from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.access.rights import Place
 from quorepo.rpc.edge.audit.audit_entries import Entry, Key, Kind, Scan
 from quorepo.rpc.edge.grpc.conversions import PageKey, timestamp
+from quorepo.rpc.edge.request.rights import Place
 from quorepo.storage.errors import InvalidArgument
 from quorepo.v1.audit_pb2 import (
     AuditNode,

@@ -13,7 +13,7 @@ import contextlib
 import math
 from collections.abc import AsyncIterator, Hashable
 
-from quorepo.rpc.edge.access.visits import user_served
+from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.workers.shares import has_room
 
@@ -26,7 +26,7 @@ class _Line:
         self.waiting: dict[asyncio.Future[None], str] = {}  # with their users, the next first
 
 
-class Turns:
+class BranchQueues:
     """One line for each thing; lives in one event loop."""
 
     def __init__(self, turn_s: float, waiting_max: int) -> None:

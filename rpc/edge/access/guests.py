@@ -18,10 +18,10 @@ from typing import TYPE_CHECKING, Any
 
 from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
-from quorepo.rpc.edge.access.rights import ALLOWED, Identity, Limit, Place
 from quorepo.rpc.edge.access.signed_tokens import Reach
 from quorepo.rpc.edge.callbacks.callback_sender import Answer
 from quorepo.rpc.edge.callbacks.records import Callback, authenticating, callbacks_on
+from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit, Place
 from quorepo.storage.errors import QuorepoError, Unauthenticated, Unavailable
 
 if TYPE_CHECKING:

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any, Self
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.commands import is_foreign
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.rights import ANYONE, Action, Identity, Place
+from quorepo.rpc.edge.request.rights import ANYONE, Action, Identity, Place
 from quorepo.storage.errors import QuorepoError, Unavailable
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def user_served() -> str:
     return "" if visit is None else visit.identity.minted_by or visit.identity.user or ANYONE
 
 
-def opened(path: str, repository_id: str) -> None:
+def note_repository(path: str, repository_id: str) -> None:
     """The running task is about to use this repository. Raises what `Guard.require` raises.
 
     A rename may have put another repository at the path since the caller was authorized.

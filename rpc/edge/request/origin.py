@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.visits import Visit
+from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
 from quorepo.storage.errors import InvalidArgument
 

@@ -21,9 +21,9 @@ from quorepo.cluster.state.lookups import path_in
 from quorepo.cluster.state.path_lookups import renamed_from
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import uses_access
-from quorepo.rpc.edge.access.rights import Place
-from quorepo.rpc.edge.reads.noted_time import NotedTime
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
+from quorepo.rpc.edge.reads.timestamp_file import TimestampFile
+from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
@@ -61,7 +61,7 @@ class Directory:
         self._remembered_bytes = 0
         self._was_in_use = False
         self._rounds: Rounds[None, None] = Rounds(self._ask_core)
-        self._noted = NotedTime(edge.config.node.data_dir / "directory-seen")
+        self._noted = TimestampFile(edge.config.node.data_dir / "directory-seen")
         self._fresh_until = 0.0
         self._seen_ms = 0  # this node has every change from before this time
         self._log_time_ms = 0

@@ -8,10 +8,10 @@ from __future__ import annotations
 import contextlib
 from typing import TYPE_CHECKING, Any
 
-from quorepo.rpc.edge.access.rights import Identity, Place, normalize_scope
-from quorepo.rpc.edge.access.visits import Visit
 from quorepo.rpc.edge.audit.audit_entries import Entry
-from quorepo.rpc.edge.record import Change
+from quorepo.rpc.edge.request.record import Change
+from quorepo.rpc.edge.request.rights import Identity, Place, normalize_scope
+from quorepo.rpc.edge.request.visits import Visit
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,

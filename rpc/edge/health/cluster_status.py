@@ -23,14 +23,14 @@ from quorepo.cluster.state.members import configurations, intentions
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.edge.access.node_reports import add_reports
-from quorepo.rpc.edge.grpc.member_views import (
+from quorepo.rpc.edge.health.node_reports import add_reports
+from quorepo.rpc.edge.members.member_views import (
     condition_message,
     fill_in,
     group_message,
     node_message,
 )
-from quorepo.rpc.edge.grpc.peer_channels import PeerChannels
+from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2
@@ -44,7 +44,7 @@ _PEER_TIMEOUT_S = 1.5
 _IDENTIFY_TIMEOUT_S = 1.0
 
 
-class ClusterPicture:
+class ClusterStatus:
     """One node's view, taken anew each time it is asked for."""
 
     def __init__(self, edge: EdgeContext) -> None:

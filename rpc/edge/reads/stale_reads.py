@@ -16,10 +16,10 @@ import asyncio
 import logging
 from typing import TYPE_CHECKING
 
-from quorepo.rpc.edge.health.picture import CORE_TIMEOUT_S
-from quorepo.rpc.edge.reads.noted_time import MAJORITY_SEEN, NotedTime
+from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.reads.timestamp_file import MAJORITY_SEEN, TimestampFile
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
 
@@ -36,12 +36,12 @@ _INTERVAL_S = 5.0
 _LEARNER_INTERVAL_S = 1.0
 
 
-class OldReads:
+class StaleReads:
     """The stale reads of one edge; lives in its event loop."""
 
     def __init__(self, edge: EdgeContext) -> None:
         self._edge = edge
-        self._noted = NotedTime(edge.config.node.data_dir / MAJORITY_SEEN)
+        self._noted = TimestampFile(edge.config.node.data_dir / MAJORITY_SEEN)
         self._is_allowed = edge.config.git.serve_without_majority
         # Everything that was acknowledged before is in this node's state. Unix ms; 0: not known.
         self._seen_ms = 0

@@ -1,10 +1,10 @@
 """A node that changes a branch again and again lets others have their turn.
 
-Within a node, writers queue (`rpc/edge/writes/turns.py`). Between nodes they race, and the node
-nearest the leader, or with the quickest work, could win for ever. The log shows lost races, so the
-winner sees them and pauses before it continues. It cannot know how long the other node needs, so
-after a pause that was too short the next pause is four times as long. It keeps working for half of
-the time in any case, because the losers may have left.
+Within a node, writers queue (`rpc/edge/writes/branch_queues.py`). Between nodes they race, and the
+node nearest the leader, or with the quickest work, could win for ever. The log shows lost races, so
+the winner sees them and pauses before it continues. It cannot know how long the other node needs,
+so after a pause that was too short the next pause is four times as long. It keeps working for half
+of the time in any case, because the losers may have left.
 
 Must not know what the branch is changed to.
 """
@@ -45,7 +45,7 @@ class _Winner:
     )
 
 
-class GivingWay:
+class BranchBackoff:
     """One per node; lives in one event loop."""
 
     def __init__(self, reads: Reads) -> None:
