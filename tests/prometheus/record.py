@@ -270,7 +270,7 @@ def _cluster(run: Callable[[Drill], None], folder: Path) -> Iterator[Demo]:
             yield disks
         return
     if run is clock_off:
-        from system.test_clocks import SHIFTED_CLOCK
+        from system.cluster.raft.test_clocks import SHIFTED_CLOCK
 
         (folder / "sitecustomize.py").write_text(SHIFTED_CLOCK)
         path = {"PYTHONPATH": f"{folder}:{os.environ.get('PYTHONPATH', '')}"}

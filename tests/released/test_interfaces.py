@@ -32,8 +32,8 @@ def test_everything_that_was_offered_still_is(released: Program) -> None:
 def test_the_documents_of_all_commands_are_compared(released: Program, release: Release) -> None:
     """By test_stored_data.py, on a cluster."""
     elsewhere = {
-        "cluster recover",  # needs a cluster that lost its majority: system/test_recover.py
-        "cluster promote",  # needs a second site: system/test_second_site.py
+        "cluster recover",  # needs a lost majority: system/cluster/members/test_recover.py
+        "cluster promote",  # needs a second site: system/cluster/backup/test_second_site.py
         "config schema",  # test_configuration.py has a value for each key of it
     }
     printing = {

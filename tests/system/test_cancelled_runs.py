@@ -100,7 +100,7 @@ WAYS = [Run.press_ctrl_c, Run.terminate, Run.close_terminal]
 
 @pytest.mark.parametrize("cancel", WAYS)
 def test_no_node_outlives_a_cancelled_run_of_the_tests(start, cancel):
-    run = start(*MAKE, "test", "TEST_ARGS=tests/system/test_push_and_clone.py")
+    run = start(*MAKE, "test", "TEST_ARGS=tests/system/rpc/edge/test_push_and_clone.py")
     run.wait_for(3, "quorepo.rpc.node.edge_main")
     cancel(run)
     check_end(run)

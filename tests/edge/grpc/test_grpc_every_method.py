@@ -233,7 +233,7 @@ def test_values_that_no_enumeration_has(api: Api, name: str, request_: Any) -> N
 def test_an_empty_request_is_answered_or_refused_with_a_reason(api: Api, name: str) -> None:
     method = METHODS[name]
     if method.containing_service.name in OF_NONE:
-        return  # tests/system/test_membership_refusals.py, tests/edge/access/
+        return  # tests/system/cluster/members/test_membership_refusals.py, tests/edge/access/
     if method.client_streaming:
         assert refused(api, name, b"").code == "INVALID_ARGUMENT"
     elif method.name not in ("ListDeletedRepositories", "ListOperations", "CreateRepository"):
@@ -267,7 +267,7 @@ OF_MEMBERS = sorted(
 
 @pytest.mark.parametrize("name", OF_MEMBERS)
 def test_names_of_nodes_and_request_ids_that_are_none(api: Api, name: str) -> None:
-    """What the cluster makes of good ones: tests/system/test_membership_refusals.py."""
+    """Good ones are in tests/system/cluster/members/test_membership_refusals.py."""
     request: Any = GetMessageClass(METHODS[name].input_type)()
     if "node" in METHODS[name].input_type.fields_by_name:
         for bad in ("", "../n", "n 1", "N1", "nul\0", "é", "x" * 5000):

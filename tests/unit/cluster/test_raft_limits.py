@@ -40,7 +40,7 @@ ELSEWHERE = {
     "command_bytes_max": "unit/cluster/raft/test_group_proposals.py",
     "proposal_queue_max": "unit/cluster/raft/test_group_proposals.py",
     "proposal_queue_bytes_max": "unit/cluster/raft/test_group_proposals.py",
-    "snapshot_bytes_per_s": "system/test_snapshot.py",
+    "snapshot_bytes_per_s": "system/cluster/raft/test_snapshot.py",
 }
 
 

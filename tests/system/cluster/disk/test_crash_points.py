@@ -27,7 +27,7 @@ from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 pytestmark = pytest.mark.system
 
 STORAGE = 1
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[4]
 PATH = "crash/repo"
 # Logs that are cut all the time: compaction, its syncs, and snapshots are on the way of every test.
 SMALL_LOGS = (

@@ -19,7 +19,7 @@ from quorepo.storage.errors import ConfigError
 
 pytestmark = pytest.mark.skipif(not can_make_machines(), reason="needs root and namespaces")
 
-DEPLOY = Path(__file__).parents[2] / "deploy"
+DEPLOY = Path(__file__).parents[3] / "deploy"
 NAMES = ["n1", "n2", "n3"]
 
 
