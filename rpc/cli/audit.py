@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.moments import PointInTime
+from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit, note, say
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
 
 if TYPE_CHECKING:
     from quorepo.rpc.client.audit_types import AuditKind, AuditNode, AuditRecord
@@ -56,8 +57,6 @@ def command(
       quorepo audit --path team/app --since 2h
       quorepo audit --user alice --kind refusal --since yesterday -o json
     """
-    from quorepo.rpc.cli.common.api import api_client
-
     records = []
     with api_client(settings) as client:
         for page in client.audit.pages(path, user=user, since=since, kinds=kinds):

@@ -8,10 +8,11 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.groups import CommandGroup
-from quorepo.rpc.cli.common.shared_options import config_option, output_option
+from quorepo.rpc.cli.common.options import config_option, output_option
+from quorepo.rpc.cli.common.output import emit, emit_done, print_table
+from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.common.units import DAY_S
 
 
@@ -39,7 +40,6 @@ def show(context: click.Context, /, config: str, output: str) -> None:
     Example:
       quorepo certificate show -o json
     """
-    from quorepo.rpc.cli.common.output import emit, print_table
     from quorepo.rpc.node.certificate_files import described_certificates
 
     with _told():
@@ -96,7 +96,6 @@ def renew(config: str, output: str) -> None:
       quorepo certificate renew
     """
     from quorepo.cluster.members.enrolment import renew as sign_again
-    from quorepo.rpc.cli.common.output import emit_done
     from quorepo.rpc.node.certificate_files import described_certificates
     from quorepo.rpc.node.enrol import tls_files
 
@@ -154,7 +153,6 @@ def issue(
       quorepo certificate issue --node n4 --out n4
       quorepo certificate issue --host git.example.com --out web
     """
-    from quorepo.rpc.cli.common.output import emit_done
     from quorepo.rpc.node.certificate_files import issue_files
 
     if bool(node) == bool(hosts):

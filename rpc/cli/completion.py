@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.command_groups import CommandGroup
 
 
 @click.group("completion", cls=CommandGroup)

@@ -8,9 +8,10 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
-from quorepo.rpc.cli.common.groups import CommandGroup
-from quorepo.rpc.cli.common.shared_options import config_option, output_option
+from quorepo.rpc.cli.common.options import config_option, output_option
+from quorepo.rpc.cli.common.output import emit, print_json, print_table, print_yaml
 
 
 @click.group("config", cls=CommandGroup)
@@ -40,7 +41,6 @@ def show(config: str, changed: bool, output: str) -> None:
       quorepo config show
       quorepo config show --changed -o yaml
     """
-    from quorepo.rpc.cli.common.output import emit, print_table
     from quorepo.rpc.config.node_config import load_with_origins
     from quorepo.storage.errors import ConfigError
 
@@ -78,8 +78,6 @@ def validate(context: click.Context, /, config: str, files: bool, output: str) -
       quorepo config validate
       quorepo config validate --files -o json
     """
-    from quorepo.rpc.cli.common.output import emit
-
     found = _problems(config, files)
 
     def lines() -> None:
@@ -105,7 +103,6 @@ def schema(output: str) -> None:
     Example:
       quorepo config schema > quorepo.schema.json
     """
-    from quorepo.rpc.cli.common.output import print_json, print_yaml
     from quorepo.rpc.config.node_config import NodeConfig
 
     document = {

@@ -6,10 +6,11 @@ from pathlib import Path
 
 import click
 
+from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_context
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.groups import CommandGroup
-from quorepo.rpc.cli.common.shared_options import addresses, output_option
+from quorepo.rpc.cli.common.options import addresses, output_option
+from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table
 
 
 @click.group("context", cls=CommandGroup)
@@ -38,8 +39,7 @@ def list_(output: str) -> None:
     Example:
       quorepo context list
     """
-    from quorepo.rpc.cli.common.contexts import load_contexts
-    from quorepo.rpc.cli.common.output import emit, note, print_table
+    from quorepo.rpc.cli.common.context_file import load_contexts
 
     contexts = load_contexts()
     documents = [
@@ -104,8 +104,7 @@ def add(
       quorepo context add demo --endpoint 127.0.0.1:7421 --endpoint 127.0.0.1:7431 \\
           --token-file demo-data/secrets/admin-token
     """
-    from quorepo.rpc.cli.common.contexts import Context, load_contexts
-    from quorepo.rpc.cli.common.output import emit_done
+    from quorepo.rpc.cli.common.context_file import Context, load_contexts
 
     endpoints = addresses(endpoints)
     contexts = load_contexts()
@@ -131,8 +130,7 @@ def use(name: str, output: str) -> None:
     Example:
       quorepo context use prod
     """
-    from quorepo.rpc.cli.common.contexts import load_contexts
-    from quorepo.rpc.cli.common.output import emit_done
+    from quorepo.rpc.cli.common.context_file import load_contexts
 
     contexts = load_contexts()
     entry = contexts.get(name)
@@ -150,8 +148,7 @@ def remove(name: str, output: str) -> None:
     Example:
       quorepo context remove test
     """
-    from quorepo.rpc.cli.common.contexts import load_contexts
-    from quorepo.rpc.cli.common.output import emit_done, note
+    from quorepo.rpc.cli.common.context_file import load_contexts
 
     contexts = load_contexts().without(name)
     contexts.save()

@@ -7,8 +7,11 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.completers import complete_repository
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.failures import EXIT_FAILED, Failure
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, print_table, text
 
 
 @click.command("diff")
@@ -43,9 +46,6 @@ def command(
       quorepo diff team/app v1 v2
       quorepo diff team/app main topic --merge-base --name-status
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.failures import EXIT_FAILED, Failure
-    from quorepo.rpc.cli.common.output import emit, print_table
     from quorepo.types import DiffOptions
 
     as_patch = settings.output == "table" and not name_status
@@ -72,8 +72,6 @@ def command(
 
 
 def _document(change: Any) -> dict[str, Any]:
-    from quorepo.rpc.cli.common.api import text
-
     return {
         "status": change.status,
         "old_path": text(change.old_path) or None,

@@ -9,18 +9,33 @@ from typing import TYPE_CHECKING, BinaryIO
 
 import click
 
-from quorepo.rpc.cli.common.api import parse_person, text
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.groups import CommandGroup
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, emit_done, note, text
 
 if TYPE_CHECKING:
     from quorepo import Client
     from quorepo.types import Signature
 
-
 _MODES = {"file": 0o100644, "executable": 0o100755, "link": 0o120000}
+
+
+def _parse_person(
+    _context: click.Context, _parameter: click.Parameter, value: str | None
+) -> Signature | None:
+    """An option "Name <email>"."""
+    from quorepo.types import Signature
+
+    if value is None:
+        return None
+    name, separator, rest = value.partition("<")
+    email, end, after = rest.partition(">")
+    if not (separator and end and name.strip() and not after.strip()):
+        raise click.BadParameter(f'{value!r} is not of the form "Name <email>"')
+    return Signature(name.strip(), email.strip())
 
 
 @click.group("file", cls=CommandGroup)
@@ -46,9 +61,6 @@ def get(repository: str, path: str, revision: str, settings: Settings) -> None:
       quorepo file get team/app README.md
       quorepo file get team/app src/main.py --revision v1 > main.py
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.output import emit
-
     with api_client(settings) as client:
         blob = client.blobs.file(repository, path, revision)
     document = {
@@ -72,7 +84,7 @@ def get(repository: str, path: str, revision: str, settings: Settings) -> None:
     "--author",
     required=True,
     envvar="QUOREPO_AUTHOR",
-    callback=parse_person,
+    callback=_parse_person,
     metavar='"NAME <EMAIL>"',
     help="Commit author; or QUOREPO_AUTHOR.",
 )
@@ -114,8 +126,6 @@ def put(
     Example:
       quorepo file put team/app README.md ./README.md --author "Ada <ada@example.org>"
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.output import emit_done, note
     from quorepo.types import FileAction
 
     if executable and mode not in (None, "executable"):

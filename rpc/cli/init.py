@@ -7,7 +7,8 @@ from pathlib import Path
 import click
 
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.shared_options import output_option
+from quorepo.rpc.cli.common.options import output_option
+from quorepo.rpc.cli.common.output import emit_done
 from quorepo.rpc.node.places import DEFAULT_FOLDER
 
 
@@ -64,7 +65,6 @@ def command(
       quorepo init /var/lib/quorepo --join git1.example.com:7423
       quorepo init cluster --bootstrap-expect 3 --join n1:7423 --join n2:7423 --join n3:7423
     """
-    from quorepo.rpc.cli.common.output import emit_done
     from quorepo.rpc.node.init import InitPlan, initialize
     from quorepo.storage.errors import ConfigError
 

@@ -7,8 +7,10 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.completers import complete_repository
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, moment, print_table, text
 
 _PAGE_SIZE_MAX = 100
 
@@ -42,9 +44,6 @@ def command(
       quorepo log team/app
       quorepo log team/app v2 --exclude v1 --path src -n 100 -o json
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.output import emit, print_table
-
     with api_client(settings) as client:
         commits = client.commits.list(
             repository,
@@ -66,8 +65,6 @@ def command(
 
 
 def _document(commit: Any) -> dict[str, Any]:
-    from quorepo.rpc.cli.common.api import text
-
     return {
         "oid": commit.oid,
         "tree_oid": commit.tree_oid,
@@ -79,8 +76,6 @@ def _document(commit: Any) -> dict[str, Any]:
 
 
 def _person(signature: Any) -> dict[str, str]:
-    from quorepo.rpc.cli.common.api import moment, text
-
     return {
         "name": text(signature.name),
         "email": text(signature.email),

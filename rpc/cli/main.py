@@ -11,9 +11,9 @@ import sys
 import click
 
 from quorepo import __version__
+from quorepo.rpc.cli.common.command_groups import LazyGroup
 from quorepo.rpc.cli.common.failures import EXIT_CODES, EXIT_INTERRUPTED
-from quorepo.rpc.cli.common.groups import LazyGroup
-from quorepo.rpc.cli.common.shared_options import OUTPUT_FORMATS
+from quorepo.rpc.cli.common.options import OUTPUT_FORMATS
 
 _CODES = "\n".join(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODES.items())
 EPILOG = f"""\b
@@ -45,7 +45,7 @@ _COMMANDS = {
     "certificate": ("quorepo.rpc.cli.certificate", "Show, renew and issue certificates."),
     "node": ("quorepo.rpc.cli.node.command", "List, add, remove, replace and drain nodes."),
     "repo": ("quorepo.rpc.cli.repo.command", "Create, list, inspect and delete repositories."),
-    "ref": ("quorepo.rpc.cli.ref.command", "List, look up, move, delete and restore refs."),
+    "ref": ("quorepo.rpc.cli.ref", "List, look up, move, delete and restore refs."),
     "file": ("quorepo.rpc.cli.file", "Read and write single files without a clone."),
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
@@ -53,7 +53,7 @@ _COMMANDS = {
         "quorepo.rpc.cli.transfer.command",
         "Connect git to the API, as git's core.sshCommand.",
     ),
-    "user": ("quorepo.rpc.cli.user.command", "Manage users, their tokens and keys, and groups."),
+    "user": ("quorepo.rpc.cli.user", "Manage users, their tokens and keys, and groups."),
     "access": ("quorepo.rpc.cli.access.command", "Control access to repositories."),
     "audit": ("quorepo.rpc.cli.audit", "List the changes, refusals and reads of a path."),
     "cluster": ("quorepo.rpc.cli.cluster.command", "Check and repair the whole cluster."),

@@ -6,7 +6,7 @@ import sys
 
 import click
 
-from quorepo.rpc.cli.common.shared_options import config_option
+from quorepo.rpc.cli.common.options import config_option
 
 
 @click.command("serve")

@@ -10,9 +10,19 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.common.durations import Duration
 from quorepo.rpc.cli.common.failures import Failure
-from quorepo.rpc.cli.common.shared_options import OUTPUT_FORMATS, Settings, common_options
+from quorepo.rpc.cli.common.options import OUTPUT_FORMATS, Settings, common_options
+from quorepo.rpc.cli.common.output import (
+    console,
+    draw,
+    emit,
+    note,
+    print_json,
+    print_yaml,
+    table,
+    visible,
+)
+from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.storage.emptying import EXPORT_THEN_EMPTY
 
 _WIDE = "wide"  # the table, with addresses
@@ -51,7 +61,6 @@ def command(watch: bool, interval_s: float, settings: Settings) -> None:
         return
     status = ask_status(settings)
     document = status_document(status)
-    from quorepo.rpc.cli.common.output import draw, emit, note
 
     emit(document, settings.output, lambda: draw(_picture(document, settings.output)))
     for line in _warnings(status):
@@ -199,8 +208,6 @@ def _picture(document: dict[str, Any], output: str) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    from quorepo.rpc.cli.common.output import table, visible
-
     silent = {node["name"] for node in document["nodes"] if not node["reachable"]}
     cluster = document["cluster_id"] or "(not formed)"
     addresses: tuple[str, ...] = ()
@@ -305,8 +312,6 @@ def _watch(settings: Settings, interval_s: float) -> None:
     """Until Ctrl-C, which is a clean end. A node that does not answer is asked again."""
     from rich.live import Live
 
-    from quorepo.rpc.cli.common.output import console
-
     settings.token()  # without one, waiting is no use
     pause = threading.Event()
     screen = console()
@@ -330,8 +335,6 @@ def _look(settings: Settings) -> Any:
     from rich.console import Group
     from rich.text import Text
 
-    from quorepo.rpc.cli.common.output import visible
-
     try:
         status = ask_status(settings)
     except Failure as failure:
@@ -344,8 +347,6 @@ def _look(settings: Settings) -> Any:
 
 def _print_once(settings: Settings) -> None:
     """One document per look: JSON on a line of its own, YAML documents apart with ---."""
-    from quorepo.rpc.cli.common.output import draw, note, print_json, print_yaml
-
     try:
         status = ask_status(settings)
     except Failure as failure:

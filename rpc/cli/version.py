@@ -7,7 +7,7 @@ import platform
 import click
 
 from quorepo import __version__
-from quorepo.rpc.cli.common.shared_options import output_option
+from quorepo.rpc.cli.common.options import output_option
 
 
 @click.command("version")

@@ -18,7 +18,7 @@ from typing import Any, Self
 from urllib.parse import urlsplit
 
 from quorepo.rpc.cli.demo import demo_folder as rpc_layout
-from quorepo.rpc.cli.demo.demo_certificates import provide_certificates
+from quorepo.rpc.cli.demo.demo_folder import provide_certificates
 from support.waiting import PATIENCE_S, eventually
 
 _PORTS_PER_NODE = 10

@@ -8,23 +8,21 @@ import click
 
 from quorepo.rpc.cli.access.callback import callback
 from quorepo.rpc.cli.access.issuer import issuer
-from quorepo.rpc.cli.access.rule import rule
-from quorepo.rpc.cli.access.shared import (
-    ROLE,
+from quorepo.rpc.cli.access.options import ROLE, minting_options, request_id_option
+from quorepo.rpc.cli.access.reports import (
     emit_change,
     emit_removal,
     emit_rows,
     emit_token,
     grant_document,
-    minting_options,
-    request_id_option,
 )
-from quorepo.rpc.cli.common.api import api_client, moment
+from quorepo.rpc.cli.access.rule import rule
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
-from quorepo.rpc.cli.common.groups import CommandGroup
-from quorepo.rpc.cli.common.output import emit_done, note
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit_done, moment, note
 
 if TYPE_CHECKING:
     from quorepo.types import Role

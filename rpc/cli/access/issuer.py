@@ -6,11 +6,12 @@ from typing import TYPE_CHECKING, Any, get_args
 
 import click
 
-from quorepo.rpc.cli.access.shared import emit_change, emit_rows, read_key, request_id_option
-from quorepo.rpc.cli.common.api import api_client
-from quorepo.rpc.cli.common.durations import Duration
-from quorepo.rpc.cli.common.groups import CommandGroup
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.access.options import read_key, request_id_option
+from quorepo.rpc.cli.access.reports import emit_change, emit_rows
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.client.literals import TokenOperation
 
 if TYPE_CHECKING:

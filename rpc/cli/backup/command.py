@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from quorepo.rpc.cli.common.groups import LazyGroup
+from quorepo.rpc.cli.common.command_groups import LazyGroup
 
 _COMMANDS: dict[str, tuple[str, str]] = {
     "status": ("quorepo.rpc.cli.backup.status", "Show how far the archive is behind."),

@@ -7,12 +7,11 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, under_way
-from quorepo.rpc.cli.backup.source import backup_options
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, backup_options, under_way
 from quorepo.rpc.cli.common.confirm import confirm
-from quorepo.rpc.cli.common.durations import Duration, Retention, duration_text
+from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import emit_done, note
-from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.rpc.cli.common.unit_options import Duration, Retention, duration_text
 
 
 @click.command("expire")

@@ -7,11 +7,10 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
-from quorepo.rpc.cli.backup.source import backup_options
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, backup_options
 from quorepo.rpc.cli.common.moments import PointInTime, moment_line
+from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import emit, note, print_table, say
-from quorepo.rpc.cli.common.shared_options import Settings
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.archive.upkeep.overview import TimelineView

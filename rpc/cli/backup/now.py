@@ -6,9 +6,9 @@ import click
 from click.core import ParameterSource
 
 from quorepo.rpc.cli.backup.status import backup_document
-from quorepo.rpc.cli.common.api import api_client
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit_done
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
 
 _WAIT_S = 600.0
 

@@ -8,13 +8,12 @@ from typing import Any
 import click
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, under_way
-from quorepo.rpc.cli.backup.source import backup_options
-from quorepo.rpc.cli.common.api import api_client
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, backup_options, under_way
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
+from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import emit_done, note
-from quorepo.rpc.cli.common.shared_options import Settings
 from quorepo.storage.names import normalize_path
 
 _WAIT_S = 3600.0

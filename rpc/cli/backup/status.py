@@ -8,9 +8,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quorepo.rpc.cli.common.api import api_client, moment
-from quorepo.rpc.cli.common.output import emit, emit_one, say
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, emit_one, moment, say
 
 if TYPE_CHECKING:
     from quorepo.rpc.client.backup_types import BackupStatus

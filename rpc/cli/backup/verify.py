@@ -6,11 +6,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
-from quorepo.rpc.cli.backup.source import backup_options
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, backup_options
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, Failure
+from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.output import emit, note, say
-from quorepo.rpc.cli.common.shared_options import Settings
 from quorepo.storage.names import normalize_path
 
 if TYPE_CHECKING:

@@ -2,16 +2,30 @@
 
 from __future__ import annotations
 
+from datetime import UTC, datetime
+from typing import Any
+
 import click
 
-from quorepo.rpc.cli.cluster.cut_history import cut_history
 from quorepo.rpc.cli.cluster.debug_bundle import debug_bundle
-from quorepo.rpc.cli.cluster.health import health
 from quorepo.rpc.cli.cluster.recover import recover
 from quorepo.rpc.cli.cluster.take_over import promote, take_over
 from quorepo.rpc.cli.cluster.verify import verify
-from quorepo.rpc.cli.common.groups import CommandGroup
-from quorepo.rpc.cli.node.members import CLUSTER_COMMANDS
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_UNAVAILABLE, Failure
+from quorepo.rpc.cli.common.moments import PointInTime
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, print_table, say
+from quorepo.rpc.cli.node.change_dialog import change_document, refuse_impossible, show_plan
+
+_CODES = {"healthy": 0, "degraded": EXIT_FOUND, "unavailable": EXIT_UNAVAILABLE}
+_SENTENCES = {
+    "healthy": "healthy: everything is served, every node answers",
+    "degraded": "degraded: everything is served, but act before the next failure",
+    "unavailable": "unavailable: pushes or reads are not served",
+}
 
 
 @click.group("cluster", cls=CommandGroup)
@@ -25,12 +39,167 @@ def command() -> None:
     """
 
 
-command.add_command(health)
+@command.command("health")
+@common_options
+@click.pass_context
+def health(context: click.Context, /, settings: Settings) -> None:
+    """Checks the cluster, and prints each problem with what to do about it.
+
+    It also says what each node serves now, and what the next failure would cost.
+
+    Exit codes: 0 healthy, 6 degraded (the cluster serves, but you should act), 3 unavailable (a
+    group has no majority or no leader, or no node answers).
+
+    \b
+    Examples:
+      quorepo cluster health
+      quorepo cluster health -o json | jq -r .verdict
+    """
+    from quorepo.rpc.cli.status import ask_status
+    from quorepo.rpc.edge.health.judgement import judge
+
+    status = ask_status(settings)
+    judgement = judge(status)
+    document = {
+        "cluster_id": status.cluster_id or None,
+        "answered_by": status.answered_by,
+        **judgement.document(),
+    }
+
+    def lines() -> None:
+        say(f"{_SENTENCES[judgement.verdict]} (as {status.answered_by} sees it)")
+        say(f"served now: {judgement.served}")
+        say(f"next failure: {judgement.next_failure}")
+        for problem in judgement.problems:
+            say(f"{problem.severity}: {problem.what}")
+            say(f"  next: {problem.next_step}")
+
+    emit(document, settings.output, lines)
+    context.exit(_CODES[judgement.verdict])
+
+
+@command.command("cut-history")
+@click.option(
+    "--before", type=PointInTime(deletes=True), required=True, help="ISO 8601, or '90d ago'."
+)
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@common_options
+def cut_history(before: datetime, yes: bool, settings: Settings) -> None:
+    """Removes old ref logs, events and audited changes for good.
+
+    Refs and commits stay. So does the history of the last storage.prune_grace_s, and at least of
+    26 hours. With storage.history_retention_s the cluster cuts by itself.
+
+    \b
+    Example:
+      quorepo cluster cut-history --before '90d ago'
+    """
+    wanted = before.replace(microsecond=0)
+    again = f"quorepo cluster cut-history --before {moment(wanted)} --yes"
+    confirm(f"Remove the history before {moment(wanted)} for good?", yes=yes, again=again)
+    with api_client(settings) as client:
+        cut = client.cluster.cut_history(wanted)
+    if cut.before != wanted:
+        note(
+            "newer history stays for storage.prune_grace_s, at least 26 hours; "
+            "a restore starts that time again"
+        )
+    reached = moment(cut.before) if cut.before else None
+    done = f"removed {cut.rows} rows of history before {reached}" if reached else "removed nothing"
+    emit_done({"rows": cut.rows, "before": reached}, settings.output, done)
+
+
+@command.command("transfer-leader")
+@click.option("--group", type=click.IntRange(min=0), help="One group; default: all.")
+@click.option(
+    "--to",
+    "to_node",
+    default="",
+    metavar="NODE",
+    help="The new leader; default: the most up-to-date voter.",
+)
+@click.option("--dry-run", is_flag=True, help="Show the plan, change nothing.")
+@common_options
+def transfer_leader(settings: Settings, group: int | None, to_node: str, dry_run: bool) -> None:
+    """Hands the leadership to another node.
+
+    \b
+    Example:
+      quorepo cluster transfer-leader --to n2
+    """
+    with api_client(settings) as client:
+        answer = client.cluster.transfer_leader(to_node, group=group, dry_run=True)
+        refuse_impossible(answer.plan)
+        show_plan(answer.plan)
+        if not dry_run:
+            answer = client.cluster.transfer_leader(to_node, group=group)
+    transfers = [
+        {"group": t.group, "from": t.from_node, "to": t.to_node, "problem": t.problem or None}
+        for t in answer.transfers
+    ]
+
+    def lines() -> None:
+        for transfer in answer.transfers:
+            end = transfer.problem or f"{transfer.from_node} -> {transfer.to_node}"
+            click.echo(f"group {transfer.group}: {end}")
+
+    emit({"transfers": transfers}, settings.output, lines)
+    if any(transfer.problem for transfer in answer.transfers):
+        raise Failure(
+            "a leadership was not handed over", next_step="quorepo status",
+            exit_code=EXIT_UNAVAILABLE,
+        )  # fmt: skip
+
+
+@command.command("history")
+@click.option("--limit", type=click.IntRange(1, 1000), default=100, show_default=True)
+@common_options
+def history(settings: Settings, limit: int) -> None:
+    """Lists the configurations of every group, each with its time, its actor and what changed.
+
+    \b
+    Example:
+      quorepo cluster history
+    """
+    from quorepo.rpc.cli.common.node_connection import connected
+    from quorepo.v1 import cluster_pb2
+
+    request = cluster_pb2.ListMembershipChangesRequest(limit=limit)
+    with connected(settings) as client:
+        answer = client.call(client.cluster.ListMembershipChanges, request)
+    rows = [
+        {
+            "time": datetime.fromtimestamp(c.time_ms / 1000, UTC).isoformat(),
+            "group": c.group,
+            "actor": c.actor,
+            "description": c.description,
+            "voters": list(c.voters),
+            "learners": list(c.learners),
+            "change_id": c.change_id or None,
+            "log_index": c.log_index,
+        }
+        for c in answer.configurations
+    ]
+    document = {
+        "configurations": rows,
+        "changes": [change_document(change) for change in answer.changes],
+    }
+    columns = ("time", "group", "actor", "description", "voters")
+    emit(
+        document,
+        settings.output,
+        lambda: print_table(
+            "", columns, [[_cell(row[column]) for column in columns] for row in rows]
+        ),
+    )
+
+
+def _cell(value: Any) -> Any:
+    return ", ".join(value) if isinstance(value, list) else value
+
+
 command.add_command(verify)
 command.add_command(recover)
 command.add_command(take_over)
 command.add_command(promote)
 command.add_command(debug_bundle)
-command.add_command(cut_history)
-for _command in CLUSTER_COMMANDS:
-    command.add_command(_command)

@@ -24,9 +24,10 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.common.archive_kinds import kind_of
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.shared_options import Settings, common_options, config_option
-from quorepo.rpc.cli.repo.archive_kinds import kind_of
+from quorepo.rpc.cli.common.options import Settings, common_options, config_option
+from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.loopback import is_loopback, stays_here
 from quorepo.rpc.common.tokens import TOKEN_PREFIX
@@ -98,8 +99,6 @@ def debug_bundle(
       journalctl -u quorepo -n 20000 > node.log
       quorepo cluster debug-bundle --config /var/lib/quorepo/quorepo.toml --log node.log
     """
-    from quorepo.rpc.cli.common.output import emit_done, note
-
     stamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
     path = path or Path(f"quorepo-debug-{stamp}.tar.gz")
     is_packed = kind_of(path.name, ("tar", "tar.gz")) == "tar.gz"

@@ -22,7 +22,8 @@ from quorepo.rpc.cli.cluster.takeover_dialog import (
 )
 from quorepo.rpc.cli.common.confirm import confirm_by_name
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, Failure
-from quorepo.rpc.cli.common.shared_options import config_option, output_option
+from quorepo.rpc.cli.common.options import config_option, output_option
+from quorepo.rpc.cli.common.output import emit, note
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.takeover import Report
@@ -77,7 +78,6 @@ def recover(
     from quorepo.cluster.backup.site.takeover import Takeover
     from quorepo.cluster.core import GROUPS
     from quorepo.cluster.members.lost_majority import furthest, look
-    from quorepo.rpc.cli.common.output import emit, note
 
     with stopped_node(config, compare) as node:
         survivors = [asyncio.run(look(path, GROUPS)) for path in (node.node.data_dir, *compare)]
@@ -140,8 +140,6 @@ def _show(
 ) -> None:
     """Says what would be lost; without `output`, on standard error. Raises Failure unless the
     node's own log is the longest."""
-    from quorepo.rpc.cli.common.output import emit, note
-
     document = _document(best, survivors, report)
     lines = [*_preview(best, survivors), *report_lines(report, node)]
     text = "\n".join([*lines, access_line(document["access_as_of_ms"])])

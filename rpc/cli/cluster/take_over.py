@@ -21,7 +21,8 @@ from quorepo.rpc.cli.cluster.takeover_dialog import (
 )
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, Failure
-from quorepo.rpc.cli.common.shared_options import config_option, output_option
+from quorepo.rpc.cli.common.options import config_option, output_option
+from quorepo.rpc.cli.common.output import emit, note
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.old_site import OldSite
@@ -57,8 +58,6 @@ def take_over(config: str, output: str, **flags: bool) -> None:
       quorepo cluster take-over --yes
       quorepo cluster take-over --planned
     """
-    from quorepo.rpc.cli.common.output import emit, note
-
     if flags["planned"] and (flags["force"] or flags["without_archive"]):
         raise click.UsageError("--planned excludes --force and --without-archive")
     with stopped_node(config) as node:
@@ -90,7 +89,6 @@ def _take_over(node: NodeConfig, config: str, flags: dict[str, bool]) -> Report:
     from quorepo.cluster.backup.site.takeover import Takeover
     from quorepo.cluster.core import GROUPS
     from quorepo.cluster.members.lost_majority import look
-    from quorepo.rpc.cli.common.output import note
     from quorepo.rpc.config.node_config import load_peer_credentials
 
     survivor = asyncio.run(look(node.node.data_dir, GROUPS))

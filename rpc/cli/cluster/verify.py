@@ -8,7 +8,9 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_UNAVAILABLE
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, print_table, say
+from quorepo.rpc.cli.common.progress import progress
 
 _POLL_S = 0.5
 
@@ -37,8 +39,6 @@ def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: b
       quorepo cluster verify --show -o json
     """
     from quorepo.rpc.cli.common.node_connection import connected
-    from quorepo.rpc.cli.common.output import emit, print_table, say
-    from quorepo.rpc.cli.common.progress import progress
     from quorepo.v1 import cluster_pb2
 
     with connected(settings) as client, progress("verify", in_bytes=True) as advance:

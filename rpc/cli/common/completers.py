@@ -21,7 +21,7 @@ def complete_context(
     _context: click.Context, _parameter: click.Parameter, incomplete: str
 ) -> list[str]:
     """Names of contexts."""
-    from quorepo.rpc.cli.common.contexts import load_contexts
+    from quorepo.rpc.cli.common.context_file import load_contexts
 
     try:
         names = sorted(load_contexts().contexts)
@@ -63,7 +63,7 @@ def complete_node(
 
 def _ask(context: click.Context, question: Callable[[Any], list[str]]) -> list[str]:
     from quorepo.rpc.cli.common.node_connection import connected
-    from quorepo.rpc.cli.common.shared_options import resolve_settings
+    from quorepo.rpc.cli.common.options import resolve_settings
 
     given = {**context.find_root().params}
     given.update({key: value for key, value in context.params.items() if value})

@@ -26,7 +26,7 @@ from quorepo.rpc.cli.common.failures import (
     Failure,
     listing_command,
 )
-from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.common.endpoints import wrong_port
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.v1 import cluster_pb2_grpc, repository_pb2_grpc

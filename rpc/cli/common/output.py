@@ -14,13 +14,13 @@ import re
 import sys
 import textwrap
 from collections.abc import Callable, Mapping, Sequence
+from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 import click
 
 if TYPE_CHECKING:
     from rich.console import Console, RenderableType
-
 
 _TITLE_WIDTH = 80
 _PIPE_WIDTH = 400  # a table that is read by a program or a log is not folded at 80 columns
@@ -138,3 +138,17 @@ def table(title: str, columns: Sequence[str], rows: Sequence[Sequence[object]]) 
         visible(title), _TITLE_WIDTH, break_long_words=False, break_on_hyphens=False
     )
     return Group(*(Text(line, style="table.title") for line in lines), made)
+
+
+def moment(value: datetime) -> str:
+    """A time as it is printed."""
+    from google.protobuf.timestamp_pb2 import Timestamp
+
+    message = Timestamp()
+    message.FromDatetime(value)
+    return message.ToJsonString()
+
+
+def text(value: bytes | str) -> str:
+    """A name or message as it is printed; what is not UTF-8 is escaped."""
+    return value if isinstance(value, str) else value.decode("utf-8", "backslashreplace")

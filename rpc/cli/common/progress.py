@@ -12,6 +12,8 @@ from collections.abc import Callable, Iterator
 
 import click
 
+from quorepo.rpc.cli.common.output import console
+
 _LINE_INTERVAL_S = 5.0
 
 Advance = Callable[[str, int, int], None]
@@ -29,8 +31,6 @@ def progress(title: str, *, in_bytes: bool = False) -> Iterator[Advance]:
         yield _lines(title)
         return
     from rich import progress as bars
-
-    from quorepo.rpc.cli.common.output import console
 
     columns: list[bars.ProgressColumn] = [
         bars.TextColumn("{task.description}"),

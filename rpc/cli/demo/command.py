@@ -11,12 +11,12 @@ from typing import TYPE_CHECKING
 import click
 
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, as_url
-from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, Failure
+from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_REFUSED, EXIT_UNAVAILABLE, Failure
 from quorepo.rpc.cli.common.moments import PointInTime
 
 if TYPE_CHECKING:
+    from quorepo.rpc.cli.demo.demo_folder import DemoLayout
     from quorepo.types import Revision
-
 
 _DEFAULT_DATA_DIR = "demo-data"
 
@@ -123,10 +123,8 @@ def command(
         )
         restore = None
         if restore_from is not None:
-            from quorepo.rpc.cli.restore.cluster import Choice, restore_demo
-
             source = ArchiveOptions(as_url(restore_from), key_file)
-            restore = functools.partial(restore_demo, Choice(source, at))
+            restore = functools.partial(_restore, source, at)
         run_demo(layout, click.echo, restore)
     except ConfigError as error:
         raise Failure(error.message, next_step=error.next_step, exit_code=EXIT_FAILED) from error
@@ -134,3 +132,15 @@ def command(
         raise Failure(
             error.message, next_step=error.next_step, exit_code=EXIT_UNAVAILABLE
         ) from error
+
+
+def _restore(source: ArchiveOptions, at: datetime | Revision | None, layout: DemoLayout) -> None:
+    from quorepo.rpc.cli.restore.cluster import RestoreOptions, restore_demo
+
+    if any(node.log.exists() for node in layout.nodes):
+        raise Failure(
+            f"the demo in {layout.root} has run before; nothing was changed",
+            next_step="leave out --restore-from to start it, or choose another --data-dir",
+            exit_code=EXIT_REFUSED,
+        )
+    restore_demo(RestoreOptions(source, at), layout.nodes[0].config)

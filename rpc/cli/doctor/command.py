@@ -8,9 +8,10 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorepo.rpc.cli.common.durations import TIMEOUT
 from quorepo.rpc.cli.common.failures import EXIT_FOUND
-from quorepo.rpc.cli.common.shared_options import config_option, output_option, resolve_settings
+from quorepo.rpc.cli.common.options import config_option, output_option, resolve_settings
+from quorepo.rpc.cli.common.output import emit, print_table, say
+from quorepo.rpc.cli.common.unit_options import TIMEOUT
 
 if TYPE_CHECKING:
     from quorepo.rpc.cli.doctor.findings import Finding
@@ -63,7 +64,6 @@ def command(
       quorepo doctor
       quorepo doctor --strict -o json
     """
-    from quorepo.rpc.cli.common.output import emit
     from quorepo.rpc.cli.doctor.run_checks import examine
 
     token = _token(context, token_file)
@@ -96,7 +96,6 @@ def _token(context: click.Context, token_file: str | None) -> str:
 
 
 def _print(found: list[Finding]) -> None:
-    from quorepo.rpc.cli.common.output import print_table, say
     from quorepo.rpc.cli.doctor.findings import CHECKS
 
     print_table(

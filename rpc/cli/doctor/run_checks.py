@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from quorepo.rpc.cli.doctor import cluster_checks, disk_checks, network_checks, secret_checks
-from quorepo.rpc.cli.doctor.archive_check import check_archive
+from quorepo.rpc.cli.doctor.archive_checks import check_archive
 from quorepo.rpc.cli.doctor.findings import CHECKS, Finding, Machine
 from quorepo.rpc.config.node_config import load_config
 from quorepo.rpc.edge.access.users_file import load_tokens

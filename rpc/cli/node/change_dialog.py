@@ -21,7 +21,8 @@ from quorepo.rpc.cli.common.failures import (
     CallFailure,
     Failure,
 )
-from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.rpc.cli.common.options import Settings
+from quorepo.rpc.cli.common.progress import progress
 from quorepo.rpc.request_ids import new_request_uuid
 
 _POLL_INTERVAL_S = 0.3
@@ -184,7 +185,6 @@ def _wait(settings: Settings, client: Any, change: Any) -> Any:
     """Waits until the change ends. An interrupt leaves it running, and says so. If the node dies
     meanwhile, this keeps asking it and the other endpoints. Also raises Failure if the change was
     cancelled."""
-    from quorepo.rpc.cli.common.progress import progress
     from quorepo.v1 import cluster_pb2
 
     heard_at = time.monotonic()

@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
+import uuid
+from collections.abc import Callable
+from typing import Any
+
 import click
 
-from quorepo.rpc.cli.common.groups import CommandGroup
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.command_groups import CommandGroup
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, print_table
+from quorepo.rpc.cli.common.unit_options import Duration
+from quorepo.rpc.cli.node.change_dialog import (
+    carry_out,
+    change_document,
+    is_learner,
+    plan_document,
+    refuse_impossible,
+    request_words,
+    show_plan,
+)
 from quorepo.rpc.cli.node.export import export
-from quorepo.rpc.cli.node.members import NODE_COMMANDS
 from quorepo.rpc.cli.node.token import token
 from quorepo.rpc.cli.node.wait import wait
+
+_REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID)."
 
 
 @click.group("node", cls=CommandGroup)
@@ -21,8 +39,346 @@ def command() -> None:
     """
 
 
+def _change_options(function: Callable[..., Any]) -> Callable[..., Any]:
+    for option in (
+        click.option("--dry-run", is_flag=True, help="Show the plan, change nothing."),
+        click.option("--yes", is_flag=True, help="Do not ask when the plan is safe."),
+        click.option("--force", is_flag=True, help="Do it although the plan is refused."),
+        click.option("--cluster-name", help="The cluster's name, for --force without a terminal."),
+        click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP),
+    ):
+        function = option(function)
+    return function
+
+
+@command.command("list")
+@common_options
+def node_list(settings: Settings) -> None:
+    """Lists the members, the newcomers and any running change.
+
+    \b
+    Example:
+      quorepo node list
+    """
+    from quorepo.rpc.cli.common.node_connection import connected
+    from quorepo.v1 import cluster_pb2
+
+    with connected(settings) as client:
+        answer = client.call(client.cluster.ListNodes, cluster_pb2.ListNodesRequest())
+    nodes = [
+        {
+            "name": node.name,
+            "member": node.member or None,
+            "reachable": node.reachable,
+            "phase": node.phase,
+            "draining": node.draining,
+            "catch_up_percent": node.catch_up.percent,
+            "behind_s": node.behind_s if node.HasField("behind_s") else None,
+            "packs_missing": node.packs_missing,
+            "packs_total": node.packs_total,
+            "missing_bytes": node.missing_bytes,
+            "peer": node.peer_address,
+            "version": node.version,
+            "level": node.level,
+        }
+        for node in answer.nodes
+    ]
+    running = change_document(answer.running) if answer.HasField("running") else None
+
+    def lines() -> None:
+        rows = [
+            (n["name"], _member(n), _phase(node), n["peer"], n["version"], n["level"])
+            for n, node in zip(nodes, answer.nodes, strict=True)
+        ]  # fmt: skip
+        print_table("", ("node", "member", "state", "peer", "version", "level"), rows)
+        older = [n["name"] for n in nodes if n["level"] < max(m["level"] for m in nodes)]
+        if older:
+            click.echo(
+                f"the cluster is at level {answer.level}: {', '.join(older)} run an older quorepo, "
+                "and what they do not know is refused",
+                err=True,
+            )
+        if running is not None:
+            click.echo(f"under way: {running['kind']} {running['node']}", err=True)
+
+    document = {"nodes": nodes, "running": running, "level": answer.level}
+    emit(document, settings.output, lines)
+
+
+@command.command("info")
+@click.argument("node")
+@common_options
+def info(settings: Settings, node: str) -> None:
+    """Shows a node's addresses, its version, its role in every group and what it lacks.
+
+    \b
+    Example:
+      quorepo node info n2
+    """
+    with api_client(settings) as client:
+        answer = client.cluster.node(node)
+    found = answer.node
+    document: dict[str, Any] = {
+        "name": found.name,
+        "replica_id": found.replica_id,
+        "member": found.member or None,
+        "phase": found.phase or "not reachable",
+        "ready": found.ready,
+        "draining": found.draining,
+        "version": found.version,
+        "level": found.level,
+        "http": found.http_url,
+        "grpc": found.grpc_address,
+        "metrics": found.metrics_url,
+        "peer": found.peer_address,
+        "ssh": found.ssh_address or None,
+        "packs_missing": found.packs_missing,
+        "packs_total": found.packs_total,
+        "missing_bytes": found.missing_bytes,
+        "groups": [
+            {
+                "group": of.group,
+                "role": of.replica.role,
+                "votes": of.replica.votes,
+                "may_lead": of.replica.may_lead,
+                "applied_index": of.replica.applied_index,
+                "entries_behind": of.replica.catch_up.entries_behind,
+                "doing": of.replica.catch_up.doing,
+                "percent": of.replica.catch_up.percent,
+            }
+            for of in answer.replicas
+        ],
+    }
+    if settings.output != "table":
+        emit_one(document, settings.output)
+        return
+    for group in document.pop("groups"):
+        votes = "votes" if group["votes"] else "does not vote"
+        how_far = f"{group['doing']} {group['percent']} %, {group['entries_behind']} entries behind"
+        document[f"group {group['group']}"] = (
+            f"{group['role']}, {votes}, {how_far if found.reachable else 'progress not known'}"
+        )
+    if not found.reachable:
+        document.update(
+            dict.fromkeys(("packs_missing", "packs_total", "missing_bytes"), "not known")
+        )
+    emit_one(document, settings.output)
+
+
+def _phase(node: Any) -> str:
+    """Describes what a node does. A node that takes part in all groups but does not serve lacks
+    either a leader or the writes that it missed."""
+    if node.phase == "serving" and not node.ready:
+        return "no leader, or behind"
+    return str(node.phase) or "not reachable"
+
+
+def _member(node: dict[str, Any]) -> str:
+    if node["member"] == "learner":
+        behind = "" if node["behind_s"] is None else f", {node['behind_s']:.0f} s behind"
+        if not node["reachable"]:
+            return f"learner, progress not known{behind}"
+        return f"learner {node['catch_up_percent']} %{behind}"
+    return node["member"] or "no member"
+
+
+def _run(settings: Settings, method: str, request: Any, **how: Any) -> None:
+    document = carry_out(settings, method, request, **how)
+    what = f"{request_words(method)} {request.node}"
+    sentence = f"dry run of {what}: nothing was changed" if how["dry_run"] else f"done: {what}"
+    emit_done(document, settings.output, sentence)
+
+
+@command.command("add")
+@click.argument("node")
+@click.option(
+    "--peer-address", default="", metavar="HOST:PORT", help="The newcomer's peer address."
+)
+@click.option(
+    "--wait",
+    "wait_s",
+    type=Duration(min_s=0, or_never=True),
+    default=0,
+    help="How long to wait for a newcomer that does not answer yet.",
+)
+@click.option("--learner", is_flag=True, help="Keep it a learner until `quorepo node promote`.")
+@_change_options
+@common_options
+def add(settings: Settings, node: str, peer_address: str, learner: bool, **how: Any) -> None:
+    """Adds a started, waiting node. It is a learner until it has caught up, and then a voter.
+
+    \b
+    Examples:
+      quorepo node add n4 --peer-address 10.0.0.4:7423
+      quorepo node add n4 --peer-address 10.0.0.4:7423 --wait 60 --learner
+    """
+    from quorepo.v1 import cluster_pb2
+
+    request = cluster_pb2.AddNodeRequest(node=node, peer_address=peer_address, keep_learner=learner)
+    _run(settings, "AddNode", request, **how)
+
+
+@command.command("promote")
+@click.argument("node")
+@_change_options
+@common_options
+def promote(settings: Settings, node: str, **how: Any) -> None:
+    """Gives a learner the vote, once it has caught up.
+
+    \b
+    Example:
+      quorepo node promote n4
+    """
+    from quorepo.v1 import cluster_pb2
+
+    _run(settings, "PromoteNode", cluster_pb2.PromoteNodeRequest(node=node), **how)
+
+
+@command.command("demote")
+@click.argument("node")
+@_change_options
+@common_options
+def demote(settings: Settings, node: str, **how: Any) -> None:
+    """Makes a voter a learner: it keeps its copies and serves, but no write waits for it.
+
+    \b
+    Example:
+      quorepo node demote n4
+    """
+    from quorepo.v1 import cluster_pb2
+
+    _run(settings, "DemoteNode", cluster_pb2.DemoteNodeRequest(node=node), **how)
+
+
+@command.command("remove")
+@click.argument("node")
+@_change_options
+@common_options
+def remove(settings: Settings, node: str, **how: Any) -> None:
+    """Removes a member for good, dead or alive; a leader hands over first.
+
+    \b
+    Example:
+      quorepo node remove n3
+    """
+    from quorepo.v1 import cluster_pb2
+
+    _run(settings, "RemoveNode", cluster_pb2.RemoveNodeRequest(node=node), **how)
+
+
+@command.command("replace")
+@click.argument("node")
+@click.option(
+    "--peer-address",
+    default="",
+    metavar="HOST:PORT",
+    help="The node's new peer address, if it moved.",
+)
+@_change_options
+@common_options
+def replace(settings: Settings, node: str, peer_address: str, **how: Any) -> None:
+    """Readmits a node that runs on an empty disk; its old replica never votes again.
+
+    \b
+    Example:
+      quorepo node replace n2
+    """
+    from quorepo.v1 import cluster_pb2
+
+    request = cluster_pb2.ReplaceNodeRequest(node=node, peer_address=peer_address)
+    _run(settings, "ReplaceNode", request, **how)
+
+
+@command.command("cancel")
+@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@common_options
+def cancel(settings: Settings, request_id: uuid.UUID | None) -> None:
+    """Undoes the running `node add` or `node replace`, or abandons a promotion or demotion.
+
+    After an abandoned `node promote`, the learner votes once it has caught up, as after `node add`;
+    other changes no longer wait for that. A `node remove` cannot be undone.
+
+    \b
+    Example:
+      quorepo node cancel
+    """
+    from quorepo.rpc.cli.common.node_connection import connected
+    from quorepo.rpc.request_ids import new_request_uuid
+    from quorepo.v1 import cluster_pb2
+
+    request_id = request_id or new_request_uuid()
+    request = cluster_pb2.CancelMembershipChangeRequest(request_id=request_id.bytes)
+    with connected(settings) as client:
+        change = client.call(
+            client.cluster.CancelMembershipChange, request, request_id=str(request_id)
+        )
+        promoted = change.kind == "promote" and is_learner(client, change.node) is False
+    sentence = f"{change.node} leaves again: quorepo node list"
+    if promoted:
+        sentence = f"{change.node} was promoted before that: quorepo node list"
+    elif change.kind == "demote":
+        sentence = (
+            f"cancelled: {change.node} may have lost its vote in some groups; if quorepo node list "
+            f"shows a learner: quorepo node promote {change.node}"
+        )
+    elif change.kind == "promote":
+        sentence = (
+            f"cancelled: {change.node} stays a learner until it has caught up, and nothing waits "
+            f"for that; so that it never votes: quorepo node remove {change.node}"
+        )
+    emit_done(change_document(change), settings.output, sentence)
+
+
+def _drain(
+    settings: Settings,
+    node: str,
+    dry_run: bool,
+    request_id: uuid.UUID | None,
+    *,
+    back: bool = False,
+) -> None:
+    with api_client(settings) as client:
+        change = client.cluster.undrain_node if back else client.cluster.drain_node
+        plan = change(node, dry_run=True)
+        refuse_impossible(plan)
+        show_plan(plan)
+        if not dry_run:
+            change(node, request_id=str(request_id) if request_id else None)
+    what = f"{plan.action} {node}"
+    did = f"dry run of {what}: nothing was changed" if dry_run else f"done: {what}"
+    emit_done(plan_document(plan), settings.output, did)
+
+
+@command.command("drain")
+@click.argument("node")
+@click.option("--dry-run", is_flag=True, help="Show the plan, change nothing.")
+@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@common_options
+def drain(settings: Settings, node: str, dry_run: bool, request_id: uuid.UUID | None) -> None:
+    """Makes a node hand over its leaderships and refuse pushes; it stays a member.
+
+    \b
+    Example:
+      quorepo node drain n2
+    """
+    _drain(settings, node, dry_run, request_id)
+
+
+@command.command("undrain")
+@click.argument("node")
+@click.option("--dry-run", is_flag=True, help="Show the plan, change nothing.")
+@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@common_options
+def undrain(settings: Settings, node: str, dry_run: bool, request_id: uuid.UUID | None) -> None:
+    """Lets a node lead and take pushes again.
+
+    \b
+    Example:
+      quorepo node undrain n2
+    """
+    _drain(settings, node, dry_run, request_id, back=True)
+
+
 command.add_command(export)
 command.add_command(token)
 command.add_command(wait)
-for _command in NODE_COMMANDS:
-    command.add_command(_command)

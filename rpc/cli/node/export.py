@@ -9,9 +9,9 @@ from pathlib import Path
 import click
 
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_REFUSED, Failure
+from quorepo.rpc.cli.common.options import config_option, output_option
 from quorepo.rpc.cli.common.output import emit, say
 from quorepo.rpc.cli.common.progress import progress
-from quorepo.rpc.cli.common.shared_options import config_option, output_option
 
 _KEEP = "keep the data directory, or a copy of it"
 

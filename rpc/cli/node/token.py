@@ -10,10 +10,11 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.groups import CommandGroup
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table
+from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.common.units import DAY_S
 
 
@@ -71,7 +72,6 @@ def token(
 
 def _make(node: str, ttl_s: float, path: Path | None, settings: Settings, *, learner: bool) -> None:
     from quorepo.rpc.cli.common.node_connection import connected
-    from quorepo.rpc.cli.common.output import emit, note
     from quorepo.v1 import cluster_pb2
 
     request = cluster_pb2.CreateJoinTokenRequest(
@@ -142,7 +142,6 @@ def list_tokens(settings: Settings) -> None:
       quorepo node token list
     """
     from quorepo.rpc.cli.common.node_connection import connected
-    from quorepo.rpc.cli.common.output import emit, print_table
     from quorepo.v1 import cluster_pb2
 
     with connected(settings) as client:
@@ -175,7 +174,6 @@ def revoke(settings: Settings, token_id: str, request_id: uuid.UUID | None) -> N
       quorepo node token revoke 3f0c9a1be2d47788
     """
     from quorepo.rpc.cli.common.node_connection import connected
-    from quorepo.rpc.cli.common.output import emit_done
     from quorepo.rpc.request_ids import new_request_uuid
     from quorepo.v1 import cluster_pb2
 

@@ -8,9 +8,10 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.common.completers import complete_node
-from quorepo.rpc.cli.common.durations import Duration
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, CallFailure, Failure
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit_done, note
+from quorepo.rpc.cli.common.unit_options import Duration
 
 _POLL_INTERVAL_S = 0.3
 _KNOWN_AFTER_S = 15.0  # the cluster has heard of a joining node by then
@@ -37,8 +38,6 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
     Example:
       systemctl restart quorepo && quorepo node wait n2
     """
-    from quorepo.rpc.cli.common.output import emit_done, note
-
     started = time.monotonic()
     first_answer: float | None = None
     told = ""

@@ -2,19 +2,32 @@
 
 from __future__ import annotations
 
+import functools
 import uuid
-from typing import TYPE_CHECKING, Any
+from collections.abc import Callable, Mapping
+from typing import TYPE_CHECKING, Any, TypedDict
 
 import click
 
+from quorepo.rpc.cli.access.options import minting_options
+from quorepo.rpc.cli.access.reports import emit_token
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
-from quorepo.rpc.cli.common.groups import CommandGroup
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
-from quorepo.rpc.cli.repo.branch import default_branch
-from quorepo.rpc.cli.repo.mint import Mint, emit_new_repository, mint_option
-from quorepo.rpc.cli.repo.moves import deleted, fork, rename, undelete
-from quorepo.rpc.cli.repo.purge import purge
-from quorepo.rpc.cli.repo.transfer import (
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import (
+    emit,
+    emit_done,
+    emit_one,
+    moment,
+    note,
+    print_table,
+    say,
+    text,
+)
+from quorepo.rpc.cli.repo.deleted import deleted, purge, undelete
+from quorepo.rpc.cli.repo.import_export import (
     archive,
     bundle,
     cancel_import,
@@ -25,10 +38,55 @@ from quorepo.rpc.cli.repo.transfer import (
 from quorepo.rpc.cli.repo.upkeep import optimize, prune
 
 if TYPE_CHECKING:
-    from quorepo.types import ObjectFormat, Repository
-
+    from quorepo.types import MintedToken, ObjectFormat, Repository
 
 _REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID)."
+
+
+class Mint(TypedDict):
+    """The options as arguments of the client."""
+
+    write: bool
+    as_name: str
+    ttl_s: float | None
+
+
+def mint_option(function: Callable[..., Any]) -> Callable[..., Any]:
+    """`--mint`, `--as` and `--ttl`; the function gets `mint: Mint | None`."""
+
+    @click.option(
+        "--mint",
+        type=click.Choice(["read", "write"], case_sensitive=False),
+        help="Print a token for the new repository only. Its URL goes to standard error; "
+        "-o json has both.",
+    )
+    @minting_options
+    @functools.wraps(function)
+    def wrapper(*, mint: str | None, as_name: str, ttl_s: float | None, **kwargs: Any) -> Any:
+        if mint is not None:
+            return function(
+                mint=Mint(write=mint == "write", as_name=as_name, ttl_s=ttl_s), **kwargs
+            )
+        if as_name or ttl_s:
+            raise click.UsageError("--as and --ttl need --mint; nothing was tried")
+        return function(mint=None, **kwargs)
+
+    return wrapper
+
+
+def emit_new_repository(
+    document: Mapping[str, Any], minted: MintedToken | None, output: str, sentence: str
+) -> None:
+    """Prints what was created, with its URL and token if there is a token."""
+    if minted is None:
+        emit_done(document, output, sentence)
+        return
+    expires = moment(minted.expire_time)
+    emit_token(
+        {**document, "url": minted.url, "token": minted.token, "expires": expires},
+        output,
+        f"{sentence}; this token opens {minted.url} until {expires}",
+    )
 
 
 @click.group("repo", cls=CommandGroup)
@@ -40,11 +98,6 @@ def command() -> None:
       quorepo repo create team/app
       quorepo repo list
     """
-
-
-_MOVES = (default_branch, deleted, fork, optimize, prune, purge, rename, undelete)
-for _part in (*_MOVES, archive, bundle, unbundle, import_, imports, cancel_import):
-    command.add_command(_part)
 
 
 @command.command("create")
@@ -79,8 +132,6 @@ def create(
       quorepo repo create team/app --default-branch main
       quorepo repo create agents/task-7 --mint write --ttl 2h -o json
     """
-    from quorepo.rpc.cli.common.api import api_client
-
     options: dict[str, Any] = {
         "default_branch": default_branch,
         "object_format": object_format,
@@ -115,9 +166,6 @@ def list_(
       quorepo repo list --prefix team/ -o json
       quorepo repo list --contains app --writable
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.output import emit, print_table
-
     with api_client(settings) as client:
         listed = client.repositories.list(
             prefix, path_contains=contains, read_only=read_only, is_fork=forks
@@ -145,9 +193,6 @@ def info(path: str, settings: Settings) -> None:
     Example:
       quorepo repo info team/app
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.output import emit_one
-
     with api_client(settings) as client:
         repository = client.repositories.get(path)
     emit_one(_document(repository), settings.output)
@@ -169,10 +214,6 @@ def delete(path: str, yes: bool, request_id: uuid.UUID | None, settings: Setting
       quorepo repo delete team/app --yes
       quorepo repo undelete team/app
     """
-    from quorepo.rpc.cli.common.api import api_client, moment
-    from quorepo.rpc.cli.common.confirm import confirm
-    from quorepo.rpc.cli.common.output import emit_done, note
-
     with api_client(settings) as client:
         if not yes and request_id is None:  # a repeat may find the repository gone
             client.repositories.get(path)
@@ -193,8 +234,6 @@ def delete(path: str, yes: bool, request_id: uuid.UUID | None, settings: Setting
 
 
 def _document(repository: Repository) -> dict[str, Any]:
-    from quorepo.rpc.cli.common.api import moment, text
-
     return {
         "path": repository.path,
         "repository_id": repository.repository_id,
@@ -206,3 +245,90 @@ def _document(repository: Repository) -> dict[str, Any]:
         "pack_count": repository.pack_count,
         "checksum": repository.checksum,
     }
+
+
+@command.command("rename")
+@click.argument("path", shell_complete=complete_repository)
+@click.argument("new_path")
+@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@common_options
+def rename(path: str, new_path: str, request_id: uuid.UUID | None, settings: Settings) -> None:
+    """Moves a repository to another path; its id and its history stay.
+
+    The old path is free at once: clients that use it find nothing there.
+
+    \b
+    Example:
+      quorepo repo rename team/app team/application
+    """
+    with api_client(settings) as client:
+        renamed = client.repositories.rename(
+            path, new_path, request_id=str(request_id) if request_id else None
+        )
+    document = {"repository_id": renamed.repository_id, "path": renamed.path}
+    emit_done(document, settings.output, f"renamed {path} to {renamed.path}")
+
+
+@command.command("fork")
+@click.argument("path", shell_complete=complete_repository)
+@click.argument("new_path")
+@mint_option
+@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@common_options
+def fork(
+    path: str, new_path: str, mint: Mint | None, request_id: uuid.UUID | None, settings: Settings
+) -> None:
+    """Copies a repository; the copy shares the pack files until either side consolidates.
+
+    \b
+    Examples:
+      quorepo repo fork team/app alice/app
+      quorepo repo fork team/app agents/task-7 --mint write --as agent-7 -o json
+    """
+    repeated = str(request_id) if request_id else None
+    with api_client(settings) as client:
+        if mint is None:
+            forked, minted = client.repositories.fork(path, new_path, request_id=repeated), None
+        else:
+            forked, minted = client.repositories.fork_with_token(
+                path, new_path, request_id=repeated, **mint
+            )
+    document = {
+        "repository_id": forked.repository_id,
+        "path": forked.path,
+        "forked_from": path,
+        "source_revision": str(forked.source_revision),
+    }
+    emit_new_repository(document, minted, settings.output, f"forked {path} to {forked.path}")
+
+
+@command.command("default-branch")
+@click.argument("path", shell_complete=complete_repository)
+@click.argument("branch", default="")
+@common_options
+def default_branch(path: str, branch: str, settings: Settings) -> None:
+    """Shows the branch that a clone checks out, or sets it to BRANCH.
+
+    BRANCH need not exist yet.
+
+    \b
+    Examples:
+      quorepo repo default-branch team/app
+      quorepo repo default-branch team/app trunk
+    """
+    with api_client(settings) as client:
+        if branch:
+            client.refs.set_default_branch(path, branch)
+        name = text(client.refs.default_branch(path).name)
+    document = {"path": path, "default_branch": name}
+    if branch:
+        emit_done(document, settings.output, f"the default branch of {path} is {name}")
+    else:
+        emit(document, settings.output, lambda: say(name))
+
+
+for _part in (
+    *(deleted, undelete, purge, optimize, prune),
+    *(archive, bundle, unbundle, import_, imports, cancel_import),
+):
+    command.add_command(_part)

@@ -8,9 +8,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.completers import complete_repository
-from quorepo.rpc.cli.common.durations import Retention
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit_done
+from quorepo.rpc.cli.common.unit_options import Retention
 
 if TYPE_CHECKING:
     from quorepo.types import PackChange
@@ -40,8 +42,6 @@ def optimize(
       quorepo repo optimize team/app
       quorepo repo optimize team/app --incremental
     """
-    from quorepo.rpc.cli.common.api import api_client
-
     with api_client(settings) as client:
         change = client.repositories.optimize(
             path,
@@ -76,8 +76,6 @@ def prune(
       quorepo repo prune team/app
       quorepo repo prune team/app --grace 1d
     """
-    from quorepo.rpc.cli.common.api import api_client
-
     with api_client(settings) as client:
         change = client.repositories.prune(
             path,
@@ -89,8 +87,6 @@ def prune(
 
 
 def _print(change: PackChange, settings: Settings, path: str, done: str, nothing: str) -> None:
-    from quorepo.rpc.cli.common.output import emit_done
-
     document = {"path": path, **dataclasses.asdict(change), "revision": str(change.revision)}
     if change.packs_removed:
         sentence = (

@@ -8,6 +8,7 @@ import datetime
 import functools
 import sqlite3
 from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
 
 from quorepo.cluster.backup.archive.replay import LATEST, Moment
 from quorepo.cluster.backup.archive.store_url import StoreUrl
@@ -32,7 +33,6 @@ from quorepo.rpc.cli.common.failures import (
 from quorepo.rpc.cli.common.moments import typed_at
 from quorepo.rpc.cli.common.output import emit_done, note, say
 from quorepo.rpc.cli.common.progress import progress
-from quorepo.rpc.cli.demo.demo_folder import DemoLayout
 from quorepo.rpc.config.node_config import NodeConfig, load_config
 from quorepo.rpc.edge.access.narrowed_records import narrowed_callback, narrowed_issuer
 from quorepo.rpc.node.enrol import tls_files
@@ -44,7 +44,7 @@ _LINES_MAX = 20
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Choice:
+class RestoreOptions:
     """The options that say what to restore."""
 
     source: ArchiveOptions
@@ -54,7 +54,7 @@ class Choice:
 
 
 def restore_cluster(
-    choice: Choice, config: str | None, *, dry_run: bool, yes: bool, output: str
+    options: RestoreOptions, config: str | None, *, dry_run: bool, yes: bool, output: str
 ) -> None:
     """Raises Failure."""
     if config is None:
@@ -68,9 +68,9 @@ def restore_cluster(
         )
     with _as_failure():
         node = load_config(config)
-        order = _order(choice, node)
+        order = _order(options, node)
         if dry_run:
-            with choice.source.scratch() as folder:
+            with options.source.scratch() as folder:
                 report = whole_restore.dry_run(order, folder)
             emit_done(report, output, "\n".join([*_summary(report), *_forecast(report)]))
             whole_restore.refuse_hopeless(order, report)
@@ -91,7 +91,7 @@ def restore_cluster(
     emit_done(report | {"lost": _loss(report), "next_steps": steps}, output, "\n".join(lines))
 
 
-def restore_demo(choice: Choice, layout: DemoLayout) -> None:
+def restore_demo(options: RestoreOptions, config: Path) -> None:
     """Fills the first node of a new demo, and only reads the archive. Raises Failure."""
 
     def consent(plan: Report) -> None:
@@ -103,12 +103,7 @@ def restore_demo(choice: Choice, layout: DemoLayout) -> None:
             )
 
     with _as_failure():
-        if any(node.log.exists() for node in layout.nodes):
-            raise Rejected(
-                f"the demo in {layout.root} has run before; nothing was changed",
-                next_step="leave out --restore-from to start it, or choose another --data-dir",
-            )
-        report = _restore(_order(choice, load_config(layout.nodes[0].config)), consent)
+        report = _restore(_order(options, load_config(config)), consent)
     say("\n".join(_summary(report)))
 
 
@@ -125,8 +120,8 @@ def _as_failure() -> Iterator[None]:
         raise Failure(error.message, next_step=error.next_step, exit_code=code) from error
 
 
-def _order(choice: Choice, node: NodeConfig) -> Order:
-    backup, source = node.backup, choice.source
+def _order(options: RestoreOptions, node: NodeConfig) -> Order:
+    backup, source = node.backup, options.source
     location = StoreUrl.parse(source.url).location
     has_its_key = not backup.url or StoreUrl.parse(backup.url).location == location
     key_file = source.key_file or (backup.key_file if has_its_key else None)
@@ -134,8 +129,8 @@ def _order(choice: Choice, node: NodeConfig) -> Order:
     narrowing = Narrowing(narrowed_issuer, narrowed_callback)
     address = node.advertise.peer_address
     return Order(
-        wanted=Wanted(archive, tuple(GROUPS), narrowing, _moment(choice.at), choice.timeline),
-        asked=f"{location} at {typed_at()} in {choice.timeline}",
+        wanted=Wanted(archive, tuple(GROUPS), narrowing, _moment(options.at), options.timeline),
+        asked=f"{location} at {typed_at()} in {options.timeline}",
         disk=TargetDisk(node.node.data_dir, node.node.name, address, node.cluster.marker),
         backup_url=backup.url,
         backup_key_file=backup.key_file,
@@ -143,7 +138,7 @@ def _order(choice: Choice, node: NodeConfig) -> Order:
         say=note,
         limits=node.limits,
         reserve_bytes=node.storage.reserve_bytes,
-        allow_partial=choice.allow_partial,
+        allow_partial=options.allow_partial,
     )
 
 

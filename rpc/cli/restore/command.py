@@ -7,10 +7,9 @@ from typing import TYPE_CHECKING
 
 import click
 
-from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, archive_options
-from quorepo.rpc.cli.backup.source import located
+from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, archive_options, located
 from quorepo.rpc.cli.common.moments import PointInTime
-from quorepo.rpc.cli.common.shared_options import Settings, common_options, config_option
+from quorepo.rpc.cli.common.options import Settings, common_options, config_option
 
 if TYPE_CHECKING:
     from quorepo.types import Revision
@@ -75,12 +74,12 @@ def command(
       quorepo restore --from /mnt/backup --at 2030-01-31T14:00Z --below team --dry-run
     """
     if repository is None and below is None:
-        from quorepo.rpc.cli.restore.cluster import Choice, restore_cluster
+        from quorepo.rpc.cli.restore.cluster import RestoreOptions, restore_cluster
 
         if new_path is not None:
             raise click.UsageError("--as needs --repository PATH or --below PATH.")
         source = located(source, config, settings) if config else source
-        choice = Choice(source, at, timeline, allow_partial)
+        choice = RestoreOptions(source, at, timeline, allow_partial)
         restore_cluster(choice, config, dry_run=dry_run, yes=yes, output=settings.output)
         return
     if allow_partial:
@@ -90,13 +89,13 @@ def command(
         raise click.UsageError("--repository and --below exclude each other.")
 
     from quorepo.rpc.cli.restore.repositories import restore_repositories
-    from quorepo.rpc.cli.restore.wanted import Wanted
+    from quorepo.rpc.cli.restore.selection import Selection
     from quorepo.storage.errors import InvalidArgument
 
     try:
-        wanted = Wanted(repository or below or "", new_path, below is not None, at, timeline)
+        selection = Selection(repository or below or "", new_path, below is not None, at, timeline)
     except InvalidArgument as error:
         raise click.UsageError(str(error)) from error
     restore_repositories(
-        located(source, config, settings), wanted, settings, dry_run=dry_run, yes=yes
+        located(source, config, settings), selection, settings, dry_run=dry_run, yes=yes
     )

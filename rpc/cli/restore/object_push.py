@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorepo import Client
-from quorepo.rpc.cli.restore.present import lacking_objects
+from quorepo.rpc.cli.restore.live_repository import lacking_objects
 from quorepo.rpc.cli.restore.repository_plan import Plan
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, DELETE_CURRENT, HIDDEN_REF
 from quorepo.storage.errors import OutcomeUnknown, Rejected

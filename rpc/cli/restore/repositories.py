@@ -17,19 +17,19 @@ from rich.filesize import decimal
 from quorepo import Client, errors
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, may_pass
-from quorepo.rpc.cli.common.api import api_client, moment, text
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.moments import moment_line
-from quorepo.rpc.cli.common.output import emit, note, say
+from quorepo.rpc.cli.common.options import Settings
+from quorepo.rpc.cli.common.output import emit, moment, note, say, text
 from quorepo.rpc.cli.common.progress import progress
-from quorepo.rpc.cli.common.shared_options import Settings
-from quorepo.rpc.cli.ref.undo import change_document, change_lines
-from quorepo.rpc.cli.restore.past import Former
-from quorepo.rpc.cli.restore.present import head_of
+from quorepo.rpc.cli.ref import change_document, change_lines
+from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
+from quorepo.rpc.cli.restore.live_repository import head_of
 from quorepo.rpc.cli.restore.repository_plan import Plan, plan_restore
 from quorepo.rpc.cli.restore.restorer import Restorer
-from quorepo.rpc.cli.restore.wanted import Wanted
+from quorepo.rpc.cli.restore.selection import Selection
 from quorepo.storage.errors import QuorepoError, Rejected
 
 _SHOWN_MAX = 50  # refs of one repository; -o json has all
@@ -41,7 +41,7 @@ _REPEAT = "repeat the command; it goes on where it stopped"
 class _Item:
     """One repository and what became of it."""
 
-    former: Former
+    former: ArchivedRepository
     new_path: str | None
     plan: Plan | None = None
     restored: bool = False
@@ -50,25 +50,25 @@ class _Item:
 
 
 def restore_repositories(
-    source: ArchiveOptions, wanted: Wanted, settings: Settings, *, dry_run: bool, yes: bool
+    source: ArchiveOptions, selection: Selection, settings: Settings, *, dry_run: bool, yes: bool
 ) -> None:
     """A repository that is refused does not hold up the others."""
-    at = wanted.at if isinstance(wanted.at, datetime) else None
+    at = selection.at if isinstance(selection.at, datetime) else None
     with (
         source.opened() as archive,
         api_client(settings) as client,
         source.scratch() as scratch,
         contextlib.ExitStack() as stack,
     ):
-        _catch_up(client, archive.bucket.url, wanted)
-        found, purged, items = wanted.find(archive, scratch, stack), archive.purged(), []
+        _catch_up(client, archive.bucket.url, selection)
+        found, purged, items = selection.find(archive, scratch, stack), archive.purged(), []
         for former in found:
             if former.row.repository_id not in purged:
-                items.append(_Item(former, wanted.destination(former)))
-            elif wanted.is_below:
+                items.append(_Item(former, selection.destination(former)))
+            elif selection.is_below:
                 note(f"{former.path} was purged and is left out")
         if not items:
-            raise Failure(f"{wanted.path!r} was purged for good; no restore brings it back")
+            raise Failure(f"{selection.path!r} was purged for good; no restore brings it back")
         for item in items:
             try:
                 item.plan = plan_restore(client, item.former, item.new_path)
@@ -83,10 +83,12 @@ def restore_repositories(
     _report(items, at, settings, dry_run=dry_run)
 
 
-def _catch_up(client: Client, url: StoreUrl, wanted: Wanted) -> None:
+def _catch_up(client: Client, url: StoreUrl, selection: Selection) -> None:
     """Without this, a restore of a recent moment would lack the last pushes before it."""
     age_s = (
-        (datetime.now(UTC) - wanted.at).total_seconds() if isinstance(wanted.at, datetime) else 0
+        (datetime.now(UTC) - selection.at).total_seconds()
+        if isinstance(selection.at, datetime)
+        else 0
     )
     try:
         status = client.backup.status()

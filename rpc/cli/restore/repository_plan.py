@@ -9,8 +9,13 @@ from quorepo import Client
 from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.unpacking import plan_packs
-from quorepo.rpc.cli.restore.past import Former
-from quorepo.rpc.cli.restore.present import head_of, lacking_objects, live_refs, live_repository
+from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
+from quorepo.rpc.cli.restore.live_repository import (
+    head_of,
+    lacking_objects,
+    live_refs,
+    live_repository,
+)
 from quorepo.storage.errors import AlreadyExists, Rejected
 from quorepo.types import RefChange, Repository
 
@@ -23,7 +28,7 @@ _CALLS_S = 0.1
 class Plan:
     """The difference between `former` and the repository at `path`."""
 
-    former: Former
+    former: ArchivedRepository
     path: str
     live: Repository | None  # None: the path is free
     changes: list[RefChange]
@@ -66,7 +71,7 @@ class Plan:
         )
 
 
-def compare(client: Client, former: Former, path: str) -> Plan:
+def compare(client: Client, former: ArchivedRepository, path: str) -> Plan:
     live = live_repository(client, path)
     then, now = former.refs(), live_refs(client, path) if live else {}
     changes = [
@@ -81,7 +86,7 @@ def compare(client: Client, former: Former, path: str) -> Plan:
     return Plan(former, path, live, changes, lacking, sources)
 
 
-def plan_restore(client: Client, former: Former, new_path: str | None) -> Plan:
+def plan_restore(client: Client, former: ArchivedRepository, new_path: str | None) -> Plan:
     """Raises Rejected if the restore must not write to the path."""
     plan = compare(client, former, new_path or former.path)
     live = plan.live

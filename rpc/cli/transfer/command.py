@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNKNOWN, EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.shared_options import resolve_settings
+from quorepo.rpc.cli.common.options import resolve_settings
 
 _SERVICES = {"git-upload-pack": "UploadPack", "git-receive-pack": "ReceivePack"}
 _READ_BYTES = 256 * 1024

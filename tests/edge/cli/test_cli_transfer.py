@@ -18,7 +18,7 @@ from support.http_backend import Backend, backend, bare_clone
 
 from quorepo import errors
 from quorepo.rpc.cli.common.failures import EXIT_UNKNOWN, Failure
-from quorepo.rpc.cli.repo import transfer as repo_transfer
+from quorepo.rpc.cli.repo import import_export as repo_transfer
 
 SECRET = "Basic c2VjcmV0OnNlY3JldA=="
 

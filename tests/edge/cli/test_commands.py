@@ -22,7 +22,7 @@ from support.git import git, through_the_api
 from support.grpc_api import serving_api
 from support.ssh import make_key
 
-from quorepo.rpc.cli.common.durations import Duration
+from quorepo.rpc.cli.common.unit_options import Duration
 
 
 class Shell:

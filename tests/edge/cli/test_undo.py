@@ -14,8 +14,8 @@ from support.grpc_api import serving_api
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.cli.ref import undo as ref_undo
-from quorepo.rpc.cli.repo import undelete_below as repo_undelete_below
+from quorepo.rpc.cli import ref as ref_undo
+from quorepo.rpc.cli.repo import deleted as repo_undelete_below
 from quorepo.rpc.edge.grpc import ref_log
 from quorepo.rpc.edge.writes.transaction_gate import Gate
 from quorepo.rpc.request_ids import new_request_uuid

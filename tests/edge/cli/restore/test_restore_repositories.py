@@ -13,8 +13,8 @@ from support.git import WorkTree, clone
 
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
-from quorepo.rpc.cli.restore import fetched_objects
 from quorepo.rpc.cli.restore import repositories as restore_repositories
+from quorepo.rpc.cli.restore import restorer as fetched_objects
 from quorepo.rpc.client.synchronous.backup import Backup
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories

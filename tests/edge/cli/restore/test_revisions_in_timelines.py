@@ -10,7 +10,7 @@ from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.chain import Chain
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.cli.restore.wanted import Wanted
+from quorepo.rpc.cli.restore.selection import Selection
 from quorepo.types import Revision
 
 
@@ -32,7 +32,7 @@ def test_the_timeline_that_has_the_change_is_read(tmp_path, before, found):
         group.write_base()
     storage.push(update("refs/heads/main", 3, any_old=True))
     storage.write_segment()
-    wanted = Wanted("app", None, is_below=False, at=Revision(*before), timeline=None)
+    wanted = Selection("app", None, is_below=False, at=Revision(*before), timeline=None)
     with ExitStack() as stack:
         (former,) = wanted.find(archive, tmp_path, stack)
     assert (former.row.incarnation, former.row.counter) == found

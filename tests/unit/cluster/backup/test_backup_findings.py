@@ -14,7 +14,7 @@ from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.raft.interface import LogExtent
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.cli.backup.status import _print, backup_document
-from quorepo.rpc.cli.doctor.archive_check import check_archive
+from quorepo.rpc.cli.doctor.archive_checks import check_archive
 from quorepo.rpc.cli.doctor.findings import Machine
 from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.by_name import taken

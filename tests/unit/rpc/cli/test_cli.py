@@ -14,7 +14,7 @@ from support.cli import TOKEN, Run, Stub
 from quorepo.rpc.cli import main as cli_main
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.node_connection import connected
-from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.node.change_dialog import _wait, refuse_impossible
 from quorepo.storage.errors import (
     AlreadyExists,

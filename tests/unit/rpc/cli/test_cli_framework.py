@@ -18,7 +18,7 @@ from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.certificates import issue_certificate, node_dns_name
 from quorepo.rpc.cli.common.confirm import confirm, confirm_by_name
-from quorepo.rpc.cli.common.contexts import contexts_path
+from quorepo.rpc.cli.common.context_file import contexts_path
 from quorepo.rpc.cli.common.failures import EXIT_CODES, Failure
 from quorepo.rpc.cli.common.progress import progress
 

@@ -8,9 +8,8 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from quorepo.rpc.cli.common.durations import Duration
 from quorepo.rpc.cli.common.moments import PointInTime, moment_line, parse_moment
-from quorepo.rpc.cli.common.sizes import Size
+from quorepo.rpc.cli.common.unit_options import Duration, Size
 from quorepo.rpc.cli.main import root
 
 NOW = datetime(2030, 1, 31, 12, tzinfo=UTC)

@@ -22,7 +22,7 @@ from quorepo.cluster.peer.authority import issue_listener_certificate
 from quorepo.rpc.cli import status
 from quorepo.rpc.cli.cluster import debug_bundle
 from quorepo.rpc.cli.cluster.debug_bundle import Scrubber
-from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.common.tokens import new_token
 
 KEY = (

@@ -22,8 +22,7 @@ from support.ssh import make_key
 
 from quorepo.cluster.peer.certificates import make_authority
 from quorepo.rpc.cli.demo import run_demo as demo_run
-from quorepo.rpc.cli.demo.demo_certificates import provide_certificates
-from quorepo.rpc.cli.demo.demo_folder import DemoLayout, DemoNode, prepare
+from quorepo.rpc.cli.demo.demo_folder import DemoLayout, DemoNode, prepare, provide_certificates
 from quorepo.rpc.cli.demo.guide import guide
 from quorepo.rpc.cli.demo.run_demo import check_ports_free, run_demo
 from quorepo.rpc.config.node_config import load_config, load_peer_credentials

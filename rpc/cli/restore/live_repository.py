@@ -25,7 +25,7 @@ def live_refs(client: Client, path: str) -> dict[bytes, str]:
 
 
 def head_of(live: Repository) -> bytes:
-    """In the form of `Former.head`."""
+    """In the form of `ArchivedRepository.head`."""
     return live.detached_head_oid.encode() or live.head
 
 

@@ -16,8 +16,8 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.common.durations import TIMEOUT
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
+from quorepo.rpc.cli.common.unit_options import TIMEOUT
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
 from quorepo.rpc.node.places import DEFAULT_CONFIG
 
@@ -198,7 +198,7 @@ def resolve_settings(
     Raises:
         Failure: the context that was named is not there, or the file of contexts is not usable.
     """
-    from quorepo.rpc.cli.common.contexts import Context, load_contexts
+    from quorepo.rpc.cli.common.context_file import Context, load_contexts
 
     named = given.get("cluster")
     wanted = named or os.environ.get("QUOREPO_CONTEXT") or ""

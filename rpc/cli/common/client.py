@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
-from datetime import datetime
 from typing import TYPE_CHECKING
-
-import click
 
 from quorepo.rpc.cli.common.failures import (
     EXIT_FAILED,
@@ -18,11 +15,10 @@ from quorepo.rpc.cli.common.failures import (
     Failure,
     listing_command,
 )
-from quorepo.rpc.cli.common.shared_options import Settings
+from quorepo.rpc.cli.common.options import Settings
 
 if TYPE_CHECKING:
     from quorepo import Client
-    from quorepo.types import Signature
 
 
 @contextlib.contextmanager
@@ -73,32 +69,3 @@ def _failure(error: Exception) -> Failure:
     if isinstance(error, errors.NotFound):
         next_step = next_step or listing_command(error.metadata, message)
     return CallFailure(message, next_step=next_step, exit_code=EXIT_FAILED)
-
-
-def moment(value: datetime) -> str:
-    """A time as it is printed."""
-    from google.protobuf.timestamp_pb2 import Timestamp
-
-    message = Timestamp()
-    message.FromDatetime(value)
-    return message.ToJsonString()
-
-
-def text(value: bytes | str) -> str:
-    """A name or message as it is printed; what is not UTF-8 is escaped."""
-    return value if isinstance(value, str) else value.decode("utf-8", "backslashreplace")
-
-
-def parse_person(
-    _context: click.Context, _parameter: click.Parameter, value: str | None
-) -> Signature | None:
-    """An option "Name <email>"."""
-    from quorepo.types import Signature
-
-    if value is None:
-        return None
-    name, separator, rest = value.partition("<")
-    email, end, after = rest.partition(">")
-    if not (separator and end and name.strip() and not after.strip()):
-        raise click.BadParameter(f'{value!r} is not of the form "Name <email>"')
-    return Signature(name.strip(), email.strip())

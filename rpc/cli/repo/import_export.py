@@ -15,10 +15,13 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorepo.rpc.cli.common.archive_kinds import kind_of
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNKNOWN, EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.shared_options import Settings, common_options
-from quorepo.rpc.cli.repo.archive_kinds import kind_of
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, emit_done, print_table
+from quorepo.rpc.cli.common.progress import progress
 
 if TYPE_CHECKING:
     from quorepo import Client
@@ -65,9 +68,6 @@ def import_(
       quorepo repo import team/app https://git.example.org/app.git
       quorepo repo import team/app https://git.example.org/app.git --authorization-file ./header
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.output import emit_done
-
     authorization = _read(authorization_file) if authorization_file else ""
     with api_client(settings) as client:
         operation = client.imports.start(
@@ -93,9 +93,6 @@ def imports(settings: Settings) -> None:
     Example:
       quorepo repo imports --endpoint 127.0.0.1:7421
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.output import emit, print_table
-
     with api_client(settings) as client:
         documents = [_document(operation) for operation in client.imports.list()]
     keys = ("path", "state", "phase", "bytes_done", "start_time", "error_message", "name")
@@ -120,9 +117,6 @@ def cancel_import(name: str, settings: Settings) -> None:
     Example:
       quorepo repo cancel-import n1/8c1f03aa/0192f0c1-2222-7000-8000-000000000000
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.output import emit_done
-
     with api_client(settings) as client:
         operation = client.imports.cancel(name)
     emit_done(_document(operation), settings.output, f"{operation.state} {operation.path}")
@@ -141,8 +135,6 @@ def bundle(path: str, file: str, refs: tuple[str, ...], settings: Settings) -> N
       quorepo repo bundle team/app app.bundle
       quorepo repo bundle team/app main.bundle --ref refs/heads/main
     """
-    from quorepo.rpc.cli.common.api import api_client
-
     with api_client(settings) as client:
         _save(client.repositories.bundle(path, refs), file, path, settings)
 
@@ -159,9 +151,6 @@ def unbundle(path: str, file: str, request_id: uuid.UUID | None, settings: Setti
     Example:
       quorepo repo unbundle team/copy app.bundle
     """
-    from quorepo.rpc.cli.common.api import api_client
-    from quorepo.rpc.cli.common.output import emit_done
-
     with api_client(settings) as client:
         client.repositories.exists(path)  # fails early if no node answers
         revision = client.imports.from_bundle(
@@ -195,8 +184,6 @@ def archive(
     Example:
       quorepo repo archive team/app app-1.0.tar.gz --revision v1.0 --prefix app-1.0/
     """
-    from quorepo.rpc.cli.common.api import api_client
-
     kind = kind or kind_of(file, _KINDS)
     with api_client(settings) as client:
         chunks = client.repositories.archive(
@@ -207,7 +194,6 @@ def archive(
 
 def _wait(client: Client, operation: LongRunningOperation) -> LongRunningOperation:
     from quorepo import errors
-    from quorepo.rpc.cli.common.progress import progress
 
     with progress(f"import {operation.path}", in_bytes=True) as advance:
         while operation.state == "running":
@@ -240,8 +226,6 @@ def _unknown(operation: LongRunningOperation, message: str) -> Failure:
 
 def _save(chunks: Iterator[bytes], file: str, path: str, settings: Settings) -> None:
     """To a file that appears when it is complete, or to standard output."""
-    from quorepo.rpc.cli.common.output import emit_done
-
     if file == "-":
         for chunk in chunks:
             sys.stdout.buffer.write(chunk)

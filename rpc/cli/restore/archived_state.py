@@ -21,7 +21,7 @@ from quorepo.storage.objectformat import ObjectFormat
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Former:
+class ArchivedRepository:
     """A repository as it was. Object ids are in hex, as in the API."""
 
     path: str
@@ -65,7 +65,7 @@ class Former:
 
 
 @dataclasses.dataclass(slots=True)
-class Past:
+class ArchivedState:
     """Rebuilds each group in `scratch` when it is first needed; `stack` closes the groups."""
 
     archive: Archive
@@ -75,7 +75,7 @@ class Past:
     stack: ExitStack
     _groups: dict[int, Rebuilt] = dataclasses.field(default_factory=dict, init=False)
 
-    def at(self, moment: Moment, timeline: int = 0) -> Past:
+    def at(self, moment: Moment, timeline: int = 0) -> ArchivedState:
         """Another moment of the same archive."""
         other = dataclasses.replace(self, moment=moment, timeline=timeline or self.timeline)
         return self if (other.moment, other.timeline) == (self.moment, self.timeline) else other
@@ -104,7 +104,7 @@ class Past:
         causes = "; ".join(group.missing for group in broken)
         raise ArchiveDamaged(f"the archive is incomplete: {causes}", next_step=step)
 
-    def repositories(self, path: str, *, is_prefix: bool = False) -> list[Former]:
+    def repositories(self, path: str, *, is_prefix: bool = False) -> list[ArchivedRepository]:
         """The repository with this path, or all at and below a prefix such as `team/`.
 
         A repository needs both its path and its living row. So a creation that the moment cuts in
@@ -121,5 +121,5 @@ class Past:
             group = self.whole_group(number)
             row = load(group.state, repository_id)
             if row is not None and row.deleted_ms is None:
-                found.append(Former(name, row, group, directory))
+                found.append(ArchivedRepository(name, row, group, directory))
         return found

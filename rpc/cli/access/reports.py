@@ -1,47 +1,14 @@
-"""What the commands on users and access share: options, key files, and the report of a change."""
+"""Prints the answers of the commands on users and access: changes, new tokens and listings."""
 
 from __future__ import annotations
 
-import sys
-from collections.abc import Callable, Mapping, Sequence
-from pathlib import Path
+from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-import click
-
-from quorepo.rpc.cli.common.durations import Duration
-from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table
 
 if TYPE_CHECKING:
     from quorepo.types import AccessChange, Grant
-
-
-ROLE = click.Choice(("none", "read", "write", "admin"), case_sensitive=False)
-_KEY_BYTES_MAX = 256 * 1024
-
-# The function gets `request_id: str | None`.
-request_id_option = click.option(
-    "--request-id",
-    type=click.UUID,
-    callback=lambda _context, _parameter, value: value and str(value),
-    help="Repeat an earlier request whose outcome is not known (a UUID).",
-)
-
-
-def minting_options(function: Callable[..., Any]) -> Callable[..., Any]:
-    """The options of a minted token; the function gets `as_name` and `ttl_s`."""
-    named = click.option(
-        "--as",
-        "as_name",
-        default="",
-        metavar="NAME",
-        help="Record the token's changes as YOU:NAME. This gives no rights.",
-    )
-    ttl = click.option(
-        "--ttl", "ttl_s", type=Duration(), help="The token's life, such as 15m.  [default: 1h]"
-    )
-    return named(ttl(function))
 
 
 def emit_change(
@@ -101,27 +68,6 @@ def emit_rows(documents: Sequence[Mapping[str, Any]], output: str, keys: Sequenc
         output,
         lambda: print_table("", columns, [[_cell(row[key]) for key in keys] for row in documents]),
     )
-
-
-def read_key(given: str) -> bytes:
-    """The content of a file, of standard input (`-`), or of an argument that is the key itself.
-
-    Raises:
-        Failure: the file can't be read.
-    """
-    if given == "-":
-        return sys.stdin.buffer.read(_KEY_BYTES_MAX)
-    if any(mark in given for mark in ("\n", " AAAA", "-----BEGIN ")):
-        return given.encode(errors="replace")
-    try:
-        with Path(given).expanduser().open("rb") as file:
-            return file.read(_KEY_BYTES_MAX)
-    except (OSError, RuntimeError) as error:  # RuntimeError: ~NAME of no user
-        raise Failure(
-            f"cannot read the key file: {error}; nothing was tried",
-            next_step="name the file of a public key, or - for standard input",
-            exit_code=EXIT_USAGE,
-        ) from error
 
 
 def _cell(value: object) -> object:

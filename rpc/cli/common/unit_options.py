@@ -1,4 +1,4 @@
-"""The type of every option that takes a length of time."""
+"""The types of the options that take a length of time or a size."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import math
 
 import click
 
-from quorepo.rpc.common.units import DAY_S, parse_seconds, refuse_unclear_minutes
+from quorepo.rpc.common.units import DAY_S, parse_bytes, parse_seconds, refuse_unclear_minutes
 
 
 class Duration(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
@@ -81,3 +81,20 @@ def duration_text(length_s: float) -> str:
         if length_s and not length_s % unit_s:
             return f"{length_s / unit_s:.0f}{unit}"
     return f"{length_s:.15g}s"
+
+
+class Size(click.ParamType):  # type: ignore[type-arg] # not generic in older clicks
+    """An option whose value is a number of bytes above 0."""
+
+    name = "size"
+
+    def convert(
+        self, value: object, param: click.Parameter | None, ctx: click.Context | None
+    ) -> int:
+        try:
+            size_bytes = parse_bytes(str(value))
+        except ValueError as error:
+            raise click.BadParameter(str(error)) from None
+        if not 0 < size_bytes < 2**63:
+            raise click.BadParameter(f"{value!r} is not between 1 byte and 2^63 bytes")
+        return size_bytes

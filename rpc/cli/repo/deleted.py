@@ -1,0 +1,233 @@
+"""`quorepo repo deleted|undelete|purge`: lists, restores and removes deleted repositories."""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+import shlex
+import uuid
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.confirm import confirm
+from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli.common.moments import PointInTime, moment_line
+from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, print_table, say
+
+if TYPE_CHECKING:
+    from quorepo import Client
+    from quorepo.types import DeletedRepository, Purge
+
+_REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID)."
+_REPOSITORY_ID = re.compile(r"[0-9a-f]{32}")
+
+
+@click.command("deleted")
+@common_options
+def deleted(settings: Settings) -> None:
+    """Lists deleted repositories that can still be restored.
+
+    \b
+    Example:
+      quorepo repo deleted
+    """
+    with api_client(settings) as client:
+        documents = [_document(repository) for repository in client.repositories.list_deleted()]
+    keys = ("path", "repository_id", "delete_time", "purge_time")
+    emit(
+        documents,
+        settings.output,
+        lambda: print_table(
+            "",
+            ("path", "repository id", "deleted", "kept until"),
+            [[document[key] for key in keys] for document in documents],
+        ),
+    )
+
+
+@click.command("undelete")
+@click.argument("repository", metavar="[PATH|REPOSITORY_ID]", required=False)
+@click.option("--to", "path", default="", help="Restore it at this path instead of its old path.")
+@click.option(
+    "--below", metavar="PATH", help="Restore all that were deleted at or below this path."
+)
+@click.option("--since", type=PointInTime(), help="With --below: ISO 8601, or '10m ago'.")
+@click.option("--dry-run", is_flag=True, help="With --below: show the plan and change nothing.")
+@click.option("--yes", is_flag=True, help="With --below: do not ask.")
+@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@common_options
+def undelete(
+    repository: str | None,
+    path: str,
+    below: str | None,
+    since: datetime | None,
+    dry_run: bool,
+    yes: bool,
+    request_id: uuid.UUID | None,
+    settings: Settings,
+) -> None:
+    """Restores a deleted repository completely.
+
+    A path is enough if only one deleted repository had it; `quorepo repo deleted` lists the ids.
+
+    \b
+    Examples:
+      quorepo repo undelete team/app
+      quorepo repo undelete team/app --to team/app-of-yesterday
+      quorepo repo undelete --below team/ --since '2h ago'
+    """
+    if below and since and not (repository or path or request_id):
+        _undelete_below(below, since, settings, dry_run=dry_run, yes=yes)
+        return
+    if repository is None or below or since or dry_run:
+        raise click.UsageError(
+            "give PATH|REPOSITORY_ID [--to] [--request-id], or --below and --since [--dry-run]"
+        )
+    with api_client(settings) as client:
+        is_id = _REPOSITORY_ID.fullmatch(repository) is not None
+        repository_id = repository if is_id else _id_of(client, repository)
+        back = client.repositories.undelete(
+            repository_id, path, request_id=str(request_id) if request_id else None
+        )
+    document = {"repository_id": repository_id, "path": back}
+    emit_done(document, settings.output, f"{back} is back")
+
+
+def _id_of(client: Client, path: str) -> str:
+    found = [
+        repository for repository in client.repositories.list_deleted() if repository.path == path
+    ]
+    if not found:
+        raise Failure(
+            f"no deleted repository of the path {path!r} is kept; nothing was changed",
+            next_step="quorepo repo deleted",
+        )
+    if len(found) > 1:
+        ids = ", ".join(repository.repository_id for repository in found)
+        raise Failure(
+            f"several repositories were deleted at {path!r} ({ids}); nothing was changed",
+            next_step="quorepo repo undelete REPOSITORY_ID",
+        )
+    return found[0].repository_id
+
+
+def _document(repository: DeletedRepository) -> dict[str, str]:
+    return {
+        "path": repository.path,
+        "repository_id": repository.repository_id,
+        "delete_time": moment(repository.delete_time),
+        "purge_time": moment(repository.purge_time),
+        "revision": str(repository.revision),
+    }
+
+
+def _undelete_below(
+    below: str, since: datetime, settings: Settings, *, dry_run: bool, yes: bool
+) -> None:
+    """Undeletes each repository by its own request. Raises Failure unless all are back."""
+    again = f"quorepo repo undelete --below {shlex.quote(below)} --since {moment(since)} --yes"
+    with api_client(settings) as client:
+        rows: list[dict[str, Any]] = [
+            {
+                "path": path,
+                "repository_id": first.repository_id,
+                "delete_time": moment(first.delete_time),
+                "outcome": "path_taken" if client.repositories.exists(path) else "planned",
+                "error": None,
+                "deleted_later": [repository.repository_id for repository in later],
+            }
+            for path, (first, *later) in client.repositories.deleted_below(below, since).items()
+        ]
+        planned = [row for row in rows if row["outcome"] == "planned"]
+        if planned and not dry_run:
+            if not yes:
+                note(_lines(rows, since))
+            confirm("Undelete the planned repositories?", yes=yes, again=again)
+            _undelete(client, planned)
+    nothing = f"no repository that was deleted below {below!r} since {moment(since)} is kept"
+    emit(rows, settings.output, lambda: say(_lines(rows, since) if rows else nothing))
+    left = [row["outcome"] for row in rows if row["outcome"] != "undeleted"]
+    if left and not dry_run:
+        elsewhere = "quorepo repo undelete REPOSITORY_ID --to NEW_PATH"
+        raise Failure(
+            f"only {len(rows) - len(left)} of {len(rows)} repositories are back",
+            next_step=elsewhere if set(left) == {"path_taken"} else again,
+            exit_code=EXIT_UNKNOWN if "unknown" in left else EXIT_FAILED,
+        )
+
+
+def _undelete(client: Client, rows: list[dict[str, Any]]) -> None:
+    from quorepo import errors
+
+    for row in rows:
+        try:
+            client.repositories.undelete(row["repository_id"], row["path"])
+            row["outcome"] = "undeleted"
+        except errors.ApiError as error:
+            is_unknown = isinstance(error, errors.OutcomeUnknown)
+            row.update(outcome="unknown" if is_unknown else "failed", error=str(error))
+            if is_unknown or isinstance(error, errors.Unavailable):
+                return  # each further request would wait for its timeout too
+
+
+def _lines(rows: list[dict[str, Any]], since: datetime) -> str:
+    lines = [moment_line(since)]
+    for row in rows:
+        lines.append(
+            f"{row['outcome'].replace('_', ' '):10}  {row['repository_id']}  {row['path']}"
+        )
+        if row["error"]:
+            lines.append(f"  {row['error']}")
+        lines += [
+            f"  {other} had this path later and stays deleted" for other in row["deleted_later"]
+        ]
+    return "\n".join(lines)
+
+
+@click.command("purge")
+@click.argument("path", required=False, default="")
+@click.option("--id", "repository_id", default="", help="The repository's id, instead of PATH.")
+@click.option("--dry-run", is_flag=True, help="Name the repository and its forks; change nothing.")
+@click.option("--yes", is_flag=True, help="Do not ask.")
+@common_options
+def purge(path: str, repository_id: str, dry_run: bool, yes: bool, settings: Settings) -> None:
+    """Removes a deleted repository for good.
+
+    Its refs and their history go at once. Each node removes its files at its next sweep
+    (storage.sweep_interval_s), whatever the retention. Forks and the backup keep their copies.
+    Needs the role admin on /.
+
+    \b
+    Examples:
+      quorepo repo purge team/leaked --dry-run
+      quorepo repo purge team/leaked
+    """
+    if bool(path) == bool(repository_id):
+        raise click.UsageError("give either PATH or --id")
+    with api_client(settings) as client:
+        plan = client.repositories.purge(repository_id, path=path, dry_run=True)
+        name = f"{plan.path} ({plan.repository_id})"
+        _tell_copies(plan)
+        if not dry_run:
+            again = f"quorepo repo purge --id {plan.repository_id} --yes"
+            confirm(f"Purge the deleted repository {name} for good?", yes=yes, again=again)
+            client.repositories.purge(plan.repository_id)
+    document = {**dataclasses.asdict(plan), "revision": str(plan.revision), "purged": not dry_run}
+    emit_done(document, settings.output, f"{name} {'would be' if dry_run else 'is'} purged")
+
+
+def _tell_copies(plan: Purge) -> None:
+    for fork in plan.forks:
+        deleted = f" (deleted, {fork.repository_id})" if fork.deleted else ""
+        click.echo(f"{fork.path}{deleted} shares its objects and keeps them", err=True)
+    if more := plan.fork_count - len(plan.forks):
+        click.echo(f"{more} more repositories share its objects", err=True)
+    if plan.has_backup:
+        click.echo(
+            f"the backup keeps a copy until: quorepo backup purge {plan.repository_id}",
+            err=True,
+        )
