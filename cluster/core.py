@@ -30,8 +30,8 @@ from quorepo.cluster.core_settings import CoreSettings
 from quorepo.cluster.disk.contact import Contact
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.divergence import watch_divergence
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
-from quorepo.cluster.disk.wrong_disk import read_wrong_disk
 from quorepo.cluster.members.addresses import (
     announce_address,
     find_moved,
@@ -40,11 +40,9 @@ from quorepo.cluster.members.addresses import (
 )
 from quorepo.cluster.members.admission import Admission
 from quorepo.cluster.members.formation import Formation, voter
-from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.members.intentions import CommittedMembers
 from quorepo.cluster.members.lost_majority import refuse_unfinished
 from quorepo.cluster.members.member_calls import MemberCalls
-from quorepo.cluster.members.member_levels import Levels, refuse_older_program
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.members.registration import form_before, registration
 from quorepo.cluster.packs.exchange import PackExchange
@@ -61,6 +59,8 @@ from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
 from quorepo.cluster.self_view import SelfView
+from quorepo.cluster.state.member_levels import Levels, refuse_older_program
+from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve, keep_spare
 from quorepo.storage.errors import FatalError, Unavailable

@@ -16,12 +16,12 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from quorepo.cluster.asked import asked_as
-from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.packs.gate import pack_header, pack_needs, packs_inside
 from quorepo.cluster.packs.inline_packs import without_bytes
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, PackNeed
+from quorepo.cluster.state.member_levels import Levels
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected, Unavailable

@@ -14,12 +14,12 @@ from prometheus_client import CollectorRegistry, generate_latest
 from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.disk_probe import DiskProbe
-from quorepo.cluster.disk.wrong_disk import WrongDisk
 from quorepo.cluster.members.formation import Formation
-from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
+from quorepo.cluster.state.member_levels import Levels
+from quorepo.cluster.wrong_disk import WrongDisk
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 

@@ -11,13 +11,11 @@ turns both into a refusal of that one job.
 
 from __future__ import annotations
 
-import ctypes
 import importlib
 import logging
 import os
 import resource
 import select
-import signal
 import sys
 import time
 from collections.abc import Iterator
@@ -25,13 +23,15 @@ from typing import IO, Final, cast
 
 from msgspec import Raw
 
-from quorepo.storage.errors import CorruptPack, FatalError, LimitExceeded, QuorepoError
+from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
 from quorepo.storage.garbage import spare_what_stays
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
+from quorepo.storage.process import die_with_parent
 from quorepo.storage.workers.job_frames import framed, read_body, read_frame
 from quorepo.storage.workers.jobs import (
+    EXIT_OUT_OF_MEMORY,
     Failed,
     Finished,
     JobContext,
@@ -41,22 +41,21 @@ from quorepo.storage.workers.jobs import (
     Report,
     decode,
     encode,
+    out_of_memory,
 )
 
-EXIT_OUT_OF_MEMORY: Final = 77
 INTERNAL_ERROR: Final = "InternalError"  # the class name of what is no QuorepoError
 
 # The first push or fetch must not wait for an import.
 _PRELOADED: Final = ("quorepo.storage.verify.ingest_job", "quorepo.storage.git.fetch_jobs")
 _NICE: Final = 10
-_PR_SET_PDEATHSIG: Final = 1
 
 logger = logging.getLogger(__name__)
 
 
 def main() -> int:
     """Serves until standard input ends; returns the exit code."""
-    _die_with_parent(int(sys.argv[1]))
+    die_with_parent(int(sys.argv[1]))
     configure_logging("worker", level=cast(LogLevel, sys.argv[2]))
     requests, answers = _take_over_pipes()
     first = read_frame(requests)
@@ -97,14 +96,6 @@ def _each(requests: IO[bytes]) -> Iterator[tuple[bytes, bytes]]:
             if order is None or body is None:
                 return
             yield order, body
-
-
-def out_of_memory(job: str) -> QuorepoError:
-    """The error for a job that needed more memory than a worker may have."""
-    limit = "limits.worker_memory_bytes_max"
-    if job == "ingest":
-        return CorruptPack(f"pack needs more memory than {limit}", limit=limit)
-    return LimitExceeded(f"job {job!r} needs more memory than {limit}", limit=limit)
 
 
 def _answer(
@@ -168,20 +159,6 @@ def _take_over_pipes() -> tuple[IO[bytes], IO[bytes]]:
     os.close(nothing)
     os.dup2(2, 1)
     return requests, answers
-
-
-def _die_with_parent(parent: int) -> None:
-    """SIGKILL for this process when its parent ends, even by kill -9.
-
-    The kernel sends it when the *thread* that started this process ends: start workers from a
-    thread that lives as long as the process.
-    """
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the parent to handle
-    prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
-    if prctl is not None and prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0) != 0:
-        raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")
-    if os.getppid() != parent:
-        os._exit(0)
 
 
 def _apply_limits(limits: StorageLimits) -> None:

@@ -14,13 +14,13 @@ from pathlib import Path
 
 import grpc
 
-from quorepo.cluster.disk.wrong_disk import record_wrong_disk
-from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
 from quorepo.cluster.peer.known import KnownDisks
 from quorepo.cluster.peer.roster import node_of_replica
 from quorepo.cluster.raft.heard import Heard
 from quorepo.cluster.raft.host import RaftHost
+from quorepo.cluster.wrong_disk import record_wrong_disk
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields

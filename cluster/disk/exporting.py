@@ -26,7 +26,7 @@ from quorepo.cluster.disk.stopped_disk import StoppedDisk, kept_stopped
 from quorepo.cluster.state import machine_repositories
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.machine_repositories import Repository
+from quorepo.cluster.state.repository_row import Repository
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
 from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import sync_file_system

@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.packs.inline_packs import restore_packs
 from quorepo.cluster.packs.pack_files import sweep_temporary

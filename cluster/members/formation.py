@@ -29,7 +29,7 @@ from typing import Protocol
 
 import grpc
 
-from quorepo.cluster.members.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE, NodeIdentity
+from quorepo.cluster.disk.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE, NodeIdentity
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import log_pb2, peer_pb2

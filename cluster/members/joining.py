@@ -21,8 +21,8 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.x509.oid import NameOID
 from grpc import aio
 
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.enrolment import TlsFiles, own_key
-from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.peer.certificates import Credentials, Issued
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, open_channel, tls_problem
 from quorepo.cluster.peer.join_token import read_join_token

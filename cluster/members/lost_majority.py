@@ -18,9 +18,8 @@ from google.protobuf.message import DecodeError
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
-from quorepo.cluster.disk.wrong_disk import read_wrong_disk
-from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.raft.entries import (
     decode_configuration,
     decode_entry,
@@ -29,6 +28,7 @@ from quorepo.cluster.raft.entries import (
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import current_timeline
+from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import fsync_dir, write_durably

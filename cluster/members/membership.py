@@ -20,13 +20,13 @@ from typing import Any, Protocol
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.members.formation import remove_node
 from quorepo.cluster.members.learner_rounds import Rounds
-from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.members.membership_steps import Step, expects, is_done, next_step, replica_of
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.state.commands import COMMAND_VERSION, DIRECTORY_GROUP
 from quorepo.cluster.state.levels import LEVEL_MIN
+from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.state.members import ChangeRow, Intentions
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable

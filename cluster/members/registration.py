@@ -10,8 +10,8 @@ import time
 from collections.abc import Coroutine
 from typing import Any, Protocol
 
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import FormationPlan
-from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.state.commands import COMMAND_VERSION
 from quorepo.cluster.state.levels import registered_version
 from quorepo.internal.v1 import log_pb2

@@ -21,8 +21,8 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.pace import Pace
 from quorepo.cluster.peer.clients import PeerAddress
-from quorepo.cluster.snapshot.pace import Pace
 from quorepo.cluster.state.pack_table import PackPlace, count_live_packs, live_packs
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2

@@ -17,7 +17,6 @@ import grpc
 from google.protobuf.message import DecodeError
 from grpc import aio
 
-from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.peer.certificates import Credentials, node_of_names
 from quorepo.cluster.peer.clients import Keepalive, server_options
 from quorepo.cluster.peer.incoming import Context
@@ -50,6 +49,22 @@ class NodeHandler(Protocol):
 
 
 VerifyHandler = Callable[[core_pb2.CoreVerifyRequest], Awaitable[core_pb2.CoreNodeVerification]]
+
+
+class PackHandler(Protocol):
+    """Receives and sends packs; cluster/packs/exchange.py does."""
+
+    async def receive(
+        self,
+        requests: AsyncIterator[peer_pb2.StagePackRequest],
+        enough: Callable[[], Awaitable[object]],
+    ) -> peer_pb2.StagePackResponse: ...
+
+    async def serve_fetch(
+        self,
+        request: peer_pb2.FetchPackRequest,
+        write: Callable[[peer_pb2.FetchPackResponse], Awaitable[object]],
+    ) -> None: ...
 
 
 class SnapshotHandler(Protocol):
@@ -109,7 +124,7 @@ class PeerServer:
     def serve(
         self,
         transport: PeerTransport,
-        packs: PackExchange,
+        packs: PackHandler,
         roster: Roster,
         snapshots: SnapshotHandler | None = None,
         verify: VerifyHandler | None = None,
@@ -201,7 +216,7 @@ class _PeerService(peer_pb2_grpc.PeerServicer):
         self._node = node
         self.roster: Roster | None = None
         self.transport: PeerTransport | None = None
-        self.packs: PackExchange | None = None
+        self.packs: PackHandler | None = None
         self.snapshots: SnapshotHandler | None = None
         self.verify: VerifyHandler | None = None
 

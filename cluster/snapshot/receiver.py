@@ -32,12 +32,12 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.held import HeldPacks, PackLost
+from quorepo.cluster.packs.pace import Pace
 from quorepo.cluster.packs.pack_files import is_on_disk
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.cluster.snapshot.pace import Pace
 from quorepo.cluster.snapshot.sender import KEPT_S
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION, StagedSnapshot
 from quorepo.cluster.state.pack_table import PackPlace

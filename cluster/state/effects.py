@@ -10,20 +10,10 @@ import dataclasses
 import hashlib
 import sqlite3
 from collections.abc import Iterable
-from typing import TYPE_CHECKING
 
+from quorepo.cluster.state.machine_batch import Batch
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.objectformat import ObjectFormat
-
-if TYPE_CHECKING:
-    from quorepo.cluster.state.machine_batch import Batch
-
-
-UPDATE_REPOSITORY = (
-    "UPDATE repositories SET counter = ?, checksum = ?, head = ?, head_open = ?,"
-    " deleted_ms = ?, detached_head = ?, description = ?, read_only = ?, purge_ms = ?,"
-    " deleted_path = ? WHERE repository_id = ?"
-)
 
 PackPromotion = tuple[str, bytes, ObjectFormat]
 PackStorage = tuple[str, log_pb2.PackAddition, ObjectFormat]

@@ -16,7 +16,6 @@ import sqlite3
 from collections.abc import Callable
 from typing import TypeVar
 
-from quorepo.cluster.disk.wrong_disk import FILE_NAME
 from quorepo.cluster.state.database import check_format, connect_reader
 from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.cluster.state.lookups import (
@@ -27,6 +26,7 @@ from quorepo.cluster.state.lookups import (
     snapshot_in,
 )
 from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
+from quorepo.cluster.wrong_disk import FILE_NAME
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError

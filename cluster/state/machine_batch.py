@@ -11,13 +11,9 @@ Pure, see machine.py.
 from __future__ import annotations
 
 import sqlite3
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-from quorepo.cluster.state.effects import UPDATE_REPOSITORY
-
-if TYPE_CHECKING:
-    from quorepo.cluster.state.machine_repositories import Repository
-
+from quorepo.cluster.state.repository_row import UPDATE_REPOSITORY, Repository
 
 _Row = tuple[Any, ...]
 

@@ -18,7 +18,7 @@ import sqlite3
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, next_checksum, object_format_of
-from quorepo.cluster.state.machine_repositories import Repository
+from quorepo.cluster.state.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
 
 _REFS_AT_ONCE = 10_000

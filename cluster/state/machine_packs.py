@@ -27,8 +27,8 @@ from collections.abc import Sequence
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, object_format_of
-from quorepo.cluster.state.machine_repositories import Repository
 from quorepo.cluster.state.recovery_schema import repository_cut
+from quorepo.cluster.state.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
 
 _DIGEST_BYTES = 32

@@ -17,54 +17,12 @@ from collections.abc import Iterable
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, next_checksum, object_format_of
 from quorepo.cluster.state.recovery_schema import current_timeline
+from quorepo.cluster.state.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.refnames import check_ref_name
 
 DEFAULT_HEAD = b"refs/heads/main"
 _RETENTION_MS_MAX = 100 * 366 * 86_400_000
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Repository:
-    """A row of `repositories`."""
-
-    repository_id: str
-    incarnation: int
-    counter: int
-    object_format: int  # quorepo.internal.v1.ObjectFormat
-    head: bytes
-    head_open: bool  # the first branches that are created decide `head`
-    prune_epoch: int
-    checksum: bytes
-    created_ms: int
-    deleted_ms: int | None
-    detached_head: bytes | None = None
-    description: str = ""
-    read_only: bool = False
-    purge_ms: int | None = None
-    deleted_path: str | None = None
-    forked_from: str | None = None
-
-    def moved_to(self, counter: int, checksum: bytes) -> Repository:
-        """At another revision; spelled out, because `replace` takes longer than the rest."""
-        return Repository(
-            self.repository_id,
-            self.incarnation,
-            counter,
-            self.object_format,
-            self.head,
-            self.head_open,
-            self.prune_epoch,
-            checksum,
-            self.created_ms,
-            self.deleted_ms,
-            self.detached_head,
-            self.description,
-            self.read_only,
-            self.purge_ms,
-            self.deleted_path,
-            self.forked_from,
-        )
 
 
 _COLUMNS = ", ".join(field.name for field in dataclasses.fields(Repository))

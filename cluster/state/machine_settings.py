@@ -14,7 +14,7 @@ import dataclasses
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, object_format_of
-from quorepo.cluster.state.machine_repositories import Repository
+from quorepo.cluster.state.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.git.refnames import check_ref_name
 

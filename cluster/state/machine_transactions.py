@@ -26,7 +26,7 @@ from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, object_format_of
 from quorepo.cluster.state.machine_packs import add_packs, pack_problem
 from quorepo.cluster.state.machine_refs import RefChange, evaluate
-from quorepo.cluster.state.machine_repositories import Repository
+from quorepo.cluster.state.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.objectformat import ObjectFormat
 

@@ -17,7 +17,6 @@ import threading
 from collections.abc import Callable, Collection, Iterator
 from typing import TypeVar
 
-from quorepo.cluster.disk.wrong_disk import refuse_wrong_disk
 from quorepo.cluster.state.database import check_format, connect_reader, reader_error
 from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.cluster.state.lookups import (
@@ -49,6 +48,7 @@ from quorepo.cluster.state.rows import (
     repository_row,
 )
 from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
+from quorepo.cluster.wrong_disk import refuse_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, Unavailable

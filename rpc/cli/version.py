@@ -41,7 +41,7 @@ def _formats() -> dict[str, int]:
     """The formats that a node checks on its disk, in the archive and in messages of its peers."""
     from quorepo.cluster.backup.archive.sealing import FORMAT_VERSION as ARCHIVE
     from quorepo.cluster.disk.boots import FORMAT_VERSION as BOOTS
-    from quorepo.cluster.members.identity import FORMAT_VERSION as IDENTITY
+    from quorepo.cluster.disk.identity import FORMAT_VERSION as IDENTITY
     from quorepo.cluster.peer.known import FORMAT_VERSION as PEERS
     from quorepo.cluster.raft.segment import FORMAT_VERSION as JOURNAL
     from quorepo.cluster.raft.votes import FORMAT_VERSION as VOTES

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from quorepo.rpc.config.config_types import Section
+from quorepo.cluster.config_section import Section
 
 
 class AuditSection(Section):

@@ -7,7 +7,8 @@ from pathlib import Path
 
 from pydantic import Field, model_validator
 
-from quorepo.rpc.config.config_types import AbsolutePath, NodeName, ReachableAddress, Section
+from quorepo.cluster.config_section import AbsolutePath, Section
+from quorepo.rpc.config.config_types import NodeName, ReachableAddress
 
 
 class TlsSection(Section):

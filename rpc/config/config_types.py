@@ -1,4 +1,4 @@
-"""Values of the configuration file that several sections share: addresses, names, paths.
+"""Values of the configuration file that several sections share: addresses and names.
 
 Owns their rules and their error messages. Must not know any section.
 """
@@ -7,10 +7,9 @@ from __future__ import annotations
 
 import re
 import socket
-from pathlib import Path
 from typing import Annotated
 
-from pydantic import AfterValidator, BaseModel, ConfigDict, ValidationInfo
+from pydantic import AfterValidator
 
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
 _WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - what a listener may be told
@@ -72,19 +71,6 @@ def _check_node_name(name: str) -> str:
     return name
 
 
-def _absolute(path: Path, info: ValidationInfo) -> Path:
-    """Relative paths are relative to the file that holds them, not to where the process started."""
-    base = (info.context or {}).get("base", Path.cwd())
-    return Path(base / path.expanduser()).resolve()
-
-
 Address = Annotated[str, AfterValidator(_check_address)]
 ReachableAddress = Annotated[str, AfterValidator(_check_reachable_address)]
 NodeName = Annotated[str, AfterValidator(_check_node_name)]
-AbsolutePath = Annotated[Path, AfterValidator(_absolute)]
-
-
-class Section(BaseModel):
-    """A section of the file. It is frozen and refuses unknown keys."""
-
-    model_config = ConfigDict(frozen=True, extra="forbid")

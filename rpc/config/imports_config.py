@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from quorepo.rpc.config.config_types import AbsolutePath, Section
+from quorepo.cluster.config_section import AbsolutePath, Section
 
 MIB = 1024**2
 GIB = 1024**3

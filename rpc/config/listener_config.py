@@ -4,15 +4,9 @@ from __future__ import annotations
 
 from pydantic import Field, model_validator
 
+from quorepo.cluster.config_section import AbsolutePath, Section
 from quorepo.rpc.common.loopback import is_loopback
-from quorepo.rpc.config.config_types import (
-    AbsolutePath,
-    Address,
-    Section,
-    is_wildcard,
-    machine_host,
-    split_address,
-)
+from quorepo.rpc.config.config_types import Address, is_wildcard, machine_host, split_address
 
 
 class ListenSection(Section):

@@ -18,20 +18,16 @@ from typing import Any, get_args
 from pydantic import BaseModel, Field, ValidationError, model_validator
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
+from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.config_section import AbsolutePath, Section
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.config.audit_config import AuditSection
-from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.rpc.config.callbacks_config import CallbacksSection
 from quorepo.rpc.config.cluster_config import ClusterSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
-from quorepo.rpc.config.config_types import (
-    AbsolutePath,
-    NodeName,
-    Section,
-    machine_name,
-)
+from quorepo.rpc.config.config_types import NodeName, machine_name
 from quorepo.rpc.config.config_units import convert_units
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.imports_config import ImportsSection

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from quorepo.rpc.config.config_types import Section
+from quorepo.cluster.config_section import Section
 
 KIB = 1024
 MIB = 1024 * KIB

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pydantic import Field
 
-from quorepo.rpc.config.config_types import AbsolutePath, Section
+from quorepo.cluster.config_section import AbsolutePath, Section
 
 
 class SshSection(Section):

@@ -11,7 +11,7 @@ import os
 import sys
 from pathlib import Path
 
-from quorepo.rpc.node.process import run_child
+from quorepo.storage.process import run_child
 
 _NICENESS = 5  # pushes come first, but a busy node must still get its backup
 

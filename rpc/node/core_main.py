@@ -10,7 +10,7 @@ from __future__ import annotations
 import sys
 from typing import TYPE_CHECKING
 
-from quorepo.rpc.node.process import run_child
+from quorepo.storage.process import run_child
 
 if TYPE_CHECKING:
     from quorepo.cluster.backup.site.fence import FenceSettings

@@ -17,8 +17,8 @@ from collections.abc import Coroutine
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from quorepo.rpc.node.process import run_child
 from quorepo.storage.errors import FatalError
+from quorepo.storage.process import run_child
 
 if TYPE_CHECKING:
     from quorepo.cluster.state.changes import Changes

@@ -20,9 +20,9 @@ from quorepo.cluster.members.enrolment import (
     renewal_is_due,
 )
 from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.rpc.node.process import PARENT_VARIABLE
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
+from quorepo.storage.process import PARENT_VARIABLE
 
 log = logging.getLogger(__name__)
 

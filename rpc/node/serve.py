@@ -19,10 +19,10 @@ from typing import IO
 
 from quorepo.rpc.node.fitness import refuse_unfit
 from quorepo.rpc.node.pid_file import AlreadyRunning, pid_file
-from quorepo.rpc.node.process import EXIT_ALREADY_RUNNING, EXIT_OK, run_process
 from quorepo.rpc.node.runtime_dir import runtime_directory
 from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
 from quorepo.storage.errors import FatalError
+from quorepo.storage.process import EXIT_ALREADY_RUNNING, EXIT_OK, run_process
 
 log = logging.getLogger(__name__)
 

@@ -21,9 +21,9 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
-from quorepo.rpc.node.process import EXIT_OK, PARENT_VARIABLE
 from quorepo.storage.errors import FatalError
 from quorepo.storage.logs import fields
+from quorepo.storage.process import EXIT_OK, PARENT_VARIABLE
 
 log = logging.getLogger(__name__)
 

@@ -11,9 +11,9 @@ import os
 import sys
 from pathlib import Path
 
-from quorepo.rpc.node.process import run_child
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
+from quorepo.storage.process import run_child
 
 log = logging.getLogger("quorepo.rpc.node.trial_main")
 

@@ -16,16 +16,18 @@ import pkgutil
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields, is_dataclass
 from pathlib import Path
-from typing import Any, ClassVar, Generic, TypeVar, get_args
+from typing import Any, ClassVar, Final, Generic, TypeVar, get_args
 
 import msgspec
 from msgspec import Raw, Struct
 
-from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.errors import CorruptPack, InvalidArgument, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.pack_set import PackSetDescription
 
 _PIECE_ITEMS = 1000  # of a list; a tenth of a millisecond if they are ids
+
+EXIT_OUT_OF_MEMORY: Final = 77  # of a worker
 
 _T = TypeVar("_T")
 
@@ -166,3 +168,11 @@ def _decode_path(kind: type, value: object) -> Path:
     if kind is not Path:
         raise NotImplementedError(f"a message cannot hold {kind}")
     return Path(os.fsdecode(msgspec.convert(value, bytes)))
+
+
+def out_of_memory(job: str) -> QuorepoError:
+    """The error for a job that needed more memory than a worker may have."""
+    limit = "limits.worker_memory_bytes_max"
+    if job == "ingest":
+        return CorruptPack(f"pack needs more memory than {limit}", limit=limit)
+    return LimitExceeded(f"job {job!r} needs more memory than {limit}", limit=limit)

@@ -32,13 +32,13 @@ from quorepo.storage.logs import (
     request_text,
 )
 from quorepo.storage.packs.pack_set import PackSetDescription
-from quorepo.storage.worker import EXIT_OUT_OF_MEMORY, out_of_memory
 from quorepo.storage.workers.job_frames import (
     FRAME_BYTES_MAX,
     FRAME_HEADER,
     framed,
 )
 from quorepo.storage.workers.jobs import (
+    EXIT_OUT_OF_MEMORY,
     Failed,
     Finished,
     Job,
@@ -47,6 +47,7 @@ from quorepo.storage.workers.jobs import (
     Report,
     decode,
     encode_in_pieces,
+    out_of_memory,
 )
 from quorepo.storage.workers.shares import Line
 

@@ -27,8 +27,8 @@ from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
 from quorepo.cluster.backup.archiver.trial_schedule import NoVerdict
+from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.internal.v1 import archiver_pb2
-from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.internal.v1 import archiver_pb2, core_pb2
-from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.v1 import backup_pb2
 
 _SILENT_MS_MAX = 30_000

@@ -20,8 +20,8 @@ from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
 from quorepo.cluster.backup.archiver.log_upload import LogUpload
 from quorepo.cluster.backup.archiver.needed_objects import NeededObjects, ObjectLost, PackPurged
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
+from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.internal.v1 import archiver_pb2
-from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.storage.errors import Rejected
 from quorepo.storage.logs import fields
 

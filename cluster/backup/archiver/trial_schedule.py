@@ -18,8 +18,8 @@ from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.archive.upkeep.stretches import logs_of
 from quorepo.cluster.backup.archive.upkeep.trial_report import verification_times
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.rpc.node.process import PARENT_VARIABLE
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.process import PARENT_VARIABLE
 
 _FIRST_S = 600.0  # a node that has just started has other work
 _LOOK_S = 60.0

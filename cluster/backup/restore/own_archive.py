@@ -8,6 +8,7 @@ from pathlib import Path
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.store_url import StoreUrl
+from quorepo.cluster.backup.archive.succession import supersede
 from quorepo.cluster.backup.archive.timelines import (
     groups_of,
     owner_of,
@@ -16,7 +17,6 @@ from quorepo.cluster.backup.archive.timelines import (
 )
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore.restore_plan import CAUSE, Plan
-from quorepo.cluster.backup.site.succession import supersede
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.emptying import emptying
 from quorepo.storage.errors import Rejected

@@ -16,8 +16,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
+from quorepo.cluster.disk.identity import RESTORED, RESTORING, NodeIdentity
 from quorepo.cluster.members.formation import voter
-from quorepo.cluster.members.identity import RESTORED, RESTORING, NodeIdentity
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal

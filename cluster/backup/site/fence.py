@@ -1,7 +1,7 @@
 """Keeps a node from acknowledging writes once another cluster has taken its archive over.
 
 A daemon thread asks the archive, so a store that hangs delays neither the event loop nor a stop.
-cluster/backup/site/succession.py is the other side of the lease. Must not import the store's
+cluster/backup/archive/succession.py is the other side of the lease. Must not import the store's
 library.
 """
 

@@ -14,6 +14,7 @@ from pathlib import Path
 from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
 from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
+from quorepo.cluster.backup.archive.succession import lease_name
 from quorepo.cluster.backup.archive.timelines import (
     owner_of,
     timeline_name,
@@ -21,7 +22,6 @@ from quorepo.cluster.backup.archive.timelines import (
 )
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.site.standing import Standing
-from quorepo.cluster.backup.site.succession import lease_name
 
 _TIMEOUT_S = 3.0
 _LISTING_INTERVAL_S = 60.0

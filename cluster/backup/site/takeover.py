@@ -19,6 +19,7 @@ from typing import Any
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
+from quorepo.cluster.backup.archive.succession import longest_lease_s, supersede
 from quorepo.cluster.backup.archive.timelines import owner_of
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore.crowded import merge_crowded
@@ -28,9 +29,8 @@ from quorepo.cluster.backup.restore.installing import install_packs, install_sta
 from quorepo.cluster.backup.site.inquiry import ask_standing
 from quorepo.cluster.backup.site.longest_log import Gain, LongestLog, ScratchState
 from quorepo.cluster.backup.site.standing import Standing
-from quorepo.cluster.backup.site.succession import longest_lease_s, supersede
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import voter
-from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_states
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.access_lookups import paths_of

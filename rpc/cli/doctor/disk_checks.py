@@ -15,8 +15,8 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-from quorepo.cluster.disk.wrong_disk import next_step, read_wrong_disk
-from quorepo.cluster.members.identity import FORMAT_VERSION
+from quorepo.cluster.disk.identity import FORMAT_VERSION
+from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.rpc.node.fitness import file_system, unfitness
 from quorepo.storage.emptying import emptying

@@ -15,7 +15,8 @@ from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.cluster.state.effects import object_format_of
-from quorepo.cluster.state.machine_repositories import Repository, load
+from quorepo.cluster.state.machine_repositories import load
+from quorepo.cluster.state.repository_row import Repository
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.storage.objectformat import ObjectFormat
 

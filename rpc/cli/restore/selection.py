@@ -23,9 +23,10 @@ from quorepo.cluster.backup.archive.replay import (
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.commands import DIRECTORY_GROUP, decode_command
-from quorepo.cluster.state.machine_repositories import Repository, load
+from quorepo.cluster.state.machine_repositories import load
 from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, has_recovery_tables
+from quorepo.cluster.state.repository_row import Repository
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository, ArchivedState
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 from quorepo.storage.names import normalize_path

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
 from quorepo.cluster.backup.site.standing import superseded_text
-from quorepo.cluster.members.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE
+from quorepo.cluster.disk.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE
 from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.procedures import (

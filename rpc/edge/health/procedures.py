@@ -7,7 +7,7 @@ actions. Must not know when a step is due.
 
 from __future__ import annotations
 
-from quorepo.cluster.members.identity import WAITS_FOR_ADD
+from quorepo.cluster.disk.identity import WAITS_FOR_ADD
 from quorepo.storage.emptying import emptying
 from quorepo.v1.cluster_pb2 import GetStatusResponse, NodeStatus
 

@@ -279,7 +279,7 @@ def _limit_memory(bytes_max: int) -> None:
 
 
 def _die_with_parent(parent: int) -> None:
-    from quorepo.rpc.node.process import PARENT_VARIABLE, die_with_parent
+    from quorepo.storage.process import PARENT_VARIABLE, die_with_parent
 
     os.environ[PARENT_VARIABLE] = str(parent)
     die_with_parent()

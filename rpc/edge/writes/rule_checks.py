@@ -18,9 +18,9 @@ from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
 from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
+from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPack
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import describe
-from quorepo.storage.verify.rule_jobs import FindForced, FindLargeFiles, NewPack
 from quorepo.storage.workers.jobs import Job
 
 _T = TypeVar("_T")

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from support.peer_certificates import credentials_of, now
 from support.peer_nodes import KEEPALIVE, METHODS, SERVICE, Lab, Node
 
-from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.peer.certificates import load_credentials
 from quorepo.cluster.peer.clients import open_channel
 from quorepo.cluster.raft.entries import COMMAND, NO_OP, check_entry, decode_entry

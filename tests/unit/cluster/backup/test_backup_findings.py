@@ -10,7 +10,8 @@ from support.edge import edge_config
 
 from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, FeedSettings
 from quorepo.cluster.backup.archiver.backup_picture import backup_status
-from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.backup.backup_config import BackupSection
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.raft.interface import LogExtent
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.cli.backup.status import _print, backup_document
@@ -18,7 +19,6 @@ from quorepo.rpc.cli.doctor.archive_checks import check_archive
 from quorepo.rpc.cli.doctor.findings import Machine
 from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.rpc.edge.health.backup_metrics import BackupMetrics
 from quorepo.rpc.edge.health.judgement import KINDS
 

@@ -8,8 +8,8 @@ from pathlib import Path
 import grpc
 import pytest
 
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import Formation, FormationPlan, voter
-from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError

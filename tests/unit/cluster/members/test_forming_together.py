@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 from support.waiting import PATIENCE_S
 
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import Formation, FormationPlan
-from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage import failpoints

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.state.levels import LEVEL, SINCE, registered_version, told
+from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.state.members import Intentions
 from quorepo.internal.v1 import log_pb2
 

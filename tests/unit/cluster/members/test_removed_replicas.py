@@ -10,11 +10,11 @@ from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.members.formation import remove_node, voter
-from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.peer.roster import Roster, node_of_replica
 from quorepo.cluster.raft.configuration import describe_change
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, Proposal
+from quorepo.cluster.state.member_levels import Levels
 from quorepo.internal.v1 import log_pb2, peer_pb2
 
 LEADER = "n1@a"

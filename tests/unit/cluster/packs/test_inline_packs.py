@@ -17,7 +17,6 @@ from support.state.state_log import Log, transaction, update
 from support.waiting import PATIENCE_S
 
 from quorepo.cluster.apply import ApplyThread, DiskActions
-from quorepo.cluster.members.member_levels import Levels
 from quorepo.cluster.packs import held as held_module
 from quorepo.cluster.packs import inline_packs
 from quorepo.cluster.packs.gate import StagedPackGate, pack_needs
@@ -29,6 +28,7 @@ from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.interface import GroupStatus, Outcome, Proposal
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.levels import LEVEL
+from quorepo.cluster.state.member_levels import Levels
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage import failpoints

@@ -22,13 +22,12 @@ from quorepo.cluster import core
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.core_settings import CoreSettings
-from quorepo.cluster.packs import scrub
+from quorepo.cluster.packs import pace, scrub
 from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.packs.scrub import Scrubber
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
-from quorepo.cluster.snapshot import pace
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
 from quorepo.rpc.config import node_config

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from support.state.state_log import REPOSITORY, Log, RecordingFiles, transaction, update
 
-from quorepo.cluster.disk.wrong_disk import record_wrong_disk
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.generations import install, state_path
 from quorepo.cluster.state.glance import Glance
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.wrong_disk import record_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.reads.nonblocking_reads import Found, NonblockingReads
 from quorepo.storage.disk.layout import GroupLayout

@@ -19,6 +19,7 @@ MODULES = [
     FOLDER / "levels.py",
     FOLDER / "path_schema.py",
     FOLDER / "recovery_schema.py",
+    FOLDER / "repository_row.py",
 ]
 IMPORTS = {
     "__future__",
@@ -47,6 +48,7 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.machine_repositories",
     "quorepo.cluster.state.path_schema",
     "quorepo.cluster.state.recovery_schema",
+    "quorepo.cluster.state.repository_row",
     "quorepo.internal.v1",
     "quorepo.storage.errors",
     "quorepo.storage.git.refnames",

@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
-from quorepo.rpc.node.process import PARENT_VARIABLE, run_process
 from quorepo.storage.errors import ConfigError, FatalError
+from quorepo.storage.process import PARENT_VARIABLE, run_process
 
 
 def raising(error: BaseException) -> int:
@@ -47,7 +47,7 @@ def test_a_bug_keeps_its_traceback() -> None:
 
 def test_a_child_may_open_as_many_files_as_the_system_lets_it() -> None:
     code = (
-        "import resource as r; from quorepo.rpc.node.process import run_child; "
+        "import resource as r; from quorepo.storage.process import run_child; "
         "print(run_child('test', lambda: r.getrlimit(r.RLIMIT_NOFILE)[0] - 999))"
     )
     shell = f'ulimit -S -n 100; ulimit -H -n 1000; exec {sys.executable} -c "{code}"'
@@ -56,7 +56,7 @@ def test_a_child_may_open_as_many_files_as_the_system_lets_it() -> None:
 
 
 def test_a_child_whose_parent_is_gone_before_it_asks_ends_at_once() -> None:
-    code = "from quorepo.rpc.node.process import die_with_parent as d; d(); print('alive')"
+    code = "from quorepo.storage.process import die_with_parent as d; d(); print('alive')"
     for parent, expected in ((str(os.getpid()), "alive\n"), ("1", "")):
         result = subprocess.run(
             [sys.executable, "-c", code],

@@ -158,7 +158,7 @@ def test_kill_9_of_the_supervisor_takes_every_descendant_along(tmp_path: Path) -
                 spec = ChildSpec("edge", (sys.executable, __file__, "edge", sys.argv[2]))
                 asyncio.run(Supervisor([spec]).run())
             else:
-                from quorepo.rpc.node.process import PARENT_VARIABLE, die_with_parent
+                from quorepo.storage.process import PARENT_VARIABLE, die_with_parent
                 die_with_parent()
                 if sys.argv[1] == "edge":
                     environment = {**os.environ, PARENT_VARIABLE: str(os.getpid())}

@@ -14,7 +14,7 @@ from support.state.state_log import command, oid
 
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
-from quorepo.cluster.members.identity import NodeIdentity
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.journal import Journal

@@ -7,8 +7,8 @@ from types import SimpleNamespace
 import pytest
 from support.state.state_log import START_MS, command, transaction, update
 
+from quorepo.cluster.backup.archive import succession
 from quorepo.cluster.backup.archive.timelines import claim
-from quorepo.cluster.backup.site import succession
 from quorepo.cluster.backup.site.fence import Fence, FenceSettings
 from quorepo.cluster.backup.site.inquiry import Inquiry
 from quorepo.cluster.backup.site.standing import Standing

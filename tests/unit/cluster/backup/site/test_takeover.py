@@ -16,10 +16,11 @@ from support.state.state_log import REPOSITORY, replacement, update
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
+from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.backup.site import old_site
 from quorepo.cluster.backup.site.takeover import Takeover, TakeoverSettings
+from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import voter
-from quorepo.cluster.members.identity import NodeIdentity
 from quorepo.cluster.members.lost_majority import look, refuse_unfinished
 from quorepo.cluster.raft.entries import COMMAND, encode_entry
 from quorepo.cluster.raft.journal import Journal
@@ -28,7 +29,6 @@ from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.cli.main import root
 from quorepo.rpc.config import node_config
-from quorepo.rpc.config.backup_config import BackupSection
 from quorepo.storage import failpoints
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Rejected

@@ -23,16 +23,19 @@ _PR_SET_PDEATHSIG = 1
 _CANNOT_LISTEN = frozenset({errno.EADDRINUSE, errno.EADDRNOTAVAIL})
 
 
-def die_with_parent() -> None:
+def die_with_parent(parent: int | None = None) -> None:
     """Makes the kernel kill this process, with SIGKILL, the moment its parent is gone.
 
-    Called first thing in a child, on its main thread. The parent passes its process id in
-    `PARENT_VARIABLE`, so that a parent that died before the call is noticed too. SIGINT is ignored
-    from here on: a Ctrl-C reaches the whole process group, and the supervisor alone decides in
+    Called first thing in a child, on its main thread. The parent's process id comes in `parent`
+    or in `PARENT_VARIABLE`, so that a parent that died before the call is noticed too. SIGINT is
+    ignored from here on: a Ctrl-C reaches the whole process group, and the parent alone decides in
     which order its children stop. Without prctl (not Linux) only the check is done.
+
+    The kernel sends the signal when the *thread* that started this process ends: start children
+    from a thread that lives as long as the process.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    expected = int(os.environ.pop(PARENT_VARIABLE, "0")) or os.getppid()
+    expected = parent or int(os.environ.pop(PARENT_VARIABLE, "0")) or os.getppid()
     prctl = getattr(ctypes.CDLL(None, use_errno=True), "prctl", None)
     if prctl is not None and prctl(_PR_SET_PDEATHSIG, int(signal.SIGKILL), 0, 0, 0) != 0:
         raise OSError(ctypes.get_errno(), "prctl(PR_SET_PDEATHSIG) failed")

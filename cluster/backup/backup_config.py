@@ -5,7 +5,7 @@ from __future__ import annotations
 from pydantic import Field, field_validator
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
-from quorepo.rpc.config.config_types import AbsolutePath, Section
+from quorepo.cluster.config_section import AbsolutePath, Section
 from quorepo.storage.errors import InvalidArgument
 
 
