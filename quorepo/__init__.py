@@ -12,14 +12,14 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
+from quorepo.version import __version__ as __version__
+
 if TYPE_CHECKING:
     from quorepo import aio as aio
     from quorepo import errors as errors
     from quorepo import types as types
     from quorepo.rpc.client.synchronous.client import Client as Client
     from quorepo.rpc.client.synchronous.listing import Listing as Listing
-
-__version__ = "0.3.0"
 
 _MODULES = ("aio", "errors", "types")
 

@@ -5,8 +5,8 @@ The request parsers read which capabilities a client chose.
 
 from __future__ import annotations
 
-from quorepo import __version__
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.version import __version__
 
 AGENT = b"quorepo/" + __version__.encode("ascii")
 
