@@ -9,7 +9,9 @@ WHOLE = $(BIN)/python tests/support/leave_nothing.py
 PYTEST = $(WHOLE) $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 # Where `make promtool` puts it.
 export PATH := $(PATH):$(CURDIR)/build/prometheus/usr/bin
+LOCK := deploy/lock.txt
 LOWEST := build/lowest
+LOWEST_LOCK := tests/lock-lowest.txt
 # Together these files use every dependency.
 LOWEST_TESTS := $(addprefix tests/unit/, \
     rpc/cli/test_cli.py rpc/cli/test_cli_config.py rpc/cli/test_cli_framework.py rpc/cli/test_cli_nodes.py \
@@ -20,23 +22,39 @@ LOWEST_TESTS := $(addprefix tests/unit/, \
     writes/test_git_push.py http/test_smart_http.py ssh/test_git_over_ssh.py ssh/test_ssh_logins.py \
     access/test_signed_tokens.py)
 
-.PHONY: demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs check protos clean simulate
+.PHONY: lock demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs check protos clean simulate
 
-$(VENV)/.runtime: pyproject.toml
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable .
+# $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
+# for an isolated build pip would take the newest.
+define install
+test -x $(1)/bin/python || $(PYTHON) -m venv $(1)
+$(1)/bin/python -m pip install --quiet --disable-pip-version-check -c $(2) setuptools
+$(1)/bin/python -m pip install --quiet --disable-pip-version-check -c $(2) --no-build-isolation --use-pep517 $(3)
+endef
+
+$(VENV)/.runtime: pyproject.toml $(LOCK)
+	$(call install,$(VENV),$(LOCK),--editable .)
 	touch $@
 
-$(VENV)/.dev: pyproject.toml
-	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
-	$(BIN)/python -m pip install --quiet --disable-pip-version-check --editable '.[dev]'
+$(VENV)/.dev: pyproject.toml $(LOCK)
+	$(call install,$(VENV),$(LOCK),--editable '.[dev]')
 	touch $(VENV)/.runtime $@
 
-$(LOWEST)/.installed: pyproject.toml tests/support/lowest_versions.py
-	test -x $(LOWEST)/bin/python || $(PYTHON) -m venv $(LOWEST)
-	$(LOWEST)/bin/python tests/support/lowest_versions.py > $(LOWEST)/requirements.txt
-	$(LOWEST)/bin/python -m pip install --quiet --disable-pip-version-check -r $(LOWEST)/requirements.txt --editable .
+$(LOWEST)/.installed: pyproject.toml $(LOWEST_LOCK)
+	$(call install,$(LOWEST),$(LOWEST_LOCK),-r $(LOWEST_LOCK) --editable .)
 	touch $@
+
+# Renews the lock files with the newest versions that pyproject.toml allows. LOCK_ARGS= changes only what must change,
+# and LOCK_ARGS="--upgrade-package NAME" one package.
+LOCK_ARGS ?= --upgrade
+COMPILE = build/uv/bin/uv pip compile --quiet --universal --python build/uv/bin/python --python-version 3.11 \
+    --no-annotate --custom-compile-command "make lock" $(LOCK_ARGS)
+lock:
+	test -x build/uv/bin/python || $(PYTHON) -m venv build/uv
+	build/uv/bin/python -m pip install --quiet --disable-pip-version-check uv==0.13.15
+	$(COMPILE) --extra dev pyproject.toml --output-file $(LOCK)
+	build/uv/bin/python tests/support/lowest_versions.py > build/uv/lowest.in
+	$(COMPILE) build/uv/lowest.in --output-file $(LOWEST_LOCK)
 
 # Three nodes on localhost that can be pushed to. DEMO_ARGS="--ephemeral --base-port 9000" changes them.
 demo: $(VENV)/.runtime

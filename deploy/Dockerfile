@@ -4,7 +4,9 @@ FROM python:3.12-slim-bookworm AS build
 WORKDIR /src
 COPY . .
 # The wheel, and the wheels of what it needs: the last stage downloads nothing.
-RUN rm -rf build && python -m pip wheel --no-cache-dir --wheel-dir /wheels .
+RUN rm -rf build \
+    && python -m pip install --no-cache-dir -c deploy/lock.txt setuptools \
+    && python -m pip wheel --no-cache-dir -c deploy/lock.txt --no-build-isolation --wheel-dir /wheels .
 
 FROM python:3.12-slim-bookworm
 RUN groupadd --system --gid 10001 quorepo \

@@ -59,10 +59,10 @@ jgit() {
 
 released_git() { # VERSION
     local name=git-$1
-    if [ ! -f "$target/$name/.complete" ]; then
+    if [ ! -f "$target/$name/.complete" ] || [ "$here/$name.txt" -nt "$target/$name/.complete" ]; then
         needs "$name" micromamba || return 0
         download "$name" micromamba create --yes --prefix "$target/$name" \
-            --override-channels --channel conda-forge "git=$1" || return 0
+            --override-channels --channel conda-forge --file "$here/$name.txt" || return 0
         touch "$target/$name/.complete"
     fi
     ready "$name"

@@ -22,6 +22,7 @@ from packaging.requirements import Requirement
 from support.waiting import PATIENCE_S
 
 ROOT = Path(__file__).resolve().parents[2]
+LOCK = ROOT / "tests/released/lock.txt"  # for a release that cannot run with our dependencies
 
 
 @dataclasses.dataclass(frozen=True)
@@ -130,8 +131,9 @@ def _unpack(release: Release, folder: Path) -> None:
 
 def _install(requirements: list[str], folder: Path) -> None:
     subprocess.run([sys.executable, "-m", "venv", folder], check=True)
-    command = [str(folder / "bin/python"), "-m", "pip", "install", "--quiet", *requirements]
-    subprocess.run(command, check=True)
+    install = [folder / "bin/python", "-m", "pip", "install", "--quiet", "-c", LOCK]
+    subprocess.run([*install, "setuptools"], check=True)
+    subprocess.run([*install, "--no-build-isolation", "--use-pep517", *requirements], check=True)
 
 
 def is_installed(requirement: str) -> bool:

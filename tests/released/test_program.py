@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import re
+import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.requirements import Requirement
 
-from released.program import Release, is_installed, provide
+from released.program import LOCK, Program, Release, is_installed, provide
 
 UNKNOWN = Release(version="0.0.0", commit="0" * 40, state_format=1, level=1)
 
@@ -20,3 +23,10 @@ def test_an_interpreter_is_shared_only_where_it_has_what_the_release_needs() -> 
     assert is_installed("pytest>=8.3,<10")
     assert not is_installed("pytest<8")
     assert not is_installed("a-package-that-nobody-installed")
+
+
+def test_the_lock_has_what_the_release_needs(released: Program) -> None:
+    versions = dict(re.findall(r"^([\w-]+)==(\S+)", LOCK.read_text(), re.MULTILINE))
+    project = tomllib.loads((released.tree / "pyproject.toml").read_text())["project"]
+    for wanted in map(Requirement, project["dependencies"]):
+        assert versions[wanted.name.lower()] in wanted.specifier, wanted

@@ -1,7 +1,5 @@
 """Prints the requirements of `make test-lowest`: each dependency of pyproject.toml pinned to its
-lower bound, and the test tools.
-
-The script runs before anything is installed, so it imports only the standard library.
+lower bound, the test tools and the build backend. `make lock` resolves them into a lock file.
 """
 
 import re
@@ -19,10 +17,12 @@ def lowest(requirement):
     return found.expand(r"\1==\2\3")
 
 
-if __name__ == "__main__":
+def requirements():
     project = tomllib.loads(PYPROJECT.read_text(encoding="utf-8"))["project"]
-    for requirement in project["dependencies"]:
-        print(lowest(requirement))
-    for tool in project["optional-dependencies"]["dev"]:
-        if tool.startswith(("pytest", "hypothesis")):
-            print(tool)
+    tools = project["optional-dependencies"]["dev"]
+    needed = [tool for tool in tools if tool.startswith(("pytest", "hypothesis", "setuptools"))]
+    return [*map(lowest, project["dependencies"]), *needed]
+
+
+if __name__ == "__main__":
+    print(*requirements(), sep="\n")

@@ -1,0 +1,73 @@
+"""The lock files pin all that pyproject.toml asks for. After a change there, run `make lock`."""
+
+import re
+import tomllib
+from importlib import metadata
+from pathlib import Path
+
+import pytest
+from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
+from support import lowest_versions
+
+ROOT = Path(__file__).resolve().parents[3]
+PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))
+BACKEND = PYPROJECT["build-system"]["requires"]
+WANTED = PYPROJECT["project"]["dependencies"] + PYPROJECT["project"]["optional-dependencies"]["dev"]
+PLATFORMS = [
+    {"python_version": python, "python_full_version": f"{python}.0", "platform_machine": machine}
+    for python in ("3.11", "3.12", "3.13", "3.14")
+    for machine in ("x86_64", "aarch64")
+]
+
+
+def lines_of(lock):
+    lines = (ROOT / lock).read_text(encoding="utf-8").splitlines()
+    return [pin for line in lines if (pin := line.partition("#")[0].strip())]
+
+
+def applying(requirements, platform):
+    """The requirements that hold on the platform; `{}` is this machine."""
+    parsed = map(Requirement, requirements)
+    return [one for one in parsed if not one.marker or one.marker.evaluate(platform)]
+
+
+def unsatisfied(requirements, pins, platform):
+    versions = {pin.name: str(pin.specifier).removeprefix("==") for pin in applying(pins, platform)}
+    return [
+        str(one)
+        for one in applying(requirements, platform)
+        if (name := canonicalize_name(one.name)) not in versions
+        or versions[name] not in one.specifier
+    ]
+
+
+@pytest.mark.parametrize(
+    ("lock", "requirements"),
+    [("deploy/lock.txt", WANTED), ("tests/lock-lowest.txt", lowest_versions.requirements())],
+)
+def test_a_lock_satisfies_pyproject_on_every_platform(lock, requirements):
+    for platform in PLATFORMS:
+        assert unsatisfied(BACKEND + requirements, lines_of(lock), platform) == [], platform
+
+
+def test_the_lock_pins_the_indirect_dependencies():
+    """pip takes the newest version of a package that the constraints do not name."""
+    pins = lines_of("deploy/lock.txt")
+    needed = [need for pin in applying(pins, {}) for need in metadata.requires(pin.name) or []]
+    assert needed
+    assert unsatisfied(needed, pins, {"extra": ""}) == []
+
+
+@pytest.mark.parametrize(
+    "lock", ["deploy/lock.txt", "tests/lock-lowest.txt", "tests/released/lock.txt"]
+)
+def test_a_lock_has_exact_versions_and_names_no_registry(lock):
+    assert [pin for pin in lines_of(lock) if not re.fullmatch(r"[\w-]+==[\w.]+( ; .+)?", pin)] == []
+    assert "://" not in (ROOT / lock).read_text(encoding="utf-8")
+
+
+def test_a_missing_pin_and_a_pin_out_of_range_are_found():
+    pins = ["pyyaml==6.0", "click==7.0", "rich==14.0 ; python_version < '3.12'"]
+    wanted = ["PyYAML>=6", "click>=8", "rich", "uvloop"]
+    assert unsatisfied(wanted, pins, {"python_version": "3.13"}) == ["click>=8", "rich", "uvloop"]
