@@ -227,7 +227,7 @@ Global___AuditRecord: _TypeAlias = AuditRecord  # noqa: Y015
 
 @_typing.final
 class AuditNode(_message.Message):
-    """What one node contributed."""
+    """One node's part in a page of the audit."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -425,7 +425,7 @@ Global___ListBlobsRequest: _TypeAlias = ListBlobsRequest  # noqa: Y015
 
 @_typing.final
 class LfsPointer(_message.Message):
-    """What a Git LFS pointer file says."""
+    """The fields of a Git LFS pointer file."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -371,7 +371,7 @@ class NodeStatus(_message.Message):
     other_cluster_id: _builtins.str
     """Set when the node belongs to another cluster than the one that answers: that cluster's id."""
     other_cluster_removed_us: _builtins.bool
-    """That other cluster has removed the node that answers: it was recovered without it."""
+    """The other cluster was recovered without the node that answers, and has removed that node."""
     serves_without_majority: _builtins.bool
     """The node has no majority and serves git clients its own data, which may be old; see
     git.serve_without_majority.
@@ -394,11 +394,11 @@ class NodeStatus(_message.Message):
     """
     @_builtins.property
     def catch_up(self) -> Global___CatchUp:
-        """What a newcomer still lacks, in the group where it lacks most."""
+        """A newcomer's progress, in the group where it lacks most."""
 
     @_builtins.property
     def serving(self) -> Global___ServingStatus:
-        """How it serves clones and fetches. Set for the node that answers; ask the others for theirs."""
+        """How the node serves clones and fetches. Set for the node that answers; ask the others for theirs."""
 
     @_builtins.property
     def condition(self) -> Global___NodeCondition:
@@ -451,7 +451,7 @@ Global___NodeStatus: _TypeAlias = NodeStatus  # noqa: Y015
 
 @_typing.final
 class NodeCondition(_message.Message):
-    """What a node measures of itself."""
+    """A node's own measurements of its disk and clock."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -502,7 +502,7 @@ Global___NodeCondition: _TypeAlias = NodeCondition  # noqa: Y015
 
 @_typing.final
 class ServingStatus(_message.Message):
-    """What a node keeps and does for git clients at this moment."""
+    """A node's caches and running work for git clients, at this moment."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -836,7 +836,7 @@ class AddNodeRequest(_message.Message):
     peer_address: _builtins.str
     """HOST:PORT where the newcomer waits; empty: it has contacted the cluster already"""
     keep_learner: _builtins.bool
-    """do not give it the vote when it has caught up"""
+    """do not give the node a vote when it has caught up"""
     dry_run: _builtins.bool
     force: _builtins.bool
     """needs confirm_cluster"""
@@ -1046,7 +1046,7 @@ class MembershipPlan(_message.Message):
 
     @_builtins.property
     def refusals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """why it is refused without force; empty: it is safe"""
+        """why the change is refused without force; empty: the change is safe"""
 
     @_builtins.property
     def impossible(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

@@ -416,7 +416,7 @@ class ListTreeRequest(_message.Message):
     recursive: _builtins.bool
     """every file and submodule below, folders themselves left out"""
     with_folders: _builtins.bool
-    """with recursive: folders too, each before what is in it"""
+    """with recursive: folders too, each before its entries"""
     with_last_commit: _builtins.bool
     """needs a commit, not the id of a tree; page_size at most 100"""
     @_builtins.property

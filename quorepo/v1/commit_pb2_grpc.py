@@ -194,14 +194,14 @@ class CommitServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def GetCommitStats(self, request, context):
-        """What a commit changed against its first parent, in numbers.
+        """Counts the files and lines that a commit changed against its first parent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CheckObjectsExist(self, request, context):
-        """Which of the revisions name an object, and what kind it is.
+        """Which of the revisions name an object, and the type of each object.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -65,9 +65,9 @@ class CommitServiceStub:
     order of the lines, then a trailer.
     """
     GetCommitStats: _grpc.UnaryUnaryMultiCallable[_commit_pb2.GetCommitStatsRequest, _commit_pb2.GetCommitStatsResponse]
-    """What a commit changed against its first parent, in numbers."""
+    """Counts the files and lines that a commit changed against its first parent."""
     CheckObjectsExist: _grpc.UnaryUnaryMultiCallable[_commit_pb2.CheckObjectsExistRequest, _commit_pb2.CheckObjectsExistResponse]
-    """Which of the revisions name an object, and what kind it is."""
+    """Which of the revisions name an object, and the type of each object."""
     ListFiles: _grpc.UnaryUnaryMultiCallable[_commit_pb2.ListFilesRequest, _commit_pb2.ListFilesResponse]
     """The paths of all files of a commit, in order."""
     SearchContent: _grpc.UnaryUnaryMultiCallable[_commit_pb2.SearchContentRequest, _commit_pb2.SearchContentResponse]
@@ -105,9 +105,9 @@ class CommitServiceAsyncStub(CommitServiceStub):
     order of the lines, then a trailer.
     """
     GetCommitStats: _aio.UnaryUnaryMultiCallable[_commit_pb2.GetCommitStatsRequest, _commit_pb2.GetCommitStatsResponse]  # type: ignore[assignment]
-    """What a commit changed against its first parent, in numbers."""
+    """Counts the files and lines that a commit changed against its first parent."""
     CheckObjectsExist: _aio.UnaryUnaryMultiCallable[_commit_pb2.CheckObjectsExistRequest, _commit_pb2.CheckObjectsExistResponse]  # type: ignore[assignment]
-    """Which of the revisions name an object, and what kind it is."""
+    """Which of the revisions name an object, and the type of each object."""
     ListFiles: _aio.UnaryUnaryMultiCallable[_commit_pb2.ListFilesRequest, _commit_pb2.ListFilesResponse]  # type: ignore[assignment]
     """The paths of all files of a commit, in order."""
     SearchContent: _aio.UnaryUnaryMultiCallable[_commit_pb2.SearchContentRequest, _commit_pb2.SearchContentResponse]  # type: ignore[assignment]
@@ -214,7 +214,7 @@ class CommitServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _commit_pb2.GetCommitStatsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_commit_pb2.GetCommitStatsResponse, _abc.Awaitable[_commit_pb2.GetCommitStatsResponse]]:
-        """What a commit changed against its first parent, in numbers."""
+        """Counts the files and lines that a commit changed against its first parent."""
 
     @_abc_1.abstractmethod
     def CheckObjectsExist(
@@ -222,7 +222,7 @@ class CommitServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _commit_pb2.CheckObjectsExistRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_commit_pb2.CheckObjectsExistResponse, _abc.Awaitable[_commit_pb2.CheckObjectsExistResponse]]:
-        """Which of the revisions name an object, and what kind it is."""
+        """Which of the revisions name an object, and the type of each object."""
 
     @_abc_1.abstractmethod
     def ListFiles(

@@ -192,7 +192,7 @@ class RefServiceServicer:
 
     def RestoreRefs(self, request, context):
         """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
-        It deletes the refs that did not exist then. HEAD stays as it is.
+        The restore deletes the refs that did not exist then. HEAD stays as it is.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

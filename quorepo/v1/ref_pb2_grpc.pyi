@@ -60,7 +60,7 @@ class RefServiceStub:
     """Lists the changes of refs, the newest first. Needs the right to write."""
     RestoreRefs: _grpc.UnaryUnaryMultiCallable[_ref_pb2.RestoreRefsRequest, _ref_pb2.RestoreRefsResponse]
     """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
-    It deletes the refs that did not exist then. HEAD stays as it is.
+    The restore deletes the refs that did not exist then. HEAD stays as it is.
     """
 
 @_typing.type_check_only
@@ -95,7 +95,7 @@ class RefServiceAsyncStub(RefServiceStub):
     """Lists the changes of refs, the newest first. Needs the right to write."""
     RestoreRefs: _aio.UnaryUnaryMultiCallable[_ref_pb2.RestoreRefsRequest, _ref_pb2.RestoreRefsResponse]  # type: ignore[assignment]
     """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
-    It deletes the refs that did not exist then. HEAD stays as it is.
+    The restore deletes the refs that did not exist then. HEAD stays as it is.
     """
 
 class RefServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -205,7 +205,7 @@ class RefServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_ref_pb2.RestoreRefsResponse, _abc.Awaitable[_ref_pb2.RestoreRefsResponse]]:
         """Sets refs to the values that they had at an earlier moment, in one transaction: all or none.
-        It deletes the refs that did not exist then. HEAD stays as it is.
+        The restore deletes the refs that did not exist then. HEAD stays as it is.
         """
 
 def add_RefServiceServicer_to_server(servicer: RefServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -66,7 +66,7 @@ Global___User: _TypeAlias = User  # noqa: Y015
 
 @_typing.final
 class Credential(_message.Message):
-    """What the cluster knows of a token or an SSH key."""
+    """The cluster's record of a token or an SSH key."""
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1,1 +1,1 @@
-"""What the client, the command line and the node all need to agree on."""
+"""The formats and rules that the client, the command line and the node share."""

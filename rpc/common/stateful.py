@@ -1,4 +1,4 @@
-"""git's stateful protocol, as it runs through `ssh`: what is asked for, and where a request ends.
+"""git's stateful protocol, as it runs through `ssh`: the command, and the end of each request.
 
 HTTP and gRPC carry one request at a time; here a client waits for its answer, and goes on.
 Owns that difference, for the SSH server and for `quorepo transfer`. Must not know who carries the
@@ -21,10 +21,10 @@ _MARKERS = {Marker.FLUSH: FLUSH, Marker.DELIM: DELIM, Marker.RESPONSE_END: RESPO
 
 
 def parse_command(command: str, services: Collection[str] = TRANSFERS) -> tuple[str, str]:
-    """The service and the path in what git has `ssh` run: `git-upload-pack 'team/app'`.
+    """The service and the path in the command that git gives `ssh`: `git-upload-pack 'team/app'`.
 
     Raises:
-        InvalidArgument: it is none of `services`.
+        InvalidArgument: the command names none of `services`.
     """
     try:
         words = shlex.split(command)
@@ -38,7 +38,7 @@ def parse_command(command: str, services: Collection[str] = TRANSFERS) -> tuple[
 
 
 class Sections:
-    """What a client sends, cut where it waits for an answer. Packets first, then raw bytes."""
+    """A client's bytes, cut where the client waits for an answer. Packets first, then raw bytes."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -51,15 +51,15 @@ class Sections:
         return bool(self._taken or self._reader.pending_bytes)
 
     def feed(self, data: bytes) -> None:
-        """Adds what was received."""
+        """Adds received bytes."""
         self._reader.feed(data)
 
     def take(self, *, or_done: bool = False) -> bytes | None:
-        """Everything up to a flush, with it; None: more has to come first. `or_done`: a line `done`
-        ends it too, as it ends a fetch of protocol 0 and 1.
+        """The next section with its flush, or None while the section is incomplete. With `or_done`,
+        a line `done` ends a section too, as in a fetch of protocol 0 and 1.
 
         Raises:
-            InvalidArgument: it is too long, or no pkt-line.
+            InvalidArgument: the section is too long, or is not made of pkt-lines.
         """
         while (packet := self._reader.next_packet()) is not None:
             whole = _MARKERS[packet] if isinstance(packet, Marker) else encode(packet)
@@ -72,12 +72,12 @@ class Sections:
         return None
 
     def take_rest(self) -> bytes:
-        """What was received behind the last section: the beginning of a pack."""
+        """The bytes behind the last section: the beginning of a pack."""
         return self._reader.take_rest()
 
 
 class Commands(NamedTuple):
-    """What the commands of a push say of what follows them."""
+    """The commands of a push tell whether push options and a pack follow."""
 
     capabilities: frozenset[bytes]
     creates: bool  # a pack follows; without one git keeps its end open, and waits

@@ -14,5 +14,5 @@ def new_token() -> str:
 
 
 def token_digest(token: str) -> bytes:
-    """What is stored of a token. Tokens are random, so they need no stretching."""
+    """The stored form of a token. Tokens are random, so they need no stretching."""
     return hashlib.sha256(token.encode("utf-8", "surrogatepass")).digest()

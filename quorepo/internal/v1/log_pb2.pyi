@@ -138,7 +138,7 @@ class _RejectionReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Rejec
     """it is for a node of another name"""
     REJECTION_REASON_JOIN_TOKEN_NAME_TAKEN: _RejectionReason.ValueType  # 44
     REJECTION_REASON_HEAD_STALE: _RejectionReason.ValueType  # 10
-    """HEAD is not what it was expected to be"""
+    """HEAD does not have the expected value"""
     REJECTION_REASON_READ_ONLY: _RejectionReason.ValueType  # 11
     """the repository's refs can't be changed"""
     REJECTION_REASON_NOT_DELETED: _RejectionReason.ValueType  # 12
@@ -187,7 +187,7 @@ REJECTION_REASON_JOIN_TOKEN_NODE: RejectionReason.ValueType  # 43
 """it is for a node of another name"""
 REJECTION_REASON_JOIN_TOKEN_NAME_TAKEN: RejectionReason.ValueType  # 44
 REJECTION_REASON_HEAD_STALE: RejectionReason.ValueType  # 10
-"""HEAD is not what it was expected to be"""
+"""HEAD does not have the expected value"""
 REJECTION_REASON_READ_ONLY: RejectionReason.ValueType  # 11
 """the repository's refs can't be changed"""
 REJECTION_REASON_NOT_DELETED: RejectionReason.ValueType  # 12
@@ -644,7 +644,7 @@ class Transaction(_message.Message):
     atomic: _builtins.bool
     """all ref updates or none"""
     answer: _builtins.bytes
-    """What the proposer answers its client once this is applied, given back in the result: so that a
+    """The proposer's answer to its client. The result of the command gives the answer back, so that a
     repeated request gets the first answer on every node. At most 64 KiB; apply does not read it.
     """
     must_create: _builtins.bool
