@@ -3,6 +3,7 @@
 import gc
 import itertools
 import os
+import sys
 
 import pytest
 from hypothesis import settings
@@ -13,6 +14,10 @@ from support.git import WorkTree
 settings.register_profile("repeated", derandomize=True, deadline=None)
 settings.register_profile("fresh", deadline=None)
 settings.load_profile("repeated")
+
+# Without bytecode each of some thousand processes would compile the product anew.
+sys.dont_write_bytecode = False
+os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 gc.disable()  # until all tests are collected; a sixth less CPU time for the whole run
 

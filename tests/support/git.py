@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shlex
 import subprocess
@@ -14,7 +15,8 @@ ENVIRONMENT = {
     "HOME": "/nonexistent",
     "LC_ALL": "C.UTF-8",
     "GIT_CONFIG_GLOBAL": "/dev/null",
-    "GIT_CONFIG_SYSTEM": "/dev/null",
+    "GIT_CONFIG_SYSTEM": str(Path(__file__).with_name("gitconfig")),
+    "GIT_TEMPLATE_DIR": "",  # no sample hooks: they are most of the files of a new repository
     "GIT_TERMINAL_PROMPT": "0",
     "GIT_AUTHOR_NAME": "A U Thor",
     "GIT_AUTHOR_EMAIL": "author@example.com",
@@ -92,6 +94,10 @@ class WorkTree:
         return self.head()
 
     def head(self) -> str:
+        with contextlib.suppress(OSError):  # a branch in a file of its own needs no process
+            branch = (self.path / ".git/HEAD").read_text().removeprefix("ref: ").strip()
+            if not (oid := (self.path / ".git" / branch).read_text().strip()).startswith("ref:"):
+                return oid
         return self.git("rev-parse", "HEAD").stdout.strip()
 
 

@@ -210,6 +210,7 @@ def test_a_diff_has_attributes_only_when_asked(client, path, work, publish):
     asked = DiffOptions(apply_attributes=True)
     assert patch(asked) == work.git("diff", "--full-index", "main~", "main").stdout
     assert client.diffs.stats(path, "", "main", options=asked).additions == 2
+    (work.path / ".git/info").mkdir()
     (work.path / ".git/info/attributes").write_text("* !diff\n")
     assert patch(None) == work.git("diff", "--full-index", "main~", "main").stdout
     assert client.diffs.stats(path, "", "main").additions == 3
