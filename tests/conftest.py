@@ -1,9 +1,11 @@
 """Options and fixtures of the whole test suite."""
 
+import functools
 import gc
 import itertools
 import os
 import sys
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
@@ -21,6 +23,7 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 
 gc.disable()  # until all tests are collected; a sixth less CPU time for the whole run
 
+TESTS = Path(__file__).parent
 FIRST = ("unit", "edge", "simulation")  # folders
 
 _numbers = itertools.count()
@@ -43,30 +46,70 @@ def pytest_addoption(parser):
         "--part", choices=["all", "first", "rest"], default="all",
         help="`first`: what `make test` runs; `rest`: all other tests",
     )  # fmt: skip
+    parser.addoption("--times", metavar="FILE", help="append the seconds that tests take")
 
 
 def pytest_configure(config):
-    """Whoever names files or folders wants all that is in them."""
-    named = config.args_source is pytest.Config.ArgsSource.ARGS
-    if named and not hasattr(config, "workerinput"):  # a worker has the options of its parent
-        config.option.part = "all"
+    if hasattr(config, "workerinput"):  # a worker has the options of its parent, and reports to it
+        return
+    if config.args_source is pytest.Config.ArgsSource.ARGS:
+        config.option.part = "all"  # whoever names files or folders wants all that is in them
+    if config.option.times:
+        config.pluginmanager.register(Times(config.option.times))
 
 
-def is_first(item):
-    """Does `make test` run it? Most of some folders, and little of those with whole clusters."""
-    if item.path.relative_to(item.config.rootpath / "tests").parts[0] in FIRST:
-        return "thorough" not in item.keywords
-    return "first" in item.keywords
+def folder_of(file):
+    return file.relative_to(TESTS).parts[0]
+
+
+def rule_of(file):
+    """The part that a file's tests belong to, and the mark that puts a test into the other part."""
+    return ("first", "thorough") if folder_of(file) in FIRST else ("rest", "first")
+
+
+@functools.cache
+def mentions(file, mark):
+    return f"mark.{mark}" in file.read_text(encoding="utf-8")
+
+
+def pytest_ignore_collect(collection_path, config):
+    """A file without a test of the wanted part is not even imported."""
+    part = config.getoption("--part")
+    if part != "all" and collection_path.match("test_*.py"):
+        usual, mark = rule_of(collection_path)
+        if part != usual and not mentions(collection_path, mark):
+            return True
+    return None
+
+
+def part_of(item):
+    usual, mark = rule_of(item.path)
+    if not item.get_closest_marker(mark):
+        return usual
+    assert mentions(item.path, mark), f"no part would run {item.nodeid}: write `mark.{mark}` there"
+    return "rest" if usual == "first" else "first"
 
 
 def pytest_collection_modifyitems(config, items):
     part, slow = config.getoption("--part"), config.getoption("--slow")
     chosen, left = [], []
     for item in items:
-        wanted = part == "all" or is_first(item) == (part == "first")
+        wanted = part in ("all", part_of(item))
         (chosen if wanted and (slow or "slow" not in item.keywords) else left).append(item)
     config.hook.pytest_deselected(items=left)
-    items[:] = chosen
+    # Files with whole clusters take longest. The short files fill the gaps that they leave.
+    items[:] = sorted(chosen, key=lambda item: folder_of(item.path) in FIRST)
+
+
+class Times:
+    """Appends the seconds of each phase of each test to a file, for the list of `.ci/run`."""
+
+    def __init__(self, file):
+        self.file = file
+
+    def pytest_runtest_logreport(self, report):
+        with open(self.file, "a", encoding="utf-8") as times:
+            print(f"{report.duration:.4f}", report.nodeid.partition("::")[0], file=times)
 
 
 def pytest_collection_finish():

@@ -393,7 +393,7 @@ class Catch:
     seconds: float
 
 
-def hunt(name: str, *, first: int, seeds: int, processes: int, seconds: float = 1e9) -> Catch:
+def hunt(name: str, *, first: int, seeds: int, processes: int) -> Catch:
     """Runs schedules against one mutant until a schedule breaks a rule.
 
     Raises RuntimeError if schedules failed only with other exceptions: a mutant that cannot run
@@ -401,9 +401,7 @@ def hunt(name: str, *, first: int, seeds: int, processes: int, seconds: float = 
     """
     from simulation.run import run_in_processes
 
-    total = run_in_processes(
-        range(first, first + seeds), processes=processes, seconds=seconds, mutation=name
-    )
+    total = run_in_processes(range(first, first + seeds), processes=processes, mutation=name)
     if -1 in total.failed:  # no schedule's: the mutation has nothing to change, or Python ended
         raise RuntimeError(f"{name}: {total.failed[-1]}")
     if total.broke_rule:

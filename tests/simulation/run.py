@@ -1,6 +1,6 @@
 """Runs seeds from the command line. `python -m simulation.run --help`, with tests/ on PYTHONPATH.
 
-Owns: seeds, processes, time limits, what is printed. One schedule is schedule.py's.
+Owns: seeds, processes, what is printed. One schedule is schedule.py's.
 """
 
 from __future__ import annotations
@@ -80,9 +80,8 @@ class Total:
 
     def summary(self, base: int, wanted: int) -> str:
         """One line for the end of a log."""
-        short = f", {wanted - self.schedules} not begun in time" if self.schedules < wanted else ""
         return (
-            f"simulation: {self.schedules} schedules{short}, {self.sums['faults']} faults, "
+            f"simulation: {self.schedules} of {wanted} schedules, {self.sums['faults']} faults, "
             f"{len(self.failed)} violations, {self.seconds:.0f} s, stories "
             f"{self.stories_hash()}; the same again: "
             f'make simulate SIMULATE_ARGS="--base {base} --count {wanted}"'
@@ -103,13 +102,8 @@ def environment() -> dict[str, str]:
     }
 
 
-def run_in_processes(
-    seeds: Sequence[int], *, processes: int, seconds: float, mutation: str = ""
-) -> Total:
-    """Runs seeds, spread over processes, until all are done or `seconds` are over.
-
-    However slow the machine is, each process runs one.
-    """
+def run_in_processes(seeds: Sequence[int], *, processes: int, mutation: str = "") -> Total:
+    """Runs seeds, spread over processes, however long that takes."""
     started = time.monotonic()
     total = Total()
     workers = []
@@ -117,7 +111,7 @@ def run_in_processes(
         share = seeds[number::processes]
         if not share:
             continue
-        arguments = [sys.executable, "-m", "simulation.run", "--worker", f"--seconds={seconds}"]
+        arguments = [sys.executable, "-m", "simulation.run", "--worker"]
         arguments += [f"--mutation={mutation}"] if mutation else []
         worker = subprocess.Popen(
             arguments,
@@ -170,16 +164,13 @@ def _collect(workers: Sequence[subprocess.Popen[str]], total: Total, started: fl
         reader.join()
 
 
-def _work(seeds: Sequence[int], seconds: float, *, stop_at_violation: bool) -> None:
+def _work(seeds: Sequence[int], *, stop_at_violation: bool) -> None:
     """A worker process: one line of JSON for each schedule."""
-    end = time.monotonic() + seconds
     gc.disable()  # a schedule is short, and what it leaves is collected between two
     gc.freeze()  # what is imported stays
     for number, seed in enumerate(seeds):
         if number % 4 == 0:
             gc.collect()
-        if number and time.monotonic() >= end:
-            return
         story = run_schedule(seed)
         told = dataclasses.asdict(story)
         del told["trace"]
@@ -225,7 +216,6 @@ def main() -> int:
         help="their first seed, or `tree`: from the code under simulation, as in CI; "
         "from the clock without",
     )
-    parser.add_argument("--seconds", type=float, default=1e9, help="no new schedule after these")
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--mutation", default="", help="with this safety rule removed")
     parser.add_argument("--worker", action="store_true", help="internal: seeds come on stdin")
@@ -243,7 +233,7 @@ def main() -> int:
         apply_mutation(arguments.mutation)
     if arguments.worker:
         seeds = json.load(sys.stdin)
-        _work(seeds, arguments.seconds, stop_at_violation=bool(arguments.mutation))
+        _work(seeds, stop_at_violation=bool(arguments.mutation))
         return 0
     if arguments.seed is not None:
         return 1 if _show(arguments.seed, trace=arguments.trace).violation else 0
@@ -253,15 +243,10 @@ def main() -> int:
         base = arguments.base if arguments.base is not None else time.time_ns() // 1_000_000
         print(f"base seed {base}, {_surroundings()}", flush=True)
         chosen = list(range(base, base + arguments.count))
-    total = run_in_processes(
-        chosen,
-        processes=arguments.processes,
-        seconds=arguments.seconds,
-        mutation=arguments.mutation,
-    )
+    total = run_in_processes(chosen, processes=arguments.processes, mutation=arguments.mutation)
     print(total.report())
     print(total.summary(chosen[0], len(chosen)))
-    return 1 if total.failed else 0
+    return 1 if total.failed or total.schedules != len(chosen) else 0
 
 
 if __name__ == "__main__":

@@ -23,7 +23,7 @@ from simulation.run import environment, run_in_processes
 from simulation.seeds import ROOT, base_of_tree
 
 PROCESSES = 2
-FRESH_SCHEDULES = 10  # .ci/run goes on with them, to 3,000
+FRESH_SCHEDULES = 10  # .ci/run goes on with them, to 400
 SLOW_SCHEDULES = 3000
 # Caught within a handful of schedules: a sample in every run, the rest with --slow.
 QUICK_MUTATIONS = (
@@ -43,7 +43,7 @@ def _base_seed() -> int:
 def _run(count: int) -> None:
     base = _base_seed()
     print(f"base seed {base} (QUOREPO_SIMULATION_SEED={base} repeats this run)")
-    total = run_in_processes(range(base, base + count), processes=PROCESSES, seconds=1e9)
+    total = run_in_processes(range(base, base + count), processes=PROCESSES)
     print(total.report())
     assert not total.failed, total.report()
     assert total.schedules == count
@@ -59,7 +59,7 @@ def test_fresh_schedules_break_no_promise() -> None:
 
 @pytest.mark.thorough
 def test_seeds_that_once_found_something_pass() -> None:
-    total = run_in_processes(list(REGRESSIONS), processes=PROCESSES, seconds=1e9)
+    total = run_in_processes(list(REGRESSIONS), processes=PROCESSES)
     assert not total.failed, total.report()
     assert total.schedules == len(REGRESSIONS)
 
@@ -76,17 +76,27 @@ def test_one_seed_is_one_story(seed: int) -> None:
 def test_schedules_are_the_same_however_they_are_spread_over_processes() -> None:
     """Also what came before in the same process changes nothing."""
     seeds = range(100, 108)
-    runs = [run_in_processes(order, processes=n, seconds=1e9)
+    runs = [run_in_processes(order, processes=n)
             for order, n in ((seeds, 1), (seeds[::-1], 2))]  # fmt: skip
     assert runs[0].stories == runs[1].stories
     assert len(runs[0].stories) == len(seeds)
     assert runs[0].stories_hash() == runs[1].stories_hash()
 
 
-def test_a_machine_that_is_too_slow_for_all_schedules_fails_none() -> None:
-    command = [sys.executable, "-m", "simulation.run", "--seeds=1-9", "--seconds=0"]
-    done = subprocess.run(command, env=environment(), capture_output=True, text=True, check=True)
-    assert "simulation: 2 schedules, 6 not begun in time" in done.stdout
+def test_a_run_with_fewer_schedules_than_wanted_fails(tmp_path: Path) -> None:
+    """Also when no worker says that anything went wrong."""
+    (tmp_path / "sitecustomize.py").write_text(
+        "import os, sys\nif '--worker' in sys.argv:\n    sys.stdin.read()\n    os._exit(0)\n"
+    )
+    code = (
+        "from simulation import run\n"
+        f"run.environment = lambda: {{'PYTHONPATH': {str(tmp_path)!r}}}\n"
+        "raise SystemExit(run.main())"
+    )
+    command = [sys.executable, "-c", code, "--seeds=1-9"]
+    done = subprocess.run(command, env=environment(), capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert "simulation: 0 of 8 schedules, 0 faults, 0 violations" in done.stdout
 
 
 def test_the_seeds_of_a_tree_come_from_the_code_under_simulation_only(tmp_path: Path) -> None:

@@ -114,16 +114,38 @@ def test_no_schedule_outlives_a_cancelled_run_of_the_simulator(start, cancel):
     check_end(run)
 
 
+CI_STEPS = ["clients", ".venv/.dev", "check", "simulate", "test", "test-lowest", "test-rest"]
+
+
+def ci_with(folder, rules):
+    """The real script, over a Makefile whose targets do nothing but for these rules."""
+    for name in (".ci/run", "tests/support/leave_nothing.py"):
+        (folder / name).parent.mkdir(parents=True)
+        shutil.copy2(ROOT / name, folder / name)
+    (folder / "Makefile").write_text(f"{' '.join(CI_STEPS)} promtool seaweedfs:\n{rules}\n")
+    return str(folder / ".ci/run")
+
+
 @pytest.mark.parametrize("cancel", WAYS)
 def test_ci_leaves_nothing_in_the_background(start, tmp_path, cancel):
-    """The real script, with commands in the place of its own that would go on for an hour."""
-    for name in (".ci/run", "tests/support/leave_nothing.py"):
-        (tmp_path / name).parent.mkdir(parents=True)
-        shutil.copy2(ROOT / name, tmp_path / name)
-    (tmp_path / "Makefile").write_text(
-        "clients promtool check:\n\tsetsid sleep 3600 & sleep 3600\n"
-    )
-    run = start(str(tmp_path / ".ci/run"))
-    run.wait_for(4, "sleep")
+    run = start(ci_with(tmp_path, "clients check test:\n\tsetsid sleep 3600 & sleep 3600"))
+    run.wait_for(6, "sleep")
     cancel(run)
     check_end(run)
+
+
+@pytest.mark.parametrize("step", CI_STEPS)
+def test_ci_fails_when_any_step_does(start, tmp_path, step):
+    run = start(ci_with(tmp_path, f"{step}:\n\t@echo the reason; false"))
+    check_end(run)
+    assert "the reason" in run.log.read_text()
+
+
+def test_ci_ends_with_the_20_slowest_files(start, tmp_path):
+    times = "for n in $$(seq 30); do echo $$n file$$n; done >> $${PYTEST_ADDOPTS#--times=}"
+    run = start(ci_with(tmp_path, f"test test-rest:\n\t@{times}"))
+    assert run.process.wait() == 0
+    listed = run.log.read_text().partition("the 20 slowest files, in seconds")[2]
+    assert listed.split() == [
+        word for n in range(30, 10, -1) for word in (f"{2 * n}.0", f"file{n}")
+    ]
