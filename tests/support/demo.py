@@ -218,10 +218,10 @@ class Demo:
 def free_base_port(nodes: int) -> int:
     """A base port whose whole range nobody listens on, below the ephemeral range."""
     # Two processes of one run would now and then find the same one, before either listens there.
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 2
-    first = 10_000 + 10_000 * worker
+    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 4
+    first = 10_000 + 5_000 * worker
     for _ in range(200):
-        base = random.randrange(first, first + 10_000 - 100, _PORTS_PER_NODE)
+        base = random.randrange(first, first + 5_000 - 100, _PORTS_PER_NODE)
         with contextlib.ExitStack() as stack:
             try:
                 for port in range(base, base + nodes * _PORTS_PER_NODE):

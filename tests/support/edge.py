@@ -140,8 +140,14 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
 
 
 def _free_ports(count: int) -> list[int]:
-    sockets = [socket.create_server(("127.0.0.1", 0)) for _ in range(count)]
-    ports = [s.getsockname()[1] for s in sockets]
-    for s in sockets:
-        s.close()
+    """A closed connection stays on each port for a minute (TIME_WAIT). So long the kernel offers
+    the port to no other test, but a server may listen there."""
+    ports = []
+    for _ in range(count):
+        with (
+            socket.create_server(("127.0.0.1", 0)) as server,
+            socket.create_connection(server.getsockname()),
+        ):
+            server.accept()[0].close()
+            ports.append(server.getsockname()[1])
     return ports
