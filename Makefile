@@ -5,8 +5,9 @@ BIN := $(VENV)/bin
 PROTOS := $(shell find protos -name '*.proto' | sort)
 # However a run ends, by Ctrl-C too, the nodes and workers that it started end with it.
 WHOLE = $(BIN)/python tests/support/leave_nothing.py
-# Two files at a time: tests of whole clusters wait a lot.
-PYTEST = $(WHOLE) $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
+# One file for each core. Tests of whole clusters mostly wait, so runs with many of them take four files at a time.
+WORKERS := 2
+PYTEST = $(WHOLE) $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 # Where `make promtool` puts it.
 export PATH := $(PATH):$(CURDIR)/build/prometheus/usr/bin
 LOCK := deploy/lock.txt
@@ -70,6 +71,7 @@ test-all: $(VENV)/.dev
 	$(PYTEST) $(TEST_ARGS)
 
 # What `make test` leaves out.
+test-all test-rest: WORKERS := 4
 test-rest: $(VENV)/.dev
 	$(PYTEST) --part rest $(TEST_ARGS)
 

@@ -25,7 +25,6 @@ def test_a_lost_race_begins_with_gits_words(
     else:  # git runs this hook after it has read the server's refs
         hook = work.path / ".git/hooks/pre-push"
         hook.parent.mkdir(exist_ok=True)
-        hook.parent.mkdir(exist_ok=True)
         hook.write_text(f"#!/bin/sh\ngit {' '.join(win)}\n")
         hook.chmod(0o700)
     work.commit("mine")
