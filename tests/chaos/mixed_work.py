@@ -61,7 +61,7 @@ def work(folder: Path, seed: int, seconds: float, owners: int, *, backup: bool =
             print(f"{time.monotonic() - started:6.1f} s  {mishaps.happen()}", flush=True)
         for person in people:
             person.finish()
-        mishaps.wait_until_whole()
+        demo.wait_until_whole()
         check_everywhere(demo, people)
         check_watchers(demo, watchers)
         watched = watchers[0].refs()

@@ -8,7 +8,6 @@ import json
 import math
 import re
 import shutil
-import socket
 import subprocess
 import threading
 import urllib.error
@@ -18,7 +17,7 @@ from pathlib import Path
 
 import pytest
 import yaml
-from support.demo import Demo
+from support.demo import Demo, free_base_port
 from support.git import WorkTree, clone
 from support.ssh import make_key, with_key
 from support.waiting import eventually
@@ -134,9 +133,7 @@ def users(cluster, key):
 def prometheus(cluster, users, tmp_path_factory):
     """Scrapes every node every second, as `job_name: quorepo`."""
     folder = tmp_path_factory.mktemp("prometheus")
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        address = f"127.0.0.1:{free.getsockname()[1]}"
+    address = f"127.0.0.1:{free_base_port(1)}"
     targets = [urllib.parse.urlsplit(node.metrics).netloc for node in cluster.nodes.values()]
     configuration = {
         "global": {"scrape_interval": "1s", "scrape_timeout": "1s", "evaluation_interval": "1s"},

@@ -58,7 +58,6 @@ class MixedDemo(Demo):
             assert self._tree_of(name) == self.programs[name].tree
 
     def _is_ready(self, name: str) -> bool:
-        """By the API: the command takes half a second of CPU each time."""
         with self.client(name, timeout_s=2) as client:
             try:
                 nodes = client.cluster.status().nodes

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import datetime
+import functools
+import itertools
 import json
 import os
-import random
+import select
+import shutil
 import signal
 import socket
 import subprocess
 import sys
 import urllib.request
+from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Self
@@ -19,9 +23,11 @@ from urllib.parse import urlsplit
 
 from quorepo.rpc.cli.demo import demo_folder as rpc_layout
 from quorepo.rpc.cli.demo.demo_folder import provide_certificates
+from support.commands import run_quorepo
 from support.waiting import PATIENCE_S, eventually
 
 _PORTS_PER_NODE = 10
+_PORTS_PER_PROCESS = 500
 
 
 @dataclass
@@ -38,10 +44,9 @@ class DemoNode:
 
     def alive(self) -> bool:
         try:
-            os.kill(self.pid, 0)
-        except ProcessLookupError:
+            stat = Path(f"/proc/{self.pid}/stat").read_text()
+        except (FileNotFoundError, ProcessLookupError):
             return False
-        stat = Path(f"/proc/{self.pid}/stat").read_text()
         return stat.rpartition(")")[2].split()[0] != "Z"
 
 
@@ -56,6 +61,7 @@ class Demo:
         self._options = options
         self._restarted: dict[str, subprocess.Popen[bytes]] = {}
         self._prepared: set[str] = set()
+        self._with_variables: set[str] = set()  # whose last start had some of a test
         self.base_port = base_port or free_base_port(nodes)
         self.nodes: dict[str, DemoNode] = {}
         self.token = ""
@@ -79,10 +85,10 @@ class Demo:
         stale = description.stat().st_mtime_ns if description.exists() else 0
 
         def ready() -> bool:
-            assert self.process.poll() is None, self.output()
             return description.exists() and description.stat().st_mtime_ns != stale
 
-        eventually(ready, timeout_s=60, what="demo.json")
+        eventually(lambda: ready() or self.process.poll() is not None, what="demo.json")
+        assert self.process.poll() is None, self.output()
         content = json.loads(description.read_text())
         self.token = content["admin_token"]
         self.nodes = {
@@ -103,6 +109,8 @@ class Demo:
             except subprocess.TimeoutExpired:
                 process.terminate()  # one that has just begun to start
                 raise
+        self._restarted.clear()
+        self._with_variables.clear()
         self.log.close()
         eventually(lambda: not any(n.alive() for n in self.nodes.values()), what="all nodes ended")
 
@@ -110,11 +118,11 @@ class Demo:
         return Path(self.log.name).read_text()
 
     def kill(self, name: str) -> None:
-        """kill -9 of the node's supervisor; returns once the process is gone."""
+        """kill -9 of the node's supervisor; returns once it and its children are gone."""
         node = self.nodes[name]
         restarted = self._restarted.get(name)
         if restarted is None or restarted.poll() is None:  # else it ended by itself
-            os.kill(node.pid, signal.SIGKILL)
+            kill_node(node.pid)
         if restarted is not None:
             self._restarted.pop(name).wait()
         eventually(lambda: not node.alive(), what=f"{name} ended")
@@ -132,6 +140,39 @@ class Demo:
             )  # fmt: skip
         self._restarted[name] = process
         node.pid = process.pid
+        self._with_variables -= {name}
+        self._with_variables |= {name} if environment else set()
+
+    def make_whole(self) -> None:
+        """Undoes a test's kills, failpoints and refused disks, and forgets what restarts logged."""
+        for name, node in self.nodes.items():
+            is_refused = (node.data_dir / "wrong-disk").exists()
+            if node.alive() and (is_refused or name in self._with_variables):
+                self.kill(name)
+            if is_refused:
+                shutil.rmtree(node.data_dir)
+            if not node.alive():
+                self.restart(name)
+        self.wait_until_whole()
+        for log in self.directory.parent.glob("*.restart.log"):
+            log.write_bytes(b"")
+
+    def wait_until_whole(self) -> None:
+        """Until every node serves and votes."""
+        for name in self.nodes:
+            eventually(
+                functools.partial(self._is_whole, name),
+                timeout_s=120, what=f"all nodes serve and vote, as {name} sees it",
+            )  # fmt: skip
+
+    def _is_whole(self, ask: str) -> bool:
+        status = self.status(ask)
+        parts = {node["name"]: (node["ready"], node["member"]) for node in status["nodes"]}
+        return parts == dict.fromkeys(self.nodes, (True, "voter")) and all(
+            group["leader"]
+            and [one["votes"] for one in group["replicas"]] == [True] * len(self.nodes)
+            for group in status["groups"]
+        )
 
     def prepare(self, name: str, *knows: str) -> DemoNode:
         """One more node, with a certificate of the demo's CA: `restart` starts it, and it waits to
@@ -159,12 +200,11 @@ class Demo:
 
     def child_pid(self, name: str, module: str) -> int:
         """The "core" or the "edge" of a node; 0: there is none just now."""
-        pid = self.nodes[name].pid
-        for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
-            with contextlib.suppress(FileNotFoundError):  # it ended meanwhile
+        for child in _children(self.nodes[name].pid):
+            with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # it ended meanwhile
                 arguments = Path(f"/proc/{child}/cmdline").read_bytes().split(b"\0")
                 if f"quorepo.rpc.node.{module}_main".encode() in arguments:
-                    return int(child)
+                    return child
         return 0
 
     def process_of(self, name: str) -> subprocess.Popen[bytes]:
@@ -180,13 +220,10 @@ class Demo:
     ) -> subprocess.CompletedProcess[str]:
         """Runs the `quorepo` command against a node."""
         endpoint = next(iter(self.nodes.values())) if node is None else self.nodes[node]
-        process = subprocess.run(
-            [sys.executable, "-m", "quorepo", "--endpoint", endpoint.grpc, *arguments],
-            env={**os.environ, "QUOREPO_TOKEN": self.token, "NO_COLOR": "1"},
-            capture_output=True, text=True, timeout=timeout_s, check=False,
+        return run_quorepo(
+            "--endpoint", endpoint.grpc, *arguments,
+            environment={"QUOREPO_TOKEN": self.token}, check=check, timeout_s=timeout_s,
         )  # fmt: skip
-        assert not check or process.returncode == 0, process.stdout + process.stderr
-        return process
 
     def status(self, node: str | None = None) -> dict[str, Any]:
         status: dict[str, Any] = json.loads(self.cli("status", "-o", "json", node=node).stdout)
@@ -210,24 +247,61 @@ class Demo:
 
         return eventually(probe, what=f"leader of group {group}")
 
+    def follower(self, group: int) -> str:
+        leader = self.leader(group)
+        return next(name for name in self.nodes if name != leader)
+
     def metrics(self, name: str) -> str:
         with urllib.request.urlopen(self.nodes[name].metrics, timeout=PATIENCE_S) as response:
             return str(response.read().decode())
 
 
+def _children(pid: int) -> list[int]:
+    return [int(child) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
+
+
+def kill_node(supervisor: int) -> None:
+    """kill -9. The core and the edge die a moment after their supervisor, and until then they
+    answer and hold the ports and the data directory. So this waits for them too."""
+    with contextlib.ExitStack() as stack:
+        processes = []
+        for pid in (supervisor, *_children(supervisor)):
+            with contextlib.suppress(ProcessLookupError):  # it ended meanwhile
+                processes.append(os.pidfd_open(pid))
+                stack.callback(os.close, processes[-1])
+        os.kill(supervisor, signal.SIGKILL)
+        for process in processes:
+            ends = select.poll()
+            ends.register(process)
+            assert ends.poll(PATIENCE_S * 1000), "a process outlives its supervisor"
+
+
+@functools.cache
+def _own_ports() -> Iterator[int]:
+    """Base ports of a range that no other test process on this machine has, again and again."""
+    with socket.socket(socket.AF_UNIX) as claim:
+        for first in range(10_000, 32_000, _PORTS_PER_PROCESS):  # below the ephemeral range
+            with contextlib.suppress(OSError):  # another process has it
+                claim.bind(f"\0quorepo-test-ports-{first}")
+                claim.detach()  # the kernel frees the name when this process ends
+                last = first + _PORTS_PER_PROCESS - rpc_layout.NODES_MAX * _PORTS_PER_NODE
+                return itertools.cycle(range(first, last, _PORTS_PER_NODE))
+    raise AssertionError("other test processes have all ranges of ports")
+
+
 def free_base_port(nodes: int) -> int:
-    """A base port whose whole range nobody listens on, below the ephemeral range."""
-    # Two processes of one run would now and then find the same one, before either listens there.
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 4
-    first = 10_000 + 5_000 * worker
-    for _ in range(200):
-        base = random.randrange(first, first + 5_000 - 100, _PORTS_PER_NODE)
+    """A base port whose whole range nobody listens on, and that no other test is given."""
+    for _ in range(_PORTS_PER_PROCESS):
+        base = next(_own_ports())
         with contextlib.ExitStack() as stack:
             try:
                 for port in range(base, base + nodes * _PORTS_PER_NODE):
                     listener = stack.enter_context(socket.socket())
+                    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                     listener.bind(("127.0.0.1", port))
             except OSError:
                 continue
+            for _ in range(nodes - 1):
+                next(_own_ports())
             return base
     raise AssertionError("no free range of ports")

@@ -12,7 +12,7 @@ T = TypeVar("T")
 # for being slow.
 PATIENCE_S = 240.0
 
-_POLL_S = 0.02
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.02, 0.5
 # How much slower than two idle cores a machine may be.
 _SLOWNESS = 4
 
@@ -26,6 +26,7 @@ def eventually(probe: Callable[[], T], *, timeout_s: float = 60.0, what: str = "
     deadline = time.monotonic() + timeout_s
     last: object = None
     while True:
+        began = time.monotonic()
         try:
             value = probe()
             if value:
@@ -35,4 +36,5 @@ def eventually(probe: Callable[[], T], *, timeout_s: float = 60.0, what: str = "
             last = error
         if time.monotonic() >= deadline:
             raise AssertionError(f"{what or probe.__name__} not within {timeout_s} s: {last!r}")
-        time.sleep(_POLL_S)
+        # A probe that starts a process must leave the cores to what it waits for.
+        time.sleep(min(max(_PAUSE_S_MIN, 3 * (time.monotonic() - began)), _PAUSE_S_MAX))

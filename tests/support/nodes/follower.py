@@ -1,14 +1,14 @@
 """Nodes of `quorepo init` on loopback, and an operator who does only what health's steps say."""
 
 import json
-import os
 import re
 import shlex
 import shutil
 import subprocess
 import sys
 
-from support.demo import free_base_port
+from support.commands import run_quorepo
+from support.demo import free_base_port, kill_node
 from support.git import git
 from support.waiting import PATIENCE_S, eventually
 
@@ -50,13 +50,10 @@ class Machines:
 
     def cli(self, *arguments, at=None, check=True):
         endpoint = {"QUOREPO_ENDPOINT": self.address(at, 1)} if at else {}
-        done = subprocess.run(
-            [sys.executable, "-m", "quorepo", *map(str, arguments)], cwd=self.root,
-            env=os.environ | self._environment | endpoint, stdin=subprocess.DEVNULL,
-            capture_output=True, text=True, timeout=2 * PATIENCE_S, check=False,
+        return run_quorepo(
+            *arguments, environment=self._environment | endpoint, cwd=self.root, check=check,
+            timeout_s=2 * PATIENCE_S,
         )  # fmt: skip
-        assert not check or done.returncode == 0, (arguments, done.stdout, done.stderr)
-        return done
 
     def init(self, name, *options):
         port = self.address(name, 0).partition(":")[2]
@@ -100,7 +97,8 @@ class Machines:
 
     def kill(self, name):
         process = self.running.pop(name)
-        process.kill()
+        if process.poll() is None:
+            kill_node(process.pid)
         process.wait()
         self.lost.add(name)
 

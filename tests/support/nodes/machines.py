@@ -12,12 +12,13 @@ import json
 import os
 import shlex
 import shutil
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
+from support.commands import Commands
+from support.demo import kill_node
 from support.git import ENVIRONMENT
 from support.waiting import PATIENCE_S, eventually
 
@@ -74,6 +75,7 @@ class Machines:
         self._prefix = f"q{os.getpid()}-"
         self._hosts = root / "hosts"
         self._made: list[str] = []
+        self._commands = Commands(self.argv_beside)
         self.addresses = {name: f"10.99.0.{n}" for n, name in enumerate(names, start=1)}
 
     def __enter__(self) -> Machines:
@@ -94,6 +96,7 @@ class Machines:
     def __exit__(self, *_: object) -> None:
         for name in list(self.processes):
             self.kill(name)
+        self._commands.close()
         for namespace in self._made:
             subprocess.run(["ip", "netns", "del", self._prefix + namespace], check=True)
 
@@ -205,13 +208,13 @@ class Machines:
     def kill(self, name: str) -> None:
         """kill -9."""
         process = self.processes.pop(name)
-        with contextlib.suppress(ProcessLookupError):
-            process.send_signal(signal.SIGKILL)
+        if process.poll() is None:
+            kill_node(process.pid)
         process.wait(timeout=PATIENCE_S)
 
     def ended(self, name: str) -> int:
         """Waits for the end of what runs on a machine; its exit code."""
-        return self.processes.pop(name).wait(timeout=60)
+        return self.processes.pop(name).wait(timeout=PATIENCE_S)
 
     def run_on(
         self, name: str, argv: Sequence[str], *, check: bool = True, timeout_s: float = 60
@@ -243,10 +246,9 @@ class Machines:
         self, endpoint: str, *arguments: str, check: bool = True
     ) -> subprocess.CompletedProcess[str]:
         """The `quorepo` command as an operator on another machine uses it."""
-        return self.client(
-            str(QUOREPO), "--endpoint", f"{endpoint}:7421", "--ca-file", str(self.ca()),
-            "--token-file", str(self._given("secrets/admin-token")), *arguments,
-            check=check, NO_COLOR="1",
+        return self._commands.run(
+            "--endpoint", f"{endpoint}:7421", "--ca-file", str(self.ca()),
+            "--token-file", str(self._given("secrets/admin-token")), *arguments, check=check,
         )  # fmt: skip
 
     def ca(self) -> Path:

@@ -15,7 +15,7 @@ from pathlib import Path
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 from support.demo import Demo
 from support.every_failpoint import written_failpoints
-from support.nodes.membership import add_command, members, wait_until_waiting, wipe
+from support.nodes.membership import add_command, wait_until_waiting, wipe
 from support.waiting import eventually
 
 _WAIT_S = 120
@@ -46,24 +46,6 @@ class Mishaps:
         """The next one; what it was."""
         (mishap,) = self._chance.choices(list(self._kinds), weights=list(self._kinds.values()))
         return mishap()
-
-    def wait_until_whole(self) -> None:
-        """Until every node serves and votes."""
-        for name in self._demo.nodes:
-            eventually(
-                lambda name=name: self._is_whole(name),  # type: ignore[misc]
-                timeout_s=_WAIT_S, what=f"all nodes serve and vote, as {name} sees it",
-            )  # fmt: skip
-
-    def _is_whole(self, ask: str) -> bool:
-        status = self._demo.status(ask)
-        whole = dict.fromkeys(self._demo.nodes, "voter")
-        return (
-            all(node["ready"] for node in status["nodes"])
-            and all(group["leader"] for group in status["groups"])
-            and all(len(group["replicas"]) == len(whole) for group in status["groups"])
-            and members(self._demo, ask) == whole
-        )
 
     def _one(self) -> str:
         return self._chance.choice(list(self._demo.nodes))
@@ -131,17 +113,17 @@ class Mishaps:
 
     def _disk_lost(self) -> str:
         """Only a disk that no other node waits for."""
-        self.wait_until_whole()
+        self._demo.wait_until_whole()
         name = self._one()
         self._demo.kill(name)
         wipe(self._demo, name)
         crashes = self._dies_inside(name)
-        self.wait_until_whole()
+        self._demo.wait_until_whole()
         return f"{name} lost its disk, and was killed {crashes}"
 
     def _removed(self) -> str:
         """An operator takes a node out, dead or alive, and a new machine of its name in."""
-        self.wait_until_whole()
+        self._demo.wait_until_whole()
         name, ask = self._chance.sample(list(self._demo.nodes), 2)
         if is_dead := self._chance.random() < 0.5:
             self._demo.kill(name)
@@ -152,12 +134,12 @@ class Mishaps:
         self._demo.restart(name)
         wait_until_waiting(self._demo, name, ask)
         self._demo.cli(*add_command(self._demo, name), node=ask)
-        self.wait_until_whole()
+        self._demo.wait_until_whole()
         return f"{name} removed{' when it was dead' * is_dead}, and added anew"
 
     def _pack_damaged(self) -> str:
         """Only one of which the others have good copies."""
-        self.wait_until_whole()
+        self._demo.wait_until_whole()
         name, what = self._one(), "no pack yet"
         folders = self._demo.nodes[name].data_dir.glob("groups/1/repositories/*/objects/pack")
         files = sorted(file for folder in folders for file in folder.iterdir())

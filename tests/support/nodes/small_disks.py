@@ -13,14 +13,14 @@ import subprocess
 import tempfile
 from pathlib import Path
 
+from quorepo.rpc.cli.demo.demo_folder import prepare
 from support.demo import Demo, DemoNode
 
-# Data that is there already moves onto the disk, so that a node keeps its identity.
 _MOUNT = """
 set -e
 root=$1; size=$2; inodes=$3; shift 3
 for name in n1 n2 n3; do
-    cp -a "$root/$name" "$root/$name.was"
+    mkdir "$root/$name"
     if [ "$inodes" = 0 ]; then
         mount -t tmpfs -o "size=$size,mode=700" tmpfs "$root/$name"
     else
@@ -29,8 +29,6 @@ for name in n1 n2 n3; do
         mount -o loop "$root/$name.image" "$root/$name"
         chmod 700 "$root/$name"
     fi
-    cp -a "$root/$name.was/." "$root/$name/"
-    rm -rf "$root/$name.was"
 done
 exec "$@"
 """
@@ -92,8 +90,7 @@ class SmallDisks(Demo):
         self._size_bytes = size_bytes
 
     def start(self) -> None:
-        with Demo(self.directory, *self._options, base_port=self.base_port):
-            pass  # makes the folders that the disks are mounted on
+        prepare(self.directory, 3, self.base_port)  # a demo refuses a folder of something else
         self.wrapper = [
             *namespace(), "sh", "-c", _MOUNT, "sh", str(self.directory), str(self._size_bytes),
             str(self.inodes),

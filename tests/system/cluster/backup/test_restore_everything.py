@@ -8,6 +8,7 @@ import sys
 
 import pytest
 from support.backup.lost_cluster import LostCluster, NewNode, contents
+from support.commands import run_quorepo
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, clone, git, refs_in, refs_of
 from support.nodes.demo_access import PATH, git_status, new_user, push_app
@@ -119,9 +120,9 @@ def test_the_printed_steps_work_for_every_way_of_founding(tmp_path, way):
     first.restore()
 
     def ask(*arguments, at=port):
-        client = [*QUOREPO, f"--endpoint=127.0.0.1:{at + 1}", f"--token-file={secrets}/admin-token"]
+        client = [f"--endpoint=127.0.0.1:{at + 1}", f"--token-file={secrets}/admin-token"]
         command = [*client, f"--ca-file={tmp_path}/n1/tls/ca.pem", *arguments]
-        eventually(lambda: subprocess.call(command) == 0, timeout_s=90, what=" ".join(arguments))
+        eventually(lambda: run_quorepo(*command), timeout_s=90, what=" ".join(arguments))
 
     with serving(first):
         if way == "bootstrap_expect":

@@ -19,7 +19,7 @@ from support.demo import Demo
 from support.every_failpoint import written_failpoints
 from support.git import WorkTree, clone, git, refs_of
 from support.nodes.membership import background
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
@@ -190,7 +190,7 @@ class Victim:
 
     def drive(self, step: Callable[[], object], what: str) -> None:
         """Repeats `step` until the node died at its failpoint."""
-        deadline = time.monotonic() + 90
+        deadline = time.monotonic() + PATIENCE_S
         while not self.died():
             assert time.monotonic() < deadline, f"{what} never came to {self._failpoint}"
             step()
@@ -343,14 +343,14 @@ def test_a_disk_error_ends_the_node_and_it_is_not_started_by_itself_again(
     cluster: Cluster, tmp_path: Path, name: str
 ) -> None:
     demo = cluster.demo
-    victim = next(node for node in demo.nodes if node != demo.leader(STORAGE))
+    victim = demo.follower(STORAGE)
     others = [node for node in demo.nodes if node != victim]
     demo.kill(victim)
     log = demo.directory.parent / f"{victim}.restart.log"
     before = log.stat().st_size if log.exists() else 0
     demo.restart(victim, **{ENVIRONMENT_VARIABLE: f"{name}=error"})
     process = demo.process_of(victim)
-    deadline = time.monotonic() + 60
+    deadline = time.monotonic() + PATIENCE_S
     while process.poll() is None:
         assert time.monotonic() < deadline, f"{victim} goes on after an error of its disk"
         cluster.push(others[0])

@@ -61,7 +61,7 @@ def test_disk_that_a_newer_release_wrote_is_refused_and_left_alone(
     own_cluster: Demo, work: WorkTree
 ) -> None:
     demo = own_cluster
-    victim = next(name for name in demo.nodes if name != demo.leader(1))
+    victim = demo.follower(1)
     others = [name for name in demo.nodes if name != victim]
     work.commit("first")
     work.git("push", "-q", demo.url("n1", PATH), "main")

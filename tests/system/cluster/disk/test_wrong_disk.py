@@ -28,6 +28,12 @@ pytestmark = pytest.mark.system
 PATH = "kept/repo"
 
 
+@pytest.fixture(scope="module")
+def work(tmp_path_factory: pytest.TempPathFactory) -> WorkTree:
+    """One history for all tests, because they push to one repository."""
+    return WorkTree(tmp_path_factory.mktemp("wrong-disk") / "work")
+
+
 def serves(demo: Demo, name: str) -> bool:
     return git("ls-remote", demo.url(name, PATH), check=False).returncode == 0
 
@@ -76,9 +82,9 @@ def check_out_of_service(demo: Demo, name: str) -> None:
 
 
 def test_disk_restored_from_a_copy_is_refused_until_it_is_emptied(
-    own_cluster: Demo, work: WorkTree, tmp_path: Path
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
-    demo = own_cluster
+    demo = reused_cluster
     work.commit("first")
     push(demo, work, "n1", 3)
     victim, other, third = "n3", "n1", "n2"
@@ -101,6 +107,7 @@ def test_disk_restored_from_a_copy_is_refused_until_it_is_emptied(
     demo.restart(victim)
     check_out_of_service(demo, victim)  # also after a restart, before it asks anybody
     demo.restart(third)
+    eventually(lambda: serves(demo, third), what="a majority is back")
     push(demo, work, other)
 
     demo.kill(victim)
@@ -189,8 +196,8 @@ def _start_beside(demo: Demo, name: str, data_dir: Path, tmp_path: Path) -> int:
     return demo.nodes["n4"].pid
 
 
-def test_disk_of_a_newer_format_is_refused_at_start(own_cluster: Demo, work: WorkTree) -> None:
-    demo = own_cluster
+def test_disk_of_a_newer_format_is_refused_at_start(reused_cluster: Demo, work: WorkTree) -> None:
+    demo = reused_cluster
     work.commit("first")
     push(demo, work, "n1")
     demo.kill("n3")
@@ -209,8 +216,8 @@ def test_disk_of_a_newer_format_is_refused_at_start(own_cluster: Demo, work: Wor
     eventually(lambda: serves(demo, "n3"), timeout_s=60, what="n3 is back with its own disk")
 
 
-def test_disk_of_another_cluster_meets_nobody(own_cluster: Demo, work: WorkTree) -> None:
-    demo = own_cluster
+def test_disk_of_another_cluster_meets_nobody(reused_cluster: Demo, work: WorkTree) -> None:
+    demo = reused_cluster
     work.commit("first")
     push(demo, work, "n1")
     demo.kill("n3")
@@ -241,10 +248,10 @@ def test_no_false_alarm_in_twenty_rolling_restarts_with_kills_under_pushes(
 
 
 def test_no_false_alarm_when_nodes_are_killed_at_each_step_of_a_start(
-    own_cluster: Demo, work: WorkTree
+    reused_cluster: Demo, work: WorkTree
 ) -> None:
     """And after the power of all failed at once."""
-    demo = own_cluster
+    demo = reused_cluster
     steps = ["boots.before_write", "boots.after_write", "known.before_save", "known.after_save"]
     work.commit("first")
     push(demo, work, "n1")

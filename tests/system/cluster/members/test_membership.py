@@ -4,7 +4,6 @@ every change ends in the old configuration or the new one.
 
 from __future__ import annotations
 
-import itertools
 import json
 import os
 import re
@@ -16,12 +15,11 @@ import pytest
 from chaos.replace_all import replace_all
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
-from support.nodes.membership import add_node
+from support.nodes.membership import add_node, members
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
 
-STORAGE = 1
 DIED = re.compile(r"killed by SIGKILL|worker died")
 STEPS = (
     "before_add", "after_add", "before_promote", "after_promote",
@@ -55,11 +53,6 @@ class Pusher(threading.Thread):
                 self.acknowledged.append(f"refs/heads/b{number}")
 
 
-def members(demo: Demo, ask: str) -> dict[str, str]:
-    nodes = json.loads(demo.cli("node", "list", "-o", "json", node=ask).stdout)["nodes"]
-    return {node["name"]: node["member"] for node in nodes}
-
-
 def test_a_node_comes_and_the_leader_goes_under_pushes(demo: Demo, work: WorkTree) -> None:
     demo.prepare("n4")
     demo.restart("n4")
@@ -91,34 +84,6 @@ def test_a_node_comes_and_the_leader_goes_under_pushes(demo: Demo, work: WorkTre
         ("remove", "n1", "done"),
         ("add", "n4", "done"),
     ]
-
-
-def test_a_drained_node_leads_nothing_and_takes_no_pushes(demo: Demo, work: WorkTree) -> None:
-    work.commit("first")
-    demo.cli("cluster", "transfer-leader", "--to", "n2")
-    demo.cli("node", "drain", "n2")
-    eventually(lambda: demo.leader(STORAGE, ask="n1") != "n2", what="n2 handed over")
-
-    names = itertools.count()
-
-    def refused() -> bool:
-        # Always something new: what it has already git does not push again.
-        ref = f"main:refs/heads/try-{next(names)}"
-        push = work.git("push", "-q", demo.url("n2", "team/repo"), ref, check=False)
-        return "is drained and takes no pushes" in push.stderr
-
-    eventually(refused, what="n2 refuses pushes")
-    work.git("push", "-q", demo.url("n1", "team/repo"), "main")
-    assert git("ls-remote", demo.url("n2", "team/repo")).stdout
-    demo.cli("node", "undrain", "n2")
-    eventually(
-        lambda: (
-            not work.git(
-                "push", "-q", demo.url("n2", "team/repo"), "main:other", check=False
-            ).returncode
-        ),
-        what="n2 takes pushes again",
-    )
 
 
 @pytest.mark.parametrize(

@@ -138,19 +138,16 @@ def test_what_would_cost_the_majority_needs_force_and_the_typed_name(own_cluster
     assert members(demo, "n1") == {"n1": "voter", "n3": "voter"}
 
 
-def test_a_dead_node_may_go_without_force(own_cluster: Demo) -> None:
-    demo = own_cluster
-    demo.kill("n3")
-    done = demo.cli("node", "remove", "n3", "--yes")
-    assert "3 voters, 2 reachable, majority 2; after removal 2 voters, majority 2" in done.stderr
-    assert members(demo, "n1") == {"n1": "voter", "n2": "voter"}
-
-
-def test_a_removed_founder_does_not_let_itself_in_again(own_cluster: Demo) -> None:
+def test_a_dead_founder_goes_without_force_and_does_not_let_itself_in(
+    own_cluster: Demo,
+) -> None:
     """All nodes still list it in cluster.peers, and it still has its certificate."""
     demo = own_cluster
     demo.kill("n3")
-    demo.cli("node", "remove", "n3", "--yes", node="n1")
+    done = demo.cli("node", "remove", "n3", "--yes", node="n1")
+    assert "3 voters, 2 reachable, majority 2; after removal 2 voters, majority 2" in done.stderr
+    assert members(demo, "n1") == {"n1": "voter", "n2": "voter"}
+
     wipe(demo, "n3")
     demo.restart("n3")
     wait_until_waiting(demo, "n3", "n1")

@@ -24,7 +24,7 @@ from support.nodes.replicas import (
     repository_id_of,
     retired_of,
 )
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import CoreClient
@@ -37,6 +37,9 @@ from quorepo.storage.upkeep.consolidate import merge_packs
 from quorepo.storage.verify.ingest import IngestResult
 
 pytestmark = pytest.mark.system
+
+# The tests count packs, so nothing merges them unasked.
+CLUSTER_SETTINGS = ("storage.consolidate=false", "storage.prune=false")
 
 
 def push_many(demo: Demo, work: WorkTree, path: str, count: int) -> None:
@@ -142,12 +145,12 @@ def stopped_worker_of(demo: Demo, node: str) -> int:
 
 
 def test_pushes_do_not_wait_for_a_consolidation_that_hangs(
-    own_cluster: Demo, work: WorkTree
+    reused_cluster: Demo, work: WorkTree
 ) -> None:
-    demo, path = own_cluster, "upkeep/hangs"
+    demo, path = reused_cluster, "upkeep/hangs"
     demo.kill("n1")
     demo.restart("n1", QUOREPO_FAILPOINTS="consolidate.before_rename=stop")
-    demo.leader(STORAGE, ask="n1")
+    demo.wait_until_whole()
     push_many(demo, work, path, 6)
     running = threading.Thread(target=lambda: demo.cli("repo", "optimize", path, node="n1"))
     running.start()
@@ -157,7 +160,7 @@ def test_pushes_do_not_wait_for_a_consolidation_that_hangs(
         assert running.is_alive()
     finally:
         os.kill(worker, signal.SIGCONT)
-    running.join(60)
+    running.join(PATIENCE_S)
     assert not running.is_alive()
     assert refs_of(demo.url("n1", path))["refs/heads/main"] == work.head()
     check_replicas(demo, path, "n1")
@@ -233,9 +236,9 @@ def moments(demo: Demo, path: str, asked: str, other: str) -> dict[str, Callable
 
 @pytest.mark.parametrize("victim", ["leader", "follower"])
 def test_kill_during_consolidation_loses_nothing(
-    own_cluster: Demo, work: WorkTree, tmp_path: Path, victim: str
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path, victim: str
 ) -> None:
-    demo, path = own_cluster, "upkeep/kill"
+    demo, path = reused_cluster, f"upkeep/kill-{victim}"
     push_many(demo, work, path, 8)
     before = check_replicas(demo, path, "n1")
     leader = demo.leader(STORAGE)
@@ -276,30 +279,29 @@ def test_kill_during_consolidation_loses_nothing(
 
 
 def test_death_between_the_switch_and_the_move_of_files_is_repaired(
-    own_cluster: Demo, work: WorkTree, monkeypatch: pytest.MonkeyPatch
+    reused_cluster: Demo, work: WorkTree
 ) -> None:
-    demo, path = own_cluster, "upkeep/torn"
+    demo, path = reused_cluster, "upkeep/torn"
     push_many(demo, work, path, 5)
     before = check_replicas(demo, path, "n1")
-    victim = next(name for name in demo.nodes if name != demo.leader(STORAGE))
+    victim = demo.follower(STORAGE)
+    retired = retired_of(demo.nodes[victim])
     demo.kill(victim)
-    monkeypatch.setenv("QUOREPO_FAILPOINTS", "state.apply.before_retire=kill")
-    demo.restart(victim)
-    monkeypatch.delenv("QUOREPO_FAILPOINTS")
+    demo.restart(victim, QUOREPO_FAILPOINTS="state.apply.before_retire=kill")
     other = next(name for name in demo.nodes if name != victim)
     demo.leader(STORAGE)
     demo.cli("repo", "optimize", path, node=other)
     # Its core dies in apply, the supervisor starts it again, and it tidies up.
     assert check_replicas(demo, path, other) == before
-    assert len(retired_of(demo.nodes[victim])) == 5
+    assert len(retired_of(demo.nodes[victim]) - retired) == 5
 
 
 def test_node_that_was_away_gets_removed_packs_from_the_others(
-    own_cluster: Demo, work: WorkTree
+    reused_cluster: Demo, work: WorkTree
 ) -> None:
-    demo, path = own_cluster, "upkeep/away"
+    demo, path = reused_cluster, "upkeep/away"
     push_many(demo, work, path, 2)
-    away = next(name for name in demo.nodes if name != demo.leader(STORAGE))
+    away = demo.follower(STORAGE)
     asked = next(name for name in demo.nodes if name != away)
     demo.kill(away)
     for number in range(4):

@@ -11,6 +11,7 @@ import pytest
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, git
 from support.nodes.membership import add_node, members
+from support.nodes.replicas import folder_of, repository_id_of
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
@@ -18,23 +19,23 @@ pytestmark = pytest.mark.system
 PATH = "kept/repo"
 
 
-def packs_of_n3_once_it_has(demo: Demo, oid: str) -> list[Path]:
+def packs_of_n3_once_it_has(demo: Demo, path: str, oid: str) -> list[Path]:
     """A push is acknowledged by a majority, which n3 need not be of."""
     eventually(
-        lambda: oid in git("ls-remote", demo.url("n3", PATH), check=False).stdout,
+        lambda: oid in git("ls-remote", demo.url("n3", path), check=False).stdout,
         timeout_s=60, what="n3 has the push",
     )  # fmt: skip
-    folder = demo.nodes["n3"].data_dir / "groups"
-    packs = sorted(folder.glob("*/repositories/*.git/objects/pack/*.pack"))
+    folder = folder_of(demo.nodes["n3"], repository_id_of(demo, path))
+    packs = sorted(folder.glob("objects/pack/*.pack"))
     assert packs
     return packs
 
 
-def test_a_lost_pack_is_fetched_from_another_node(own_cluster: Demo, work: WorkTree) -> None:
-    demo = own_cluster
-    work.commit("first")
-    work.git("push", "--quiet", demo.url("n1", PATH), "main")
-    lost = packs_of_n3_once_it_has(demo, work.head())
+def test_a_lost_pack_is_fetched_from_another_node(reused_cluster: Demo, work: WorkTree) -> None:
+    demo = reused_cluster
+    work.commit("lost")
+    work.git("push", "--quiet", demo.url("n1", "lost/repo"), "main")
+    lost = packs_of_n3_once_it_has(demo, "lost/repo", work.head())
     demo.kill("n3")
     for path in lost:
         path.unlink()
@@ -47,13 +48,13 @@ def test_a_lost_pack_is_fetched_from_another_node(own_cluster: Demo, work: WorkT
 
 
 def test_a_fork_of_what_a_running_node_lost_leaves_it_running_and_heals_both(
-    own_cluster: Demo, work: WorkTree
+    reused_cluster: Demo, work: WorkTree
 ) -> None:
     """Each start ended at the entry of the fork."""
-    demo = own_cluster
+    demo = reused_cluster
     work.commit("first")
     work.git("push", "--quiet", demo.url("n1", PATH), "main")
-    lost = packs_of_n3_once_it_has(demo, work.head())
+    lost = packs_of_n3_once_it_has(demo, PATH, work.head())
     for path in lost:
         path.unlink()
         path.with_suffix(".idx").unlink()
@@ -82,7 +83,7 @@ def test_status_shows_how_far_the_repair_is_and_a_killed_node_goes_on_with_it(
     for number in range(4):
         work.commit(f"pack {number}", {f"file{number}": os.urandom(225_000).hex()})
         work.git("push", "--quiet", demo.url("n1", PATH), "main")
-    lost = packs_of_n3_once_it_has(demo, work.head())
+    lost = packs_of_n3_once_it_has(demo, PATH, work.head())
     assert len(lost) == 4
     demo.kill("n3")
     for path in lost:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -23,7 +22,7 @@ from support.waiting import eventually
 pytestmark = pytest.mark.system
 
 STORAGE = 1
-EAGER = [
+CLUSTER_SETTINGS = (
     "raft.compaction_entries_min=8",
     "raft.trailing_entries=2",
     "storage.sweep=true",
@@ -33,14 +32,7 @@ EAGER = [
     "storage.undelete_retention_s=1.0",
     "storage.consolidation_interval_s=1.0",
     "storage.packs_max=5",
-]
-
-
-@pytest.fixture
-def eager(tmp_path: Path) -> Iterator[Demo]:
-    options = [word for setting in EAGER for word in ("--set", setting)]
-    with Demo(tmp_path / "demo", *options) as demo:
-        yield demo
+)
 
 
 def files_left(demo: Demo) -> dict[str, set[str]]:
@@ -53,9 +45,9 @@ def files_left(demo: Demo) -> dict[str, set[str]]:
 
 
 def test_what_nobody_needs_goes_while_nodes_die_and_everything_else_stays(
-    eager: Demo, work: WorkTree, tmp_path: Path
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
-    demo = eager
+    demo = reused_cluster
     work.commit("first")
     work.git("push", "--quiet", demo.url("n1", "swept/kept"), "main")
     work.git("push", "--quiet", demo.url("n1", "swept/deleted"), "main")
@@ -115,9 +107,9 @@ def open_packs(demo: Demo) -> str:
 
 
 def test_the_disk_has_back_what_a_deleted_repository_took(
-    eager: Demo, work: WorkTree, tmp_path: Path
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
-    demo = eager
+    demo = reused_cluster
     work.commit("large", {"data": os.urandom(1 << 20)})
     work.git("push", "--quiet", demo.url("n1", "swept/large"), "main")
     for node in demo.nodes:
@@ -128,7 +120,7 @@ def test_the_disk_has_back_what_a_deleted_repository_took(
 
     def free() -> bool:
         work.commit("time goes on")
-        work.git("push", "--quiet", demo.url("n1", "swept/other"), "main")
+        work.git("push", "--quiet", demo.url("n1", "swept/clock"), "main")
         on_disk = any(any(node.data_dir.rglob(f"*{pack}*")) for node in demo.nodes.values())
         return not on_disk and pack not in open_packs(demo)
 

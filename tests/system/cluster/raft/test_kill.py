@@ -21,37 +21,37 @@ STORAGE = 1
 
 @pytest.mark.parametrize("victim", [pytest.param("leader", marks=pytest.mark.first), "follower"])
 def test_acknowledged_pushes_survive_kill_of_a_node(
-    own_cluster: Demo, work: WorkTree, tmp_path: Path, victim: str
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path, path: str, victim: str
 ) -> None:
-    demo = own_cluster
+    demo = reused_cluster
     leader = demo.leader(STORAGE)
     killed = leader if victim == "leader" else next(n for n in demo.nodes if n != leader)
     survivors = [name for name in demo.nodes if name != killed]
-    pusher = Pusher(demo, work, "chaos/repo", survivors)
+    pusher = Pusher(demo, work, path, survivors)
     pusher.start()
     pusher.wait_for(3)
     demo.kill(killed)
     pusher.wait_for(5)
     pusher.finish()
     for name in survivors:
-        pusher.check(refs_of(demo.url(name, "chaos/repo")))
-    clone(demo.url(survivors[0], "chaos/repo"), tmp_path / "clone", "--mirror")
+        pusher.check(refs_of(demo.url(name, path)))
+    clone(demo.url(survivors[0], path), tmp_path / "clone", "--mirror")
     # The node, started again, catches up by itself and serves.
     demo.restart(killed)
     eventually(
-        lambda: git("ls-remote", demo.url(killed, "chaos/repo"), check=False).returncode == 0,
+        lambda: git("ls-remote", demo.url(killed, path), check=False).returncode == 0,
         what=f"{killed} serves",
     )
-    pusher.check(refs_of(demo.url(killed, "chaos/repo")))
-    clone(demo.url(killed, "chaos/repo"), tmp_path / "again", "--mirror")
+    pusher.check(refs_of(demo.url(killed, path)))
+    clone(demo.url(killed, path), tmp_path / "again", "--mirror")
 
 
 def test_pushes_through_the_api_survive_kill_of_the_leader(
-    own_cluster: Demo, work: WorkTree
+    reused_cluster: Demo, work: WorkTree
 ) -> None:
     """The leader is among those that are pushed to: a push that breaks off is neither acknowledged
     nor refused, and git is told so."""
-    demo = own_cluster
+    demo = reused_cluster
     leader = demo.leader(STORAGE)
     survivors = [name for name in demo.nodes if name != leader]
     pusher = Pusher(demo, work, "chaos/api", [leader, *survivors], api=True)
@@ -65,9 +65,9 @@ def test_pushes_through_the_api_survive_kill_of_the_leader(
 
 
 def test_clones_go_on_while_the_leader_dies(
-    own_cluster: Demo, work: WorkTree, tmp_path: Path
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
-    demo = own_cluster
+    demo = reused_cluster
     for number in range(4):
         work.commit(f"change {number}", {f"random{number}": os.urandom(2 * 1024 * 1024)})
     work.git("push", "--quiet", demo.url("n1", "clones/repo"), "main")
@@ -90,21 +90,21 @@ def test_clones_go_on_while_the_leader_dies(
     done = threading.Event()
     cloner = threading.Thread(target=clone_again_and_again, daemon=True)
     cloner.start()
-    assert done.wait(30)
+    assert done.wait(PATIENCE_S)
     demo.kill(leader)
     done.clear()
-    assert done.wait(30)
+    assert done.wait(PATIENCE_S)
     done.clear()
-    assert done.wait(30), "and once more with the new leader"
+    assert done.wait(PATIENCE_S), "and once more with the new leader"
     stop.set()
-    cloner.join(60)
+    cloner.join(PATIENCE_S)
     assert failures == []
 
 
 def test_node_with_an_emptied_disk_comes_back(
-    own_cluster: Demo, work: WorkTree, tmp_path: Path
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path
 ) -> None:
-    demo = own_cluster
+    demo = reused_cluster
     for number in range(5):
         work.commit(f"change {number}")
         work.git("push", "--quiet", demo.url("n1", "kept/repo"), "main")
@@ -139,8 +139,8 @@ def test_node_with_an_emptied_disk_comes_back(
     )  # fmt: skip
 
 
-def test_minority_refuses_and_changes_nothing(own_cluster: Demo, work: WorkTree) -> None:
-    demo = own_cluster
+def test_minority_refuses_and_changes_nothing(reused_cluster: Demo, work: WorkTree) -> None:
+    demo = reused_cluster
     first = work.commit("first")
     work.git("push", "--quiet", demo.url("n1", "minority/repo"), "main")
     demo.kill("n2")
@@ -167,8 +167,8 @@ def _refs_or_nothing(url: str) -> dict[str, str]:
     return {} if process.returncode else refs_of(url)
 
 
-def test_killed_supervisor_takes_its_children_along(own_cluster: Demo) -> None:
-    demo = own_cluster
+def test_killed_supervisor_takes_its_children_along(reused_cluster: Demo) -> None:
+    demo = reused_cluster
     node = demo.nodes["n2"]
     children = _descendants(node.pid)
     assert len(children) >= 2
@@ -201,6 +201,6 @@ def test_demo_started_again_finds_the_same_repositories(tmp_path: Path, work: Wo
 
 def test_ephemeral_demo_leaves_no_data(tmp_path: Path, work: WorkTree) -> None:
     work.commit("first")
-    with Demo(tmp_path / "demo", "--ephemeral") as demo:
+    with Demo(tmp_path / "demo", "--ephemeral", nodes=1) as demo:
         work.git("push", "--quiet", demo.url("n1", "gone/repo"), "main")
-    assert not any((tmp_path / "demo" / name).exists() for name in ("n1", "n2", "n3"))
+    assert not (tmp_path / "demo").exists()

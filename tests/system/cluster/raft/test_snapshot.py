@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import json
 import os
 import random
 import re
@@ -22,17 +21,7 @@ pytestmark = pytest.mark.system
 
 STORAGE = 1
 PUSHES = 14
-SMALL_LOGS = (
-    *("--set", "raft.compaction_entries_min=8"),
-    *("--set", "raft.trailing_entries=2"),
-)
-SLOW_SNAPSHOTS = (*SMALL_LOGS, "--set", "raft.snapshot_bytes_per_s=400000")
-
-
-@pytest.fixture
-def small_logs(tmp_path: Path) -> Iterator[Demo]:
-    with Demo(tmp_path / "demo", *SMALL_LOGS) as demo:
-        yield demo
+CLUSTER_SETTINGS = ("raft.compaction_entries_min=8", "raft.trailing_entries=2")
 
 
 def metric(demo: Demo, node: str, name: str, **labels: str) -> float:
@@ -55,23 +44,9 @@ def push_some(
         work.git("push", "--quiet", url, f"{oid}:refs/heads/b{oid[:12]}", f"{oid}:refs/heads/main")
 
 
-def applied(demo: Demo, node: str) -> dict[int, int]:
-    """Applied index of each group, as that node tells it itself."""
-    process = demo.cli("status", "-o", "json", node=node, check=False)
-    if process.returncode:
-        return {}
-    groups = json.loads(process.stdout)["groups"]
-    return {
-        group["group"]: replica["applied_index"]
-        for group in groups
-        for replica in group["replicas"]
-        if replica["node"] == node
-    }
-
-
-def wait_until_cut(demo: Demo, node: str) -> None:
+def wait_until_cut(demo: Demo, node: str, behind_index: float) -> None:
     eventually(
-        lambda: metric(demo, node, "raft_first_index", group="1") > 5,
+        lambda: metric(demo, node, "raft_first_index", group="1") > behind_index + 1,
         timeout_s=20, what=f"the log of {node} is cut",
     )  # fmt: skip
 
@@ -96,32 +71,34 @@ def check_equal(demo: Demo, path: str, tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("emptied", [False, True], ids=["away", "emptied"])
 def test_replica_behind_the_logs_comes_back_by_a_snapshot(
-    small_logs: Demo, work: WorkTree, tmp_path: Path, emptied: bool
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path, path: str, emptied: bool
 ) -> None:
-    demo = small_logs
-    push_some(demo, work, "n1", "snap/repo", 2)
+    demo = reused_cluster
+    push_some(demo, work, "n1", path, 2)
     leader = demo.leader(STORAGE)
     away = next(name for name in demo.nodes if name != leader)
     demo.kill(away)
+    had = metric(demo, leader, "raft_commit_index", group="1")
     if emptied:
         shutil.rmtree(demo.nodes[away].data_dir)
-    push_some(demo, work, leader, "snap/repo", PUSHES)
-    wait_until_cut(demo, leader)
+    push_some(demo, work, leader, path, PUSHES)
+    wait_until_cut(demo, leader, had)
     demo.restart(away)
-    wait_until_serves(demo, away, "snap/repo")
+    wait_until_serves(demo, away, path)
     assert metric(demo, away, "snapshots_total", group="1", outcome="installed") == 1
-    check_equal(demo, "snap/repo", tmp_path)
+    check_equal(demo, path, tmp_path)
     # It goes on as a replica like any other, and after a restart too.
-    push_some(demo, work, away, "snap/repo", 3)
+    push_some(demo, work, away, path, 3)
     demo.kill(away)
     demo.restart(away)
-    wait_until_serves(demo, away, "snap/repo")
-    check_equal(demo, "snap/repo", tmp_path)
+    wait_until_serves(demo, away, path)
+    check_equal(demo, path, tmp_path)
 
 
 @pytest.fixture
 def slow_snapshots(tmp_path: Path) -> Iterator[Demo]:
-    with Demo(tmp_path / "demo", *SLOW_SNAPSHOTS) as demo:
+    settings = (*CLUSTER_SETTINGS, "raft.snapshot_bytes_per_s=400000")
+    with Demo(tmp_path / "demo", *(f"--set={one}" for one in settings)) as demo:
         yield demo
 
 
@@ -134,8 +111,9 @@ def test_receiver_and_source_killed_in_the_middle_again_and_again(
     leader = demo.leader(STORAGE)
     away = next(name for name in demo.nodes if name != leader)
     demo.kill(away)
+    had = metric(demo, leader, "raft_commit_index", group="1")
     push_some(demo, work, leader, "snap/repo", PUSHES, size_bytes=200_000)
-    wait_until_cut(demo, leader)
+    wait_until_cut(demo, leader, had)
     seed = random.randrange(1 << 32)
     print(f"seed {seed}")
     rng = random.Random(seed)

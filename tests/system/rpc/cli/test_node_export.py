@@ -4,13 +4,11 @@ import hashlib
 import json
 import random
 import shutil
-import subprocess
-import sys
 
 import pytest
+from support.commands import run_quorepo
 from support.demo import Demo
 from support.git import WorkTree, git, refs_in
-from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 
@@ -20,10 +18,7 @@ LONG = "team/" + "x" * 255
 
 
 def export(config, target, *options):
-    command = [sys.executable, "-m", "quorepo", "node", "export", "--config", config, *options]
-    return subprocess.run(
-        [*command, target], capture_output=True, text=True, timeout=PATIENCE_S, check=False
-    )
+    return run_quorepo("node", "export", "--config", config, *options, target, check=False)
 
 
 def content_of(folder):
@@ -57,7 +52,7 @@ def cut(tmp_path_factory):
         last = work.commit("only in the journal")
         work.git("push", "-q", demo.url("n1", "team/app"), "main")
         demo.kill("n1")
-        eventually(lambda: not export(config, folder / "first").returncode, what="the core ended")
+        assert export(config, folder / "first").returncode == 0
     shutil.copytree(states, node.data_dir / "groups/1", dirs_exist_ok=True)
     for pack in node.data_dir.glob("groups/1/repositories/*/objects/pack/*.pack"):
         if pack.stat().st_size < 100_000:

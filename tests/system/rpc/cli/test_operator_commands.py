@@ -7,7 +7,6 @@ import os
 import subprocess
 import sys
 import tarfile
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
@@ -16,12 +15,6 @@ from support.demo import Demo
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
-
-
-@pytest.fixture
-def demo(tmp_path: Path) -> Iterator[Demo]:
-    with Demo(tmp_path / "demo") as running:
-        yield running
 
 
 def doctor(demo: Demo, name: str) -> tuple[int, list[dict[str, Any]]]:
@@ -46,7 +39,8 @@ def health(demo: Demo, node: str) -> tuple[int, dict[str, Any]]:
     return process.returncode, json.loads(process.stdout)
 
 
-def test_health_and_doctor_follow_what_happens_to_the_nodes(demo: Demo) -> None:
+def test_health_and_doctor_follow_what_happens_to_the_nodes(reused_cluster: Demo) -> None:
+    demo = reused_cluster
     eventually(lambda: health(demo, "n1")[0] == 0, what="healthy")
     code, findings = doctor(demo, "n1")
     bad = [finding for finding in findings if finding["severity"] in ("error", "skipped")]

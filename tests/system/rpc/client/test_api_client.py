@@ -6,6 +6,7 @@ import contextlib
 import itertools
 import os
 import signal
+import threading
 import uuid
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -29,13 +30,6 @@ BLOB_BYTES = 24 * 1024 * 1024
 READERS = 24
 # Four large blobs may be held at a time (blob_service.py), and inflating one takes it twice.
 GROWTH_MAX = 12 * BLOB_BYTES
-
-_names = itertools.count()
-
-
-@pytest.fixture
-def path() -> str:
-    return f"api/client-{next(_names)}"
 
 
 @pytest.fixture
@@ -201,9 +195,9 @@ def test_pages_keep_to_their_revision_on_every_node_while_branches_move(
 
 
 def test_a_node_that_is_killed_between_calls_and_pages_is_not_noticed(
-    own_cluster: Demo, tmp_path: Path
+    reused_cluster: Demo, tmp_path: Path
 ) -> None:
-    demo, path = own_cluster, "api/killed"
+    demo, path = reused_cluster, "api/killed"
     addresses = [node.grpc for node in demo.nodes.values()]
     with quorepo.Client(addresses, token=demo.token, timeout_s=120) as client:
         client.repositories.create(path, default_branch="main")
@@ -229,8 +223,8 @@ def test_a_node_that_is_killed_between_calls_and_pages_is_not_noticed(
         assert client.refs.get(path, "refs/heads/main").oid == made.commit_oid
 
 
-def test_work_is_begun_elsewhere_when_its_node_freezes(own_cluster: Demo) -> None:
-    demo, path = own_cluster, "api/frozen"
+def test_work_is_begun_elsewhere_when_its_node_freezes(reused_cluster: Demo) -> None:
+    demo, path = reused_cluster, "api/frozen"
     frozen, other = sorted(demo.nodes)[:2]
     addresses = [demo.nodes[name].grpc for name in (frozen, other)]
     works: list[Callable[[quorepo.Client], object]] = [
@@ -257,3 +251,62 @@ def test_work_is_begun_elsewhere_when_its_node_freezes(own_cluster: Demo) -> Non
             work_at_each_node()
         finally:
             os.kill(edge, signal.SIGCONT)
+
+
+def test_writes_go_on_while_nodes_are_killed_and_each_is_done_once(reused_cluster: Demo) -> None:
+    demo = reused_cluster
+    addresses = [node.grpc for node in demo.nodes.values()]
+    done: list[str] = []
+    stop = threading.Event()
+    failures: list[BaseException] = []
+
+    def write(client: quorepo.Client) -> None:
+        number = 0
+        try:
+            while not stop.is_set():
+                name = f"f{number}"
+                client.operations.commit_files(
+                    "kill/app",
+                    "main",
+                    # refused when it is done a second time
+                    [FileAction("create", name, name.encode())],
+                    message=name,
+                    author=ADA,
+                )
+                done.append(name)
+                number += 1
+        except BaseException as error:
+            failures.append(error)
+
+    def progress(count: int) -> None:
+        goal = len(done) + count
+        eventually(lambda: bool(failures) or len(done) >= goal, timeout_s=90, what="writes go on")
+        assert failures == []
+
+    with quorepo.Client(addresses, token=demo.token, timeout_s=60) as client:
+        client.repositories.create("kill/app", default_branch="main")
+        writer = threading.Thread(target=write, args=[client])
+        writer.start()
+        try:
+            progress(5)
+            leader = demo.leader(1)
+            demo.kill(leader)
+            progress(5)
+            demo.restart(leader)
+            eventually(
+                lambda: demo.cli("status", node=leader, check=False).returncode == 0,
+                timeout_s=60,
+                what=f"{leader} is back",
+            )
+            progress(5)
+        finally:
+            stop.set()
+            writer.join(timeout=90)
+        assert failures == []
+        messages = [
+            commit.message.decode().strip() for commit in client.commits.list("kill/app", "main")
+        ]
+        # Each acknowledged write once, in order, and nothing else.
+        assert messages[::-1] == done
+        for name in done:
+            assert client.blobs.file("kill/app", name).data == name.encode()

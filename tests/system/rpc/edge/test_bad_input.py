@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import http.client
-import itertools
 import subprocess
 import zlib
 from collections.abc import Callable
@@ -20,13 +19,7 @@ from quorepo.storage.packs.packfile import BLOB
 
 pytestmark = pytest.mark.system
 
-_names = itertools.count()
 ZERO = "0" * 40
-
-
-@pytest.fixture
-def path() -> str:
-    return f"hostile/project-{next(_names)}"
 
 
 def post_push(demo: Demo, path: str, commands: list[str], pack: bytes) -> str:

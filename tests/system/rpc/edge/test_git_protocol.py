@@ -13,13 +13,6 @@ from support.waiting import eventually
 
 pytestmark = pytest.mark.system
 
-_names = itertools.count()
-
-
-@pytest.fixture
-def path() -> str:
-    return f"protocol/project-{next(_names)}"
-
 
 def test_a_sha256_repository_is_created_pushed_to_and_cloned(
     cluster: Demo, work: WorkTree, path: str, tmp_path: Path

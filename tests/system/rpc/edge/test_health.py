@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import signal
@@ -10,7 +11,8 @@ import urllib.request
 
 import pytest
 from support.demo import Demo
-from support.git import refs_of
+from support.git import git, refs_of
+from support.nodes.membership import lead
 from support.nodes.small_disks import Ext4Disks, can_mount_ext4
 from support.waiting import eventually
 
@@ -42,10 +44,6 @@ def readyz(demo, node, query=""):
         return error.code, error.read().decode()
 
 
-def lead(demo, name):
-    demo.cli("cluster", "transfer-leader", "--to", name)
-
-
 @pytest.fixture(scope="module")
 def disks(tmp_path_factory):
     folder = tmp_path_factory.mktemp("ext4") / "demo"
@@ -60,7 +58,7 @@ def test_a_leader_without_inodes_hands_over_and_pushes_go_on(disks, work):
     path = "health/inodes"
     work.commit("first")
     work.git("push", "-q", disks.url("n1", path), "main")
-    lead(disks, "n2")
+    lead(disks, "n2", ask="n1")
     disks.take_inodes("n2")
     assert disks.free_bytes("n2") > 16 * MIB
     eventually(lambda: disks.leader(STORAGE, ask="n1") != "n2", what="n2 hands over")
@@ -88,7 +86,7 @@ def test_a_voter_whose_disk_hangs_is_no_part_of_a_majority(disks, work):
     path = "health/hung"
     work.commit("first")
     work.git("push", "-q", disks.url("n1", path), "main")
-    lead(disks, "n3")
+    lead(disks, "n3", ask="n1")
     disks.freeze("n3")
     try:
         eventually(lambda: disks.leader(STORAGE, ask="n1") != "n3", timeout_s=30, what="another")
@@ -106,12 +104,12 @@ def test_a_voter_whose_disk_hangs_is_no_part_of_a_majority(disks, work):
     eventually(lambda: health(disks, "n1")[0] == 0, timeout_s=40, what="all is well again")
 
 
-def test_a_node_that_was_paused_is_ready_only_once_it_has_caught_up(own_cluster: Demo, work):
+def test_a_node_that_was_paused_is_ready_only_once_it_has_caught_up(reused_cluster: Demo, work):
     """Whoever is sent there by a load balancer is served at once."""
-    demo, path = own_cluster, "health/paused"
+    demo, path = reused_cluster, "health/paused"
     work.commit("first")
     work.git("push", "-q", demo.url("n1", path), "main")
-    lead(demo, "n1")
+    lead(demo, "n1", ask="n1")
     eventually(lambda: readyz(demo, "n3") == (200, "ready\n"), what="n3 is ready")
     processes = [demo.nodes["n3"].pid, demo.child_pid("n3", "core"), demo.child_pid("n3", "edge")]
     for process in processes:
@@ -130,8 +128,8 @@ def test_a_node_that_was_paused_is_ready_only_once_it_has_caught_up(own_cluster:
     assert refs_of(demo.url("n3", path))["refs/heads/main"] == oid
 
 
-def test_a_drained_node_is_left_out_by_load_balancers(own_cluster: Demo):
-    demo = own_cluster
+def test_a_drained_node_is_left_out_by_load_balancers(reused_cluster: Demo):
+    demo = reused_cluster
     demo.cli("node", "drain", "n2", node="n1")
     eventually(lambda: "drained" in readyz(demo, "n2")[1], what="n2 takes no pushes")
     assert readyz(demo, "n2")[0] == 503
@@ -142,3 +140,32 @@ def test_a_drained_node_is_left_out_by_load_balancers(own_cluster: Demo):
     eventually(lambda: "drained" in readyz(demo, "n2")[1], what="n2 is still drained")
     demo.cli("node", "undrain", "n2", node="n1")
     eventually(lambda: readyz(demo, "n2")[0] == 200, what="n2 takes pushes again")
+
+
+def test_a_drained_node_leads_nothing_and_takes_no_pushes(reused_cluster: Demo, work):
+    demo = reused_cluster
+    work.commit("first")
+    lead(demo, "n2", ask="n1")
+    demo.cli("node", "drain", "n2")
+    eventually(lambda: demo.leader(STORAGE, ask="n1") != "n2", what="n2 handed over")
+
+    names = itertools.count()
+
+    def refused() -> bool:
+        # Always something new: what it has already git does not push again.
+        ref = f"main:refs/heads/try-{next(names)}"
+        push = work.git("push", "-q", demo.url("n2", "team/repo"), ref, check=False)
+        return "is drained and takes no pushes" in push.stderr
+
+    eventually(refused, what="n2 refuses pushes")
+    work.git("push", "-q", demo.url("n1", "team/repo"), "main")
+    assert git("ls-remote", demo.url("n2", "team/repo")).stdout
+    demo.cli("node", "undrain", "n2")
+    eventually(
+        lambda: (
+            not work.git(
+                "push", "-q", demo.url("n2", "team/repo"), "main:other", check=False
+            ).returncode
+        ),
+        what="n2 takes pushes again",
+    )

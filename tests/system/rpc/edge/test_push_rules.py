@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import threading
 
 import pytest
@@ -10,13 +9,6 @@ from support.demo import Demo
 from support.git import WorkTree, refs_of
 
 pytestmark = pytest.mark.system
-
-_names = itertools.count()
-
-
-@pytest.fixture
-def path() -> str:
-    return f"rules/project-{next(_names)}"
 
 
 def test_fast_forward_force_and_delete(cluster: Demo, work: WorkTree, path: str) -> None:

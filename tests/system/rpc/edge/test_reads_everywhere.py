@@ -34,6 +34,12 @@ Channels = dict[str, grpc.Channel]
 
 
 @pytest.fixture(scope="module")
+def cluster(shared_cluster) -> Demo:
+    """No test here changes the nodes, so all keep the same ones."""
+    return shared_cluster.get(failures=0)
+
+
+@pytest.fixture(scope="module")
 def channels(cluster: Demo, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Channels]:
     """To each node of a cluster with a repository, and one that was deleted."""
     work = WorkTree(tmp_path_factory.mktemp("reads") / "work")

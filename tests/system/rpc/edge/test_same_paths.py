@@ -1,9 +1,12 @@
-"""Clients of all nodes create, rename, delete and take back repositories at the same few paths."""
+"""Clients of all nodes create, rename, delete and take back repositories at the same few paths,
+and move the same few refs of a repository."""
 
 from __future__ import annotations
 
 import pytest
 from support.demo import Demo
+from support.git import WorkTree
+from support.load import ref_rivals
 from support.load.one_order import KINDS, explained, told
 from support.load.rivals import PathRival, linearizable
 from support.nodes.mishaps import Mishaps
@@ -37,4 +40,19 @@ def test_also_while_nodes_die(own_cluster: Demo, seed: int) -> None:
         while any(rival.works for rival in rivals):
             mishaps.happen()
         check(rivals)
-        mishaps.wait_until_whole()
+        own_cluster.wait_until_whole()
+
+
+def test_one_order_explains_every_answer_about_refs(cluster: Demo, work: WorkTree) -> None:
+    ref_rivals.check(ref_rivals.start(cluster, work, "rivals/refs", 200))
+
+
+@pytest.mark.slow
+def test_refs_also_while_nodes_die(own_cluster: Demo, work: WorkTree) -> None:
+    mishaps = Mishaps(own_cluster, seed=1, disks=False)
+    for number in range(4):
+        rivals = ref_rivals.start(own_cluster, work, f"rivals/refs{number}", 500)
+        while any(rival.works for rival in rivals):
+            mishaps.happen()
+        ref_rivals.check(rivals)
+        own_cluster.wait_until_whole()

@@ -8,20 +8,19 @@ import urllib.error
 import urllib.request
 
 import pytest
-from support.demo import Demo
 from support.git import git, refs_of
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
 
+CLUSTER_SETTINGS = ("git.serve_without_majority=true",)
 PATH = "team/app"
 WARNING = "remote: warning: no majority of this cluster answers: what you get may be "
 
 
 @pytest.fixture
-def demo(tmp_path):
-    with Demo(tmp_path / "demo", "--set", "git.serve_without_majority=true") as demo:
-        yield demo
+def demo(reused_cluster):
+    return reused_cluster
 
 
 def readyz(demo, node, query=""):
@@ -82,14 +81,14 @@ def test_the_last_node_serves_clones_until_a_majority_is_back(demo, work, tmp_pa
     assert git("rev-parse", "HEAD", cwd=tmp_path / "new").stdout.strip() == work.head()
 
 
-def test_a_node_whose_disk_was_emptied_serves_nobody(demo, work):
+def test_a_node_whose_disk_was_emptied_serves_nobody(demo, work, path):
     work.commit("first")
-    work.git("push", "--quiet", demo.url("n1", PATH), "main")
+    work.git("push", "--quiet", demo.url("n1", path), "main")
     for name in demo.nodes:
         demo.kill(name)
     shutil.rmtree(demo.nodes["n3"].data_dir)
     demo.restart("n3")
     eventually(lambda: readyz(demo, "n3", "?service=git-upload-pack") == 503, what="n3 answers")
-    told = git("ls-remote", demo.url("n3", PATH), check=False)
+    told = git("ls-remote", demo.url("n3", path), check=False)
     assert told.returncode != 0
     assert "no leader could confirm this request" in told.stderr

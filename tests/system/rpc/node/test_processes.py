@@ -1,8 +1,11 @@
-"""One data directory has one node: a second process on it changes nothing and says what to do."""
+"""The processes of a node: one is killed and the other goes on; a second node on the same data
+directory changes nothing and says what to do."""
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -10,10 +13,47 @@ from pathlib import Path
 import pytest
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, refs_of
+from support.waiting import eventually
 
+import quorepo
+from quorepo.rpc.client.errors import ApiError
 from quorepo.storage.errors import FatalError
 
 pytestmark = pytest.mark.system
+
+MAIN = b"refs/heads/main"
+
+
+@pytest.mark.parametrize("name", ["core", "edge"])
+def test_a_node_shows_what_others_write_after_one_of_its_processes_died(
+    reused_cluster: Demo, work: WorkTree, path: str, name: str
+) -> None:
+    """The edge is told by the core that something changed: by the one that is there now."""
+    demo = reused_cluster
+
+    def write(text: str) -> str:
+        oid = work.commit(text)
+        work.git("push", "--quiet", demo.url("n1", path), "main")
+        return oid
+
+    with quorepo.Client(demo.nodes["n3"].grpc, token=demo.token) as client:
+
+        def shown(consistency: str) -> str:
+            try:
+                return client.refs.get(path, MAIN, consistency=consistency).oid
+            except ApiError:
+                return ""
+
+        oid = write("first")
+        eventually(lambda: shown("local") == oid, what="the first commit on n3")
+        killed = demo.child_pid("n3", name)
+        os.kill(killed, signal.SIGKILL)
+        oid = write("second")
+        eventually(lambda: demo.child_pid("n3", name) not in (0, killed), what=f"another {name}")
+        eventually(lambda: shown("local") == oid, timeout_s=60, what="the second commit on n3")
+        for number in range(5):
+            oid = write(f"commit {number}")
+            assert shown("linearizable") == oid
 
 
 def test_a_second_node_on_a_data_directory_is_refused_and_the_first_goes_on(
