@@ -20,7 +20,7 @@ import yaml
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, clone
 from support.ssh import make_key, with_key
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 from prometheus.series import NOT_IN_A_DEMO, RULES
@@ -44,7 +44,7 @@ class Prometheus:
         """What it answers. An answer that says why not fails the test."""
         url = f"http://{self._address}/api/v1/{path}?{urllib.parse.urlencode(parameters)}"
         try:
-            with urllib.request.urlopen(url, timeout=10) as answer:
+            with urllib.request.urlopen(url, timeout=PATIENCE_S) as answer:
                 return json.loads(answer.read())["data"]
         except urllib.error.HTTPError as error:
             raise AssertionError(f"{parameters or path}: {error.read().decode()}") from error
@@ -162,7 +162,7 @@ def prometheus(cluster, users, tmp_path_factory):
         yield api
     finally:
         process.terminate()
-        process.wait(timeout=20)
+        process.wait(timeout=PATIENCE_S)
 
 
 def queries(dashboard, instance):

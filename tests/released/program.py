@@ -127,6 +127,9 @@ def _unpack(release: Release, folder: Path) -> None:
     command = ["git", "archive", release.commit]
     archive = subprocess.run(command, cwd=ROOT, capture_output=True, check=True)
     subprocess.run(["tar", "x"], cwd=folder, input=archive.stdout, check=True)
+    # Once, also where PYTHONDONTWRITEBYTECODE is set: else every process compiles all it imports.
+    sources = ["quorepo", "rpc", "cluster", "storage"]
+    subprocess.run([sys.executable, "-m", "compileall", "-q", *sources], cwd=folder, check=True)
 
 
 def _install(requirements: list[str], folder: Path) -> None:

@@ -80,7 +80,8 @@ class Machines:
     def join(self, name, member, *options):
         self.init(name, "--name", name, "--join", self.address(member, 3))
         self.add_backup(name)
-        self.cli("node", "token", "--file", f"{name}/secrets/join-token", *options, at=member)
+        token = f"{name}/secrets/join-token"
+        self.cli("node", "token", "--node", name, "--file", token, *options, at=member)
         self.start(name)
         self.cli("node", "wait", name, at=member)
 

@@ -9,15 +9,28 @@ import re
 import shutil
 import subprocess
 import sys
+import urllib.error
+import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 from support.demo import Demo
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 WAIT_S = 60
 _KILLED = re.compile(r"killed by SIGKILL|worker died")
+
+
+def readyz(demo: Demo, node: str, query: str = "") -> tuple[int, str]:
+    """The status and the text of a node's /readyz."""
+    url = f"{demo.nodes[node].http}/readyz{query}"
+    try:
+        with urllib.request.urlopen(url, timeout=PATIENCE_S) as answer:
+            return answer.status, answer.read().decode()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code, error.read().decode()
 
 
 def peer_address(demo: Demo, name: str) -> str:

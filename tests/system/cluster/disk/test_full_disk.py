@@ -11,7 +11,7 @@ import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_of
 from support.nodes.small_disks import SmallDisks, can_mount
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 
@@ -132,7 +132,7 @@ def test_a_follower_without_any_room_lags_and_catches_up(
 
 def _lead(disks: SmallDisks, name: str) -> None:
     """`name` leads every group."""
-    with quorepo.Client(disks.nodes[name].grpc, token=disks.token, timeout_s=30) as client:
+    with quorepo.Client(disks.nodes[name].grpc, token=disks.token, timeout_s=PATIENCE_S) as client:
         transfers = client.cluster.transfer_leader(name).transfers
     assert not any(transfer.problem for transfer in transfers), transfers
 

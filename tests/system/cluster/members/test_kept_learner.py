@@ -7,7 +7,7 @@ import pytest
 from support.demo import Demo, free_base_port
 from support.git import git
 from support.nodes.membership import add_command, lead, start_newcomer, wait_until_waiting
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 from quorepo.v1 import repository_pb2, repository_pb2_grpc
@@ -30,7 +30,7 @@ def age_of_a_local_read_s(demo):
         _, call = repository_pb2_grpc.RepositoryServiceStub(channel).GetRepository.with_call(
             repository_pb2.GetRepositoryRequest(path="fork", consistency={"local": {}}),
             metadata=[("authorization", f"Bearer {demo.token}")],
-            timeout=30,
+            timeout=PATIENCE_S,
         )
     return int(dict(call.trailing_metadata())["quorepo-state-age-ms"]) / 1000
 

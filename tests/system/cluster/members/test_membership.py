@@ -66,7 +66,8 @@ def test_a_node_comes_and_the_leader_goes_under_pushes(demo: Demo, work: WorkTre
             ).returncode,
             timeout_s=60, what="n4 added",
         )  # fmt: skip
-        assert members(demo, "n2")["n4"] == "voter"
+        assert members(demo, "n1")["n4"] == "voter"
+        eventually(lambda: members(demo, "n2").get("n4") == "voter", what="n2 has heard of it")
         demo.cli("cluster", "transfer-leader", "--to", "n1", node="n2")
         planned = demo.cli("node", "remove", "n1", "--dry-run", node="n2").stderr
         assert "4 voters, 4 reachable, majority 3; after removal 3 voters, majority 2" in planned

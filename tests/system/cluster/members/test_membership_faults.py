@@ -26,7 +26,7 @@ from support.nodes.membership import (
     wait_until_waiting,
     wipe,
 )
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.system
 
@@ -79,7 +79,7 @@ def test_two_nodes_added_at_once_and_one_of_them_twice(demo: Demo, work: WorkTre
             stack.enter_context(background(demo, *add_command(demo, name), node=at))
             for at, name in commands
         ]
-        said = [process.communicate(timeout=WAIT_S)[1] for process in running]
+        said = [process.communicate(timeout=PATIENCE_S)[1] for process in running]
     won = [name for (_, name), process in zip(commands, running, strict=True)
            if process.returncode == 0]  # fmt: skip
     assert won, said
@@ -125,7 +125,7 @@ def test_a_newcomer_that_dies_counts_for_nothing_and_goes_on_when_it_is_back(
         assert running is not None
         assert (running["kind"], running["node"], running["state"]) == ("add", "n4", "running")
         demo.restart("n4")
-        _, said = adding.communicate(timeout=WAIT_S)
+        _, said = adding.communicate(timeout=PATIENCE_S)
         assert adding.returncode == 0, said
         assert "not reachable" in said, "why it waited was told"
     votes(demo, "n1", "n1", "n2", "n3", "n4")
@@ -148,7 +148,7 @@ def test_a_newcomer_that_never_comes_back_is_taken_back_and_leaves_nothing(
         drained = demo.cli("node", "drain", "n4", node="n2", check=False)
         assert drained.returncode == 0 or "has never run as a member" in drained.stderr
         demo.cli("node", "cancel", node="n2")
-        adding.communicate(timeout=WAIT_S)
+        adding.communicate(timeout=PATIENCE_S)
     eventually(lambda: change(demo, "n1") is None, timeout_s=WAIT_S, what="it was taken back")
     for ask in ("n1", "n2", "n3"):
         votes(demo, ask, "n1", "n2", "n3")

@@ -20,7 +20,7 @@ from support.nodes.membership import (
     wait_until_waiting,
 )
 from support.nodes.small_disks import can_mount, on_small_disk, resize
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.system
 
@@ -54,7 +54,7 @@ def test_a_newcomer_without_room_is_not_promoted_and_is_once_it_has_room(
             assert adding.poll() is None
             assert demo.process_of("n4").poll() is None, "it waits, it does not die"
             resize(node, 256 * MIB)
-            _, said = adding.communicate(timeout=WAIT_S)
+            _, said = adding.communicate(timeout=PATIENCE_S)
             assert adding.returncode == 0, said
         assert members(demo, "n1")["n4"] == "voter"
         eventually(

@@ -27,7 +27,7 @@ from support.nodes.membership import (
     wait_until_waiting,
     wipe,
 )
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 pytestmark = pytest.mark.system
 
@@ -143,7 +143,7 @@ def test_a_newcomer_that_is_taken_back_while_the_leader_dies(
         demo.kill("n4")
         demo.cli("node", "cancel", node="n2")
         wait_until_killed(demo, "n1")
-        adding.communicate(timeout=WAIT_S)
+        adding.communicate(timeout=PATIENCE_S)
     all_is_well(demo, work, pushed, "n1", "n2", "n3")
 
 
@@ -185,6 +185,6 @@ def test_a_learner_that_is_promoted_while_the_leader_dies(
     restart_with_failpoint(demo, "n1", f"membership.{step}=kill@1", ask="n2")
     with background(demo, "node", "promote", "n4", "--yes", node="n1") as promoting:
         wait_until_killed(demo, "n1")
-        _, said = promoting.communicate(timeout=WAIT_S)
+        _, said = promoting.communicate(timeout=PATIENCE_S)
         assert promoting.returncode == 0 or "goes on without this command" in said, said
     all_is_well(demo, work, pushed, "n1", "n2", "n3", "n4")

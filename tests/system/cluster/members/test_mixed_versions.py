@@ -24,7 +24,7 @@ from support.nodes.membership import (
     start_newcomer,
     wait_until_killed,
 )
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 from quorepo.cluster.state.levels import LEVEL
 
@@ -167,9 +167,9 @@ def nobody_goes_back(demo: Demo, older: str) -> None:
 
     eventually(refused, timeout_s=WAIT_S, what="n4 is refused")
     demo.process_of("n3").terminate()
-    demo.process_of("n3").wait(timeout=WAIT_S)
+    demo.process_of("n3").wait(timeout=PATIENCE_S)
     demo.restart("n3", PYTHONPATH=older)
-    assert demo.process_of("n3").wait(timeout=WAIT_S) == 78
+    assert demo.process_of("n3").wait(timeout=PATIENCE_S) == 78
     assert f"this cluster is at level {LEVEL}, and this program knows level 1" in restart_log(
         demo, "n3"
     )

@@ -54,6 +54,7 @@ class Attacked:
         self.addresses = {node.name: PeerAddress(node.name, node.peer) for node in members}
         identity = json.loads((demo.nodes["n3"].data_dir / "node.json").read_text())
         self.cluster_id: str = identity["cluster_id"]
+        demo.kill("n3")
 
     def replica_id(self, node: str) -> str:
         content = (self.demo.nodes[node].data_dir / "node.json").read_text()
@@ -105,9 +106,7 @@ class Attacked:
 @pytest.fixture(scope="module")
 def attacked(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Attacked]:
     with Demo(tmp_path_factory.mktemp("attacked") / "demo") as demo:
-        attacked = Attacked(demo)
-        demo.kill("n3")
-        yield attacked
+        yield Attacked(demo)
 
 
 async def _garbage(attacked: Attacked, to: str) -> None:
@@ -295,9 +294,9 @@ async def _removed(attacked: Attacked, to: str) -> None:
 
 
 def test_certificate_of_a_removed_node_gets_nothing_that_is_stored(
-    attacked: Attacked, work: WorkTree
+    own_cluster: Demo, work: WorkTree
 ) -> None:
-    """The last test here: n3 does not come back."""
+    attacked = Attacked(own_cluster)
     attacked.push(work, "n1")
     attacked.demo.cli("node", "remove", "n3", "--yes", node="n1")
     for node in attacked.running:

@@ -37,7 +37,7 @@ from support.nodes.membership import (
     start_newcomer,
     wipe,
 )
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 from quorepo import errors
@@ -133,7 +133,7 @@ class Cluster:
         self._armed.set()
         with ThreadPoolExecutor(1) as threads:
             try:
-                return threads.submit(self.call, SERVING, call).result(WAIT_S)
+                return threads.submit(self.call, SERVING, call).result(PATIENCE_S)
             finally:
                 assert not self._armed.is_set(), f"{call.method} proposed nothing"
                 os.kill(self.demo.child_pid(LEADER, "core"), signal.SIGCONT)

@@ -6,15 +6,14 @@ import itertools
 import json
 import os
 import signal
-import urllib.error
 import urllib.request
 
 import pytest
 from support.demo import Demo
 from support.git import git, refs_of
-from support.nodes.membership import lead
+from support.nodes.membership import lead, readyz
 from support.nodes.small_disks import Ext4Disks, can_mount_ext4
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 import quorepo
 
@@ -33,15 +32,6 @@ def health(demo, node):
 
 def kinds(demo, node):
     return {p["kind"] for p in health(demo, node)[1]["problems"] if p["severity"] != "info"}
-
-
-def readyz(demo, node, query=""):
-    """(status, text) of a node's /readyz."""
-    try:
-        with urllib.request.urlopen(f"{demo.nodes[node].http}/readyz{query}", timeout=10) as answer:
-            return answer.status, answer.read().decode()
-    except urllib.error.HTTPError as error:
-        return error.code, error.read().decode()
 
 
 @pytest.fixture(scope="module")
@@ -134,7 +124,8 @@ def test_a_drained_node_is_left_out_by_load_balancers(reused_cluster: Demo):
     eventually(lambda: "drained" in readyz(demo, "n2")[1], what="n2 takes no pushes")
     assert readyz(demo, "n2")[0] == 503
     eventually(lambda: readyz(demo, "n2", "?service=git-upload-pack")[0] == 200, what="n2 serves")
-    assert urllib.request.urlopen(f"{demo.nodes['n2'].http}/healthz", timeout=10).status == 200
+    healthz = f"{demo.nodes['n2'].http}/healthz"
+    assert urllib.request.urlopen(healthz, timeout=PATIENCE_S).status == 200
     demo.stop()
     demo.start()  # with the node still drained
     eventually(lambda: "drained" in readyz(demo, "n2")[1], what="n2 is still drained")

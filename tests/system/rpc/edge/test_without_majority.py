@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import json
 import shutil
-import urllib.error
-import urllib.request
 
 import pytest
 from support.git import git, refs_of
+from support.nodes.membership import readyz
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
@@ -21,14 +20,6 @@ WARNING = "remote: warning: no majority of this cluster answers: what you get ma
 @pytest.fixture
 def demo(reused_cluster):
     return reused_cluster
-
-
-def readyz(demo, node, query=""):
-    try:
-        with urllib.request.urlopen(f"{demo.nodes[node].http}/readyz{query}", timeout=10) as answer:
-            return answer.status
-    except urllib.error.HTTPError as error:
-        return error.code
 
 
 def clone(demo, node, target):
@@ -47,8 +38,8 @@ def test_the_last_node_serves_clones_until_a_majority_is_back(demo, work, tmp_pa
     assert git("rev-parse", "HEAD", cwd=tmp_path / "old").stdout.strip() == oid
     work.commit("second")
     assert work.git("push", demo.url("n3", PATH), "main", check=False).returncode != 0
-    eventually(lambda: readyz(demo, "n3", "?service=git-upload-pack") == 200, what="n3 serves")
-    assert readyz(demo, "n3") == 503, "a node that is cut off gets no pushes"
+    eventually(lambda: readyz(demo, "n3", "?service=git-upload-pack")[0] == 200, what="n3 serves")
+    assert readyz(demo, "n3")[0] == 503, "a node that is cut off gets no pushes"
     health = json.loads(demo.cli("cluster", "health", "-o", "json", node="n3", check=False).stdout)
     served = {one["node"]: one for one in health["served"]}
     assert health["verdict"] == "unavailable"
@@ -61,7 +52,7 @@ def test_the_last_node_serves_clones_until_a_majority_is_back(demo, work, tmp_pa
     # The processes after a restart have seen no majority at all.
     demo.kill("n3")
     demo.restart("n3")
-    eventually(lambda: readyz(demo, "n3", "?service=git-upload-pack") == 200, what="n3 serves")
+    eventually(lambda: readyz(demo, "n3", "?service=git-upload-pack")[0] == 200, what="n3 serves")
     told = clone(demo, "n3", tmp_path / "older")
     assert WARNING in told
     assert "minutes old" in told or "seconds old" in told, "it was told on the disk"
@@ -88,7 +79,7 @@ def test_a_node_whose_disk_was_emptied_serves_nobody(demo, work, path):
         demo.kill(name)
     shutil.rmtree(demo.nodes["n3"].data_dir)
     demo.restart("n3")
-    eventually(lambda: readyz(demo, "n3", "?service=git-upload-pack") == 503, what="n3 answers")
+    eventually(lambda: readyz(demo, "n3", "?service=git-upload-pack")[0] == 503, what="n3 answers")
     told = git("ls-remote", demo.url("n3", path), check=False)
     assert told.returncode != 0
     assert "no leader could confirm this request" in told.stderr

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from support.nodes.small_disks import can_mount, namespace
 from support.peer_certificates import authority, now
-from support.waiting import eventually
+from support.waiting import PATIENCE_S, eventually
 
 from quorepo.cluster.peer.join_token import make_join_token
 
@@ -44,7 +44,7 @@ class Container:
         """What `docker stop` does first; the exit code."""
         pid = self._unshare.pid
         os.kill(int(Path(f"/proc/{pid}/task/{pid}/children").read_text()), signal.SIGTERM)
-        return self._unshare.wait(timeout=30)
+        return self._unshare.wait(timeout=PATIENCE_S)
 
 
 def test_sigterm_ends_a_node_that_waits_to_join(tmp_path: Path) -> None:
