@@ -1,12 +1,14 @@
-"""The limits of the storage layer: one frozen model, the `[limits]` table of the configuration.
+"""The limits of the storage layer: the `[limits]` table of the configuration.
 
 "Put a limit on everything" (TigerBeetle). Exceeding one raises LimitExceeded naming its key. Knows
-nothing of how the limits are enforced.
+nothing of how the limits are enforced. Must not import pydantic, which would double the start of a
+worker: the configuration checks the bounds (`LimitsSection`).
 """
 
 from __future__ import annotations
 
-from pydantic import BaseModel, ConfigDict, Field
+import dataclasses
+from typing import Any
 
 from quorepo.storage.errors import LimitExceeded
 
@@ -15,15 +17,19 @@ MIB = 1024 * KIB
 GIB = 1024 * MIB
 
 
-class StorageLimits(BaseModel):
+def _limit(default: float, **checks: object) -> Any:
+    """`checks`: the bounds and the description, as pydantic's `Field` takes them."""
+    return dataclasses.field(default=default, metadata=checks)
+
+
+@dataclasses.dataclass(frozen=True, kw_only=True)
+class StorageLimits:
     """Limits of pushes, fetches and workers. Sizes in bytes, times in seconds."""
 
-    model_config = ConfigDict(frozen=True, extra="forbid")
-
-    push_bytes_max: int = Field(
+    push_bytes_max: int = _limit(
         2 * GIB, ge=1, description="Largest pack that a push may send, in bytes on the wire."
     )
-    inline_pack_bytes_max: int = Field(
+    inline_pack_bytes_max: int = _limit(
         128 * KIB,
         ge=0,
         le=1 * MIB,
@@ -31,34 +37,34 @@ class StorageLimits(BaseModel):
         "adds it: one sync on each node makes both durable. A larger pack is copied to a majority "
         "first. 0: every pack is copied first.",
     )
-    push_objects_max: int = Field(
+    push_objects_max: int = _limit(
         5_000_000,
         ge=1,
         le=20_000_000,
         description="Most objects in one pushed pack. A worker needs about 250 bytes for each.",
     )
-    object_bytes_max: int = Field(
+    object_bytes_max: int = _limit(
         256 * MIB, ge=1, description="Largest single object, inflated, in bytes."
     )
-    push_inflated_bytes_max: int = Field(
+    push_inflated_bytes_max: int = _limit(
         16 * GIB,
         ge=1,
         description="Most bytes that all objects of one push may have together, inflated, "
         "deltas resolved and the deltas themselves counted too.",
     )
-    delta_result_bytes_max: int = Field(
+    delta_result_bytes_max: int = _limit(
         256 * MIB, ge=1, description="Largest object that a delta may produce, in bytes."
     )
-    delta_depth_max: int = Field(
+    delta_depth_max: int = _limit(
         4096, ge=1, le=65_535, description="Longest chain of deltas in a pushed pack."
     )
-    refs_per_push_max: int = Field(
+    refs_per_push_max: int = _limit(
         1_000_000,
         ge=1,
         description="Most ref updates in one push. The node that is asked needs about 1 KiB "
         "for each.",
     )
-    refs_per_transaction_max: int = Field(
+    refs_per_transaction_max: int = _limit(
         10_000,
         ge=1,
         le=50_000,
@@ -66,86 +72,86 @@ class StorageLimits(BaseModel):
         "transaction is one log entry of at most raft.command_bytes_max bytes. Other pushes with "
         "more updates are split into several transactions.",
     )
-    batch_requests_max: int = Field(
+    batch_requests_max: int = _limit(
         256, ge=1, le=4096, description="Most transactions in one BatchUpdateRefs call."
     )
-    ref_name_bytes_max: int = Field(1024, ge=16, le=4096, description="Longest ref name, in bytes.")
-    ref_name_levels_max: int = Field(
+    ref_name_bytes_max: int = _limit(1024, ge=16, le=4096, description="Longest ref name, in bytes.")
+    ref_name_levels_max: int = _limit(
         32, ge=3, le=64, description="Most parts of a new ref's name; `refs/heads/main` has three."
     )
-    push_options_max: int = Field(64, ge=0, description="Most push options in one push.")
-    push_options_bytes_max: int = Field(
+    push_options_max: int = _limit(64, ge=0, description="Most push options in one push.")
+    push_options_bytes_max: int = _limit(
         64 * KIB, ge=0, description="Most bytes that all push options of one push have together."
     )
-    filters_combined_max: int = Field(
+    filters_combined_max: int = _limit(
         16,
         ge=1,
         le=256,
         description="Most filters that one partial clone may combine. Nested filters count, so "
         "this also limits the nesting.",
     )
-    negotiation_lines_max: int = Field(
+    negotiation_lines_max: int = _limit(
         200_000,
         ge=100,
         description="Most want, have and shallow lines in one fetch request. Each round of a "
         "negotiation repeats what earlier rounds found, so this bounds the rounds too.",
     )
-    session_commands_max: int = Field(
+    session_commands_max: int = _limit(
         1000,
         ge=1,
         description="Most requests on one HTTP connection of a git client, each of which is one "
         "command; the last answer closes the connection, and a client opens another.",
     )
-    request_idle_s: float = Field(
+    request_idle_s: float = _limit(
         120.0,
         gt=0,
         description="How long a client may send nothing in the middle of a request, or read "
         "nothing of an answer over HTTP, in seconds. The node then aborts the request and frees "
         "its resources.",
     )
-    request_bytes_per_s_min: int = Field(
+    request_bytes_per_s_min: int = _limit(
         1 * KIB,
         ge=0,
         description="Lowest rate, in bytes per second, at which a push or a fetch request may "
         "arrive. The node checks the average over each request_idle_s except the first, and "
         "refuses a slower request to free its slot. 0: no minimum.",
     )
-    fetch_request_bytes_max: int = Field(
+    fetch_request_bytes_max: int = _limit(
         32 * MIB, ge=4 * KIB, description="Largest body of a fetch request, inflated, in bytes."
     )
-    fetch_cache_bytes_max: int = Field(
+    fetch_cache_bytes_max: int = _limit(
         1 * GIB,
         ge=0,
         description="Most bytes of finished fetch answers that are cached under data_dir/tmp for "
         "later clients with the same request.",
     )
-    fetch_replies_bytes_max: int = Field(
+    fetch_replies_bytes_max: int = _limit(
         32 * MIB,
         ge=0,
         description="Most bytes of small finished fetch answers that are cached in memory for "
         "later clients with the same request.",
     )
-    bundle_url_s: float = Field(
+    bundle_url_s: float = _limit(
         3600.0,
         ge=10,
         description="How long the URL of a bundle (git's bundle-uri) may be used, in seconds.",
     )
-    worker_memory_bytes_max: int = Field(
+    worker_memory_bytes_max: int = _limit(
         2 * GIB,
         ge=128 * MIB,
         description="Private memory of one worker process in bytes (RLIMIT_DATA). "
         "A push that needs more is refused.",
     )
-    worker_timeout_s: float = Field(
+    worker_timeout_s: float = _limit(
         1800.0, gt=0, description="Longest time that one job may keep a worker, in seconds."
     )
-    worker_cache_bytes_max: int = Field(
+    worker_cache_bytes_max: int = _limit(
         96 * MIB,
         ge=1 * MIB,
         description="Inflated objects that one worker keeps for later deltas, in bytes "
         "(git's core.deltaBaseCacheLimit).",
     )
-    open_packs_max: int = Field(
+    open_packs_max: int = _limit(
         512,
         ge=8,
         description="Idle packs that one process keeps open. For repositories that were read "

@@ -14,6 +14,7 @@ import sys
 from collections.abc import Callable
 
 from quorepo.storage.errors import ConfigError, FatalError
+from quorepo.storage.garbage import collect_seldom
 
 EXIT_OK = 0
 EXIT_ALREADY_RUNNING = 75  # sysexits.h EX_TEMPFAIL: the same node runs already
@@ -74,6 +75,7 @@ def run_child(name: str, main: Callable[[], int | None]) -> int:
     """`run_process` for a process that the supervisor starts; it may open as many files as the
     system lets it, whatever the shell's soft limit is."""
     die_with_parent()
+    collect_seldom()
     files_max = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
     resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
     return run_process(name, main)

@@ -24,7 +24,7 @@ from typing import IO, Final, cast
 from msgspec import Raw
 
 from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
-from quorepo.storage.garbage import spare_what_stays
+from quorepo.storage.garbage import collect_seldom, spare_what_stays
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
@@ -56,12 +56,13 @@ logger = logging.getLogger(__name__)
 def main() -> int:
     """Serves until standard input ends; returns the exit code."""
     die_with_parent(int(sys.argv[1]))
+    collect_seldom()
     configure_logging("worker", level=cast(LogLevel, sys.argv[2]))
     requests, answers = _take_over_pipes()
     first = read_frame(requests)
     if first is None:
         return 0
-    limits = StorageLimits.model_validate(first)
+    limits = StorageLimits(**first)
     _apply_limits(limits)
     configure_process_cache(limits.open_packs_max, limits.worker_cache_bytes_max)
     for module in _PRELOADED:

@@ -14,6 +14,7 @@ from quorepo import __version__
 from quorepo.rpc.cli.common.command_groups import LazyGroup
 from quorepo.rpc.cli.common.failures import EXIT_CODES, EXIT_INTERRUPTED
 from quorepo.rpc.cli.common.options import OUTPUT_FORMATS
+from quorepo.storage.garbage import collect_seldom
 
 _CODES = "\n".join(f"  {code:<4} {meaning}" for code, meaning in EXIT_CODES.items())
 EPILOG = f"""\b
@@ -114,6 +115,7 @@ def root(context: click.Context, /, **options: object) -> None:
 
 def main() -> None:
     """Entry point of the console script and of `python -m quorepo`."""
+    collect_seldom()
     try:
         code = root.main(prog_name="quorepo", standalone_mode=False)
     except click.ClickException as error:

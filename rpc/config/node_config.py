@@ -7,15 +7,16 @@ work; their own limits live beside them (`quorepo.storage.limits`,
 
 from __future__ import annotations
 
+import dataclasses
 import datetime
 import difflib
 import os
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import Any, get_args
+from typing import TYPE_CHECKING, Any, get_args
 
-from pydantic import BaseModel, Field, ValidationError, model_validator
+from pydantic import BaseModel, Field, ValidationError, create_model, model_validator
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.backup_config import BackupSection
@@ -111,6 +112,20 @@ class WorkersSection(Section):
     )
 
 
+if TYPE_CHECKING:  # mypy cannot follow create_model
+    LimitsSection = StorageLimits
+else:
+    LimitsSection = create_model(
+        "StorageLimits",
+        __base__=(Section, StorageLimits),
+        __doc__=StorageLimits.__doc__,
+        **{
+            limit.name: (limit.type, Field(limit.default, **limit.metadata))
+            for limit in dataclasses.fields(StorageLimits)
+        },
+    )
+
+
 class NodeConfig(Section):
     """Everything a node reads from its configuration file.
 
@@ -131,7 +146,7 @@ class NodeConfig(Section):
     api: ApiSection = Field(default_factory=lambda: ApiSection())
     imports: ImportsSection = Field(default_factory=lambda: ImportsSection())
     callbacks: CallbacksSection = Field(default_factory=lambda: CallbacksSection())
-    limits: StorageLimits = Field(default_factory=lambda: StorageLimits())
+    limits: LimitsSection = Field(default_factory=lambda: LimitsSection())
     raft: RaftConfig = Field(default_factory=lambda: RaftConfig())
     proposals: ProposalsSection = Field(default_factory=lambda: ProposalsSection())
     workers: WorkersSection = Field(default_factory=lambda: WorkersSection())

@@ -16,7 +16,6 @@ from msgspec import Struct
 
 from quorepo.storage.history.changed_paths import changed_paths
 from quorepo.storage.history.history_source import History, Hunk, mode_number
-from quorepo.storage.history.hunks import hunks
 from quorepo.storage.history.renames import RenameOptions, find_source
 from quorepo.storage.history.versions import Versions
 from quorepo.storage.history.wanted_lines import WantedLines, add_lines
@@ -199,6 +198,8 @@ class _Work:
                     self._found[line] = of, own
 
     def _compared(self, old: bytes, new: bytes) -> list[Hunk]:
+        from quorepo.storage.history.hunks import hunks  # loads pygit2, which is slow
+
         return hunks(self._history.blob(old), self._history.blob(new))
 
     def _sources(self, origin: _Origin, parents: tuple[bytes, ...]) -> list[_Origin]:

@@ -6,9 +6,7 @@ Owns the use of libgit2's xdiff and the text around hunks, which is git's. Must 
 from __future__ import annotations
 
 from dataclasses import dataclass
-
-import pygit2
-from pygit2.enums import DiffOption
+from typing import Any
 
 from quorepo.storage.history.attributes import Attributes
 from quorepo.storage.history.changed_paths import Change, Side
@@ -16,7 +14,6 @@ from quorepo.storage.history.history_source import History
 
 _BINARY_LOOKED_AT = 8000  # git's FIRST_FEW_BYTES
 _BYTES_PER_STEP = 4096  # of a budget: about as much work as reading a small tree
-_FLAGS = DiffOption.INDENT_HEURISTIC  # git's default since 2.14
 _ESCAPES = {7: b"\\a", 8: b"\\b", 9: b"\\t", 10: b"\\n", 11: b"\\v", 12: b"\\f", 13: b"\\r"}
 
 
@@ -66,9 +63,7 @@ def file_patch(
             one, other = _names(change)
             text = head + _index_line(change) + b"Binary files %s and %s differ\n" % (one, other)
         return FilePatch(text, is_binary=True)
-    patch = pygit2.Patch.create_from(
-        old, new, flag=_FLAGS | DiffOption.FORCE_TEXT, context_lines=context_lines
-    )
+    patch = _text_patch(old, new, context_lines)
     _, additions, deletions = patch.line_stats
     if not with_text:
         return FilePatch(None, additions, deletions)
@@ -81,6 +76,14 @@ def file_patch(
     if body:
         lines += b"--- %s\n+++ %s\n" % (_tabbed(one), _tabbed(other))
     return FilePatch(lines + body, additions, deletions)
+
+
+def _text_patch(old: bytes, new: bytes, context_lines: int) -> Any:
+    from pygit2 import Patch  # slow to load, and many processes never compare texts
+    from pygit2.enums import DiffOption
+
+    flags = DiffOption.INDENT_HEURISTIC | DiffOption.FORCE_TEXT  # the former is git's default
+    return Patch.create_from(old, new, flag=flags, context_lines=context_lines)
 
 
 def _type_change(
@@ -103,9 +106,7 @@ def _type_change(
             binary = True
             body = b"Binary files %s and %s differ\n" % _names(half)
         else:
-            patch = pygit2.Patch.create_from(
-                one, other, flag=_FLAGS | DiffOption.FORCE_TEXT, context_lines=context_lines
-            )
+            patch = _text_patch(one, other, context_lines)
             additions += patch.line_stats[1]
             deletions += patch.line_stats[2]
             data = patch.data

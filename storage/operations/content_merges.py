@@ -2,15 +2,14 @@
 
 libgit2 merges only trees, so each of the three versions goes into its own tree in a private
 repository. libgit2 thus needs neither the stored repository nor its object format.
+
+pygit2 is slow to load, and the edge imports this module without merging: the functions import it.
 """
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
-
-import pygit2
-from pygit2.enums import ConfigLevel, MergeFavor, MergeFlag, ObjectType
 
 from quorepo.storage.operations.new_objects import encode_tree
 
@@ -22,6 +21,8 @@ class Contents:
 
     def __init__(self, folder: Path) -> None:
         """`folder` is empty, and its owner removes it."""
+        import pygit2
+
         _ignore_git_configuration()
         self._git: Any = pygit2.init_repository(str(folder), bare=True)
 
@@ -38,6 +39,8 @@ class Contents:
         the file, as git does for the merge of merge bases; only binary files have others then.
         `is_union` keeps the lines of both sides in place of a conflict.
         """
+        from pygit2.enums import MergeFavor, MergeFlag
+
         flags = MergeFlag.VIRTUAL_BASE if with_markers else MergeFlag(0)
         trees = [self._tree(content) for content in (ancestor, ours, theirs)]
         favor = MergeFavor.UNION if is_union else MergeFavor.NORMAL
@@ -48,6 +51,8 @@ class Contents:
         return merged
 
     def _tree(self, content: bytes | None) -> Any:
+        from pygit2.enums import ObjectType
+
         write = self._git.odb.write
         entries = {}
         if content is not None:
@@ -60,6 +65,9 @@ def _ignore_git_configuration() -> None:
 
     Their settings would make a merge depend on the node, and their mistakes would make it fail.
     """
+    import pygit2
+    from pygit2.enums import ConfigLevel
+
     for level in (
         ConfigLevel.PROGRAMDATA,
         ConfigLevel.SYSTEM,

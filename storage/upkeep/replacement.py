@@ -11,6 +11,7 @@ log before the pushes that it consolidates are applied, or after another one rem
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 import itertools
 import mmap
@@ -154,13 +155,12 @@ def locate_pack(layout: GroupLayout, repository_id: str, digest: bytes) -> tuple
 
 def _without_push_limits(limits: StorageLimits) -> StorageLimits:
     """A repository may be larger than any push to it; single objects stay bounded, as at ingest."""
-    return limits.model_copy(
-        update={
-            "push_bytes_max": _UNLIMITED,
-            "push_objects_max": _UNLIMITED,
-            "push_inflated_bytes_max": _UNLIMITED,
-            "delta_depth_max": 65_535,
-        }
+    return dataclasses.replace(
+        StorageLimits(**dataclasses.asdict(limits)),  # a LimitsSection would refuse these values
+        push_bytes_max=_UNLIMITED,
+        push_objects_max=_UNLIMITED,
+        push_inflated_bytes_max=_UNLIMITED,
+        delta_depth_max=65_535,
     )
 
 

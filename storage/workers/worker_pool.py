@@ -1,9 +1,10 @@
-"""A fixed number of worker processes and the queue before them.
+"""A limited number of worker processes and the queue before them.
 
 Owns the lives of the workers: started warm and never forked, one job at a time each, killed when
-their job is cancelled or takes too long, replaced when they die. Must not know what a job does.
+their job is cancelled or takes too long, replaced when they die. The first worker starts with the
+pool, and another one whenever a job has to wait, up to the limit. Must not know what a job does.
 One event loop owns a pool; start it from a thread that lives as long as the process (see
-worker.py).
+storage/process.py).
 """
 
 from __future__ import annotations
@@ -11,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import contextvars
+import dataclasses
 import logging
 import os
 import shutil
@@ -117,7 +119,7 @@ class _Worker:
         worker = cls(process)
         try:
             async with asyncio.timeout(_START_TIMEOUT_S):
-                await worker.send(limits.model_dump(mode="json"))
+                await worker.send(dataclasses.asdict(limits))
                 await worker.receive()
         except BaseException:
             await worker.end()
@@ -196,13 +198,14 @@ class WorkerPool:
         on_wait: Callable[[float], None] = lambda seconds: None,
         caller: Callable[[], str] = lambda: "",
     ) -> None:
-        """`size` processes; at most `queue_max` jobs wait for one of them. `on_wait` hears how many
-        seconds each job waited. `caller` names the user of the running task. The user with the
-        fewest workers is next, and no user gets all of three or more workers.
+        """Up to `size` processes; at most `queue_max` jobs wait for one of them. `on_wait` hears
+        how many seconds each job waited. `caller` names the user of the running task. The user with
+        the fewest workers is next, and no user gets all of three or more workers.
         """
         if size < 1 or queue_max < 0:
             raise ValueError(f"a pool of {size} workers with a queue of {queue_max}")
         self._size = size
+        self._started = 0
         self._limits = limits
         self._on_wait = on_wait
         self._caller = caller
@@ -225,11 +228,13 @@ class WorkerPool:
         """Jobs that wait for a worker."""
         return len(self._line.waiting)
 
-    async def start(self) -> None:
-        """Starts all workers and waits until they are ready. Raises Unavailable when one is not."""
+    async def start(self, count: int = 1) -> None:
+        """Starts the first workers and waits until they are ready. Raises Unavailable when one is
+        not."""
         self._closing.clear()
+        self._started = count
         results = await asyncio.gather(
-            *(_Worker.start(self._limits) for _ in range(self._size)), return_exceptions=True
+            *(_Worker.start(self._limits) for _ in range(count)), return_exceptions=True
         )
         self._idle = [result for result in results if isinstance(result, _Worker)]
         failures = [result for result in results if isinstance(result, BaseException)]
@@ -338,6 +343,9 @@ class WorkerPool:
         waiter = self._line.join(self._caller(), affinity)
         self._serve()
         self._line.check_room(waiter, f"jobs wait for {self._size} workers")
+        if not waiter.given.done() and self._started < self._size:
+            self._started += 1
+            self._spawn(self._add_worker())  # the job takes whichever worker is free first
         try:
             return await waiter.given
         except asyncio.CancelledError:
@@ -385,8 +393,12 @@ class WorkerPool:
                 path.unlink(missing_ok=True)
 
     async def _replace(self, worker: _Worker) -> None:
-        """Ends a worker and starts another in its place, however often that takes."""
+        """Ends a worker and starts another in its place."""
         await worker.end()
+        await self._add_worker()
+
+    async def _add_worker(self) -> None:
+        """Starts a worker, however many attempts that takes."""
         delay_s = 0.0
         while not self._closing.is_set():
             try:

@@ -251,6 +251,6 @@ def test_more_builds_than_workers_are_told_that_the_node_is_busy(
 
 
 def test_every_limit_has_a_test() -> None:
-    assert NARROW.keys() | ELSEWHERE.keys() == StorageLimits.model_fields.keys()
+    assert NARROW.keys() | ELSEWHERE.keys() == vars(StorageLimits()).keys()
     for file, word in ELSEWHERE.values():
         assert word in (Path(__file__).parents[1] / file).read_text()

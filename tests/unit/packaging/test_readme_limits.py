@@ -15,5 +15,5 @@ def test_a_limit_of_the_readme_has_that_default():
     rows = re.findall(r"^\| `([a-z_]+)\.([a-z0-9_]+)` \| ([0-9.]+) \|", section, re.MULTILINE)
     assert rows
     assert {
-        f"{section}.{name}": MODELS[section].model_fields[name].default for section, name, _ in rows
+        f"{section}.{name}": getattr(MODELS[section](), name) for section, name, _ in rows
     } == {f"{section}.{name}": float(default) for section, name, default in rows}

@@ -50,7 +50,7 @@ def store(tmp_path: Path) -> PackStore:
 @contextlib.asynccontextmanager
 async def running(size: int = 1, queue_max: int = 4) -> AsyncIterator[WorkerPool]:
     pool = WorkerPool(size, LIMITS, queue_max)
-    await pool.start()
+    await pool.start(size)
     try:
         yield pool
     finally:
@@ -255,9 +255,27 @@ async def test_waiting_counts_against_the_time_of_a_job(store: PackStore) -> Non
         assert await task is not None
 
 
-async def test_closing_ends_everything(store: PackStore) -> None:
+async def test_another_worker_starts_only_when_a_job_has_to_wait(store: PackStore) -> None:
     pool = WorkerPool(2, LIMITS, 4)
     await pool.start()
+    try:
+        for _ in range(2):
+            await ingest(pool, store, small_pack())
+        (first,) = children()
+        with stopped(first):
+            held, *others = (
+                asyncio.create_task(ingest(pool, store, small_pack(b"%d" % n))) for n in range(4)
+            )
+            assert None not in await asyncio.gather(*others)
+            assert len(children()) == 2
+        assert await held is not None
+    finally:
+        await pool.close()
+
+
+async def test_closing_ends_everything(store: PackStore) -> None:
+    pool = WorkerPool(2, LIMITS, 4)
+    await pool.start(2)
     with stopped(*children()):
         tasks = [asyncio.create_task(ingest(pool, store, small_pack(b"%d" % n))) for n in range(4)]
         await until(lambda: pool.queued == 2)
@@ -407,7 +425,7 @@ from quorepo.storage.workers.worker_pool import WorkerPool
 
 async def main():
     pool = WorkerPool(2, StorageLimits(), 1)
-    await pool.start()
+    await pool.start(2)
     print(*(worker.process.pid for worker in pool._idle), flush=True)
     await asyncio.Event().wait()
 
@@ -465,7 +483,7 @@ async def test_no_caller_has_all_workers(store: PackStore) -> None:
     """Of three: one user's many jobs leave one worker for the next user."""
     asking = contextvars.ContextVar("asking", default="")
     pool = WorkerPool(3, LIMITS, 8, caller=asking.get)
-    await pool.start()
+    await pool.start(3)
     try:
         asking.set("busy")
         with stopped(*children()):
