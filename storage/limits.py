@@ -75,7 +75,9 @@ class StorageLimits:
     batch_requests_max: int = _limit(
         256, ge=1, le=4096, description="Most transactions in one BatchUpdateRefs call."
     )
-    ref_name_bytes_max: int = _limit(1024, ge=16, le=4096, description="Longest ref name, in bytes.")
+    ref_name_bytes_max: int = _limit(
+        1024, ge=16, le=4096, description="Longest ref name, in bytes."
+    )
     ref_name_levels_max: int = _limit(
         32, ge=3, le=64, description="Most parts of a new ref's name; `refs/heads/main` has three."
     )

@@ -20,9 +20,10 @@ import tempfile
 import time
 from pathlib import Path
 
+from support.demo import Demo
+
 from bench.idle_groups import pass_by
 from bench.raw_fetch import cpu_seconds, family
-from support.demo import Demo
 
 _IDLE_S = 5.0
 _COMMANDS = ("status", "repo list", "node wait n1")

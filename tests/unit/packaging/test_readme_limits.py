@@ -14,6 +14,6 @@ def test_a_limit_of_the_readme_has_that_default():
     section = README.read_text(encoding="utf-8").partition("\n## Limits\n")[2].partition("\n## ")[0]
     rows = re.findall(r"^\| `([a-z_]+)\.([a-z0-9_]+)` \| ([0-9.]+) \|", section, re.MULTILINE)
     assert rows
-    assert {
-        f"{section}.{name}": getattr(MODELS[section](), name) for section, name, _ in rows
-    } == {f"{section}.{name}": float(default) for section, name, default in rows}
+    assert {f"{section}.{name}": getattr(MODELS[section](), name) for section, name, _ in rows} == {
+        f"{section}.{name}": float(default) for section, name, default in rows
+    }
