@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorepo/v1/options.proto\x12\nquorepo.v1\x1a google/protobuf/descriptor.proto\"\xca\x01\n\tCallFacts\x12\"\n\x06\x65\x66\x66\x65\x63t\x18\x01 \x01(\x0e\x32\x12.quorepo.v1.Effect\x12\x12\n\x05quick\x18\x02 \x01(\x08H\x00\x88\x01\x01\x12\x11\n\ttimeout_s\x18\x03 \x01(\r\x12\x0f\n\x07\x65ndless\x18\x04 \x01(\x08\x12\x15\n\rwhile_unready\x18\x05 \x01(\x08\x12\x1c\n\x0f\x61udited_as_read\x18\x06 \x01(\x08H\x01\x88\x01\x01\x12\x0e\n\x06\x61\x63tion\x18\x07 \x01(\tB\x08\n\x06_quickB\x12\n\x10_audited_as_read*\\\n\x06\x45\x66\x66\x65\x63t\x12\x16\n\x12\x45\x46\x46\x45\x43T_UNSPECIFIED\x10\x00\x12\x0f\n\x0b\x45\x46\x46\x45\x43T_NONE\x10\x01\x12\x15\n\x11\x45\x46\x46\x45\x43T_REPOSITORY\x10\x02\x12\x12\n\x0e\x45\x46\x46\x45\x43T_CLUSTER\x10\x03:E\n\x04\x63\x61ll\x12\x1e.google.protobuf.MethodOptions\x18\xcc\xc0\x03 \x01(\x0b\x32\x15.quorepo.v1.CallFacts:0\n\x07is_text\x12\x1d.google.protobuf.FieldOptions\x18\xcc\xc0\x03 \x01(\x08\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18quorepo/v1/options.proto\x12\nquorepo.v1\x1a google/protobuf/descriptor.proto\"\xd9\x01\n\tCallFacts\x12\"\n\x06\x65\x66\x66\x65\x63t\x18\x01 \x01(\x0e\x32\x12.quorepo.v1.Effect\x12\x12\n\x05quick\x18\x02 \x01(\x08H\x00\x88\x01\x01\x12\x11\n\ttimeout_s\x18\x03 \x01(\r\x12\x0f\n\x07\x65ndless\x18\x04 \x01(\x08\x12\x15\n\rwhile_unready\x18\x05 \x01(\x08\x12\x1c\n\x0f\x61udited_as_read\x18\x06 \x01(\x08H\x01\x88\x01\x01\x12\x0e\n\x06\x61\x63tion\x18\x07 \x01(\t\x12\r\n\x05moves\x18\x08 \x03(\tB\x08\n\x06_quickB\x12\n\x10_audited_as_read*\\\n\x06\x45\x66\x66\x65\x63t\x12\x16\n\x12\x45\x46\x46\x45\x43T_UNSPECIFIED\x10\x00\x12\x0f\n\x0b\x45\x46\x46\x45\x43T_NONE\x10\x01\x12\x15\n\x11\x45\x46\x46\x45\x43T_REPOSITORY\x10\x02\x12\x12\n\x0e\x45\x46\x46\x45\x43T_CLUSTER\x10\x03:E\n\x04\x63\x61ll\x12\x1e.google.protobuf.MethodOptions\x18\xcc\xc0\x03 \x01(\x0b\x32\x15.quorepo.v1.CallFacts:0\n\x07is_text\x12\x1d.google.protobuf.FieldOptions\x18\xcc\xc0\x03 \x01(\x08\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -33,8 +33,8 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'quorepo.v1.options_pb2', _g
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'Z\024quorepo/v1;quorepov1'
-  _globals['_EFFECT']._serialized_start=279
-  _globals['_EFFECT']._serialized_end=371
+  _globals['_EFFECT']._serialized_start=294
+  _globals['_EFFECT']._serialized_end=386
   _globals['_CALLFACTS']._serialized_start=75
-  _globals['_CALLFACTS']._serialized_end=277
+  _globals['_CALLFACTS']._serialized_end=292
 # @@protoc_insertion_point(module_scope)

@@ -9,9 +9,11 @@ IDEMPOTENT: a repeat is harmless, provided that a request with a `request_id` fi
 same id both times; an empty id makes a new request. IDEMPOTENCY_UNKNOWN: a repeat acts again.
 """
 
+from collections import abc as _abc
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import descriptor_pb2 as _descriptor_pb2
 from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf.internal import extension_dict as _extension_dict
 import builtins as _builtins
@@ -64,6 +66,7 @@ class CallFacts(_message.Message):
     WHILE_UNREADY_FIELD_NUMBER: _builtins.int
     AUDITED_AS_READ_FIELD_NUMBER: _builtins.int
     ACTION_FIELD_NUMBER: _builtins.int
+    MOVES_FIELD_NUMBER: _builtins.int
     effect: Global___Effect.ValueType
     quick: _builtins.bool
     """True: a node answers at once, so a client leaves a silent node for another. False: the call may
@@ -81,6 +84,12 @@ class CallFacts(_message.Message):
     """Whether the audit counts the call among the reads. Not set: only if the call changes nothing."""
     action: _builtins.str
     """the call's name in the record and the audit; empty: the method's name"""
+    @_builtins.property
+    def moves(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The request's fields that name a path where another repository, or none, may be afterwards. A
+        client forgets the revisions that it saw there.
+        """
+
     def __init__(
         self,
         *,
@@ -91,10 +100,11 @@ class CallFacts(_message.Message):
         while_unready: _builtins.bool = ...,
         audited_as_read: _builtins.bool | None = ...,
         action: _builtins.str = ...,
+        moves: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_audited_as_read", b"_audited_as_read", "_quick", b"_quick", "audited_as_read", b"audited_as_read", "quick", b"quick"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_audited_as_read", b"_audited_as_read", "_quick", b"_quick", "action", b"action", "audited_as_read", b"audited_as_read", "effect", b"effect", "endless", b"endless", "quick", b"quick", "timeout_s", b"timeout_s", "while_unready", b"while_unready"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_audited_as_read", b"_audited_as_read", "_quick", b"_quick", "action", b"action", "audited_as_read", b"audited_as_read", "effect", b"effect", "endless", b"endless", "moves", b"moves", "quick", b"quick", "timeout_s", b"timeout_s", "while_unready", b"while_unready"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__audited_as_read: _TypeAlias = _typing.Literal["audited_as_read"]  # noqa: Y015
     _WhichOneofArgType__audited_as_read: _TypeAlias = _typing.Literal["_audited_as_read", b"_audited_as_read"]  # noqa: Y015

@@ -56,14 +56,29 @@ class Attempts:
     """The attempts of one call."""
 
     def __init__(
-        self, timeout_s: float, attempt_timeout_s: float, nodes: int, request_id: str = ""
+        self,
+        timeout_s: float,
+        attempt_timeout_s: float,
+        nodes: int,
+        request_id: str = "",
+        *,
+        changes: bool = False,
+        repeatable: bool = True,
     ) -> None:
-        """`nodes` is the number of endpoints; the first round over them is quick. Only a write has
-        a `request_id`."""
+        """Begins the call's time.
+
+        Args:
+            nodes: the number of endpoints; the first round over them is quick.
+            request_id: only a write has one.
+            changes: the call is a write although it may have no id.
+            repeatable: False: a repeat would act again, so an attempt in doubt is the last.
+        """
         self._deadline = time.monotonic() + timeout_s
         self._attempt_timeout_s = attempt_timeout_s
         self._nodes = nodes
         self.request_id = request_id
+        self.changes = changes or bool(request_id)
+        self._repeatable = repeatable
         self._failures = 0
         self._bad_disks = 0
         self._old_nodes = 0
@@ -85,9 +100,11 @@ class Attempts:
         """
         self._bad_disks += error.reason in _OF_ONE_DISK
         self._old_nodes += error.reason == "NODE_TOO_OLD"
-        uncertain = error.conclusion == "unknown" and bool(self.request_id)
+        uncertain = error.conclusion == "unknown" and self.changes
         if uncertain:
             self._certainty.note_unknown(error)
+            if not self._repeatable:
+                raise self._unknown(error) from error
         elif not self._may_be_repeated(error):
             self.check_settled(error)
             raise error
@@ -138,16 +155,7 @@ class Attempts:
         return not self._certainty.is_certain(knows_request=isinstance(refusal, _SETTLES_A_DOUBT))
 
     def _unknown(self, cause: ApiError, request_id: str = "") -> OutcomeUnknown:
-        request_id = request_id or self.request_id
-        return OutcomeUnknown(
-            f"{cause}; it may have been done or may be done yet: repeat it with request_id "
-            f"{request_id!r}",
-            reason="OUTCOME_UNKNOWN",
-            code=cause.code,
-            conclusion="unknown",
-            metadata={**cause.metadata, "request_id": request_id},
-            request_id=request_id,
-        )
+        return outcome_unknown(cause, request_id or self.request_id, repeatable=self._repeatable)
 
     def _may_be_repeated(self, error: ApiError) -> bool:
         """Whether an attempt that certainly changed nothing is worth repeating."""
@@ -165,6 +173,21 @@ class Attempts:
         rounds = self._failures // self._nodes
         backoff_s = min(_DELAY_S_MAX, _DELAY_S_FIRST * 2.0 ** min(rounds, 10))
         return max(error.retry_delay_s or 0.0, backoff_s) * random.uniform(0.7, 1.3)  # noqa: S311
+
+
+def outcome_unknown(cause: ApiError, request_id: str, *, repeatable: bool) -> OutcomeUnknown:
+    """The error of a change that may have been made."""
+    advice = "a repeat is harmless" if repeatable else "look before you repeat it"
+    if request_id:
+        advice = f"repeat it with request_id {request_id!r}"
+    return OutcomeUnknown(
+        f"{cause}; it may have been done or may be done yet: {advice}",
+        reason="OUTCOME_UNKNOWN",
+        code=cause.code,
+        conclusion="unknown",
+        metadata={**cause.metadata, "request_id": request_id},
+        request_id=request_id,
+    )
 
 
 def check_size(request: Message, request_id: str) -> None:

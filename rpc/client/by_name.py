@@ -7,46 +7,53 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import operator
 import typing
+from collections.abc import Callable
 from datetime import UTC, datetime
 from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
 _Kind = TypeVar("_Kind")
+_Reader = Callable[[Any], Any]
 
 
-def taken(kind: type[_Kind], message: Message) -> _Kind:
-    """A `kind` of what the message has in the fields of the same names.
+def taken(kind: type[_Kind], message: Message, /, **given: Any) -> _Kind:
+    """A `kind` with the values of the message's fields of the same names, and the `given` ones.
 
-    What is repeated becomes a tuple, an enumeration the last part of its name in lowercase, and a
+    A repeated field becomes a tuple, an enumeration the last part of its name in lowercase, and a
     message that is not set None where the field allows it.
     """
-    hints = _hints(typing.cast(Any, kind))
-    return kind(**{name: _value(hint, message, name) for name, hint in hints.items()})
+    readers = _readers(typing.cast(Any, kind), message.DESCRIPTOR, tuple(given))
+    return kind(**{name: read(message) for name, read in readers}, **given)
 
 
 @functools.cache
-def _hints(kind: Any) -> dict[str, Any]:
-    return typing.get_type_hints(kind)
+def _readers(kind: Any, descriptor: Any, given: tuple[str, ...]) -> list[tuple[str, _Reader]]:
+    """Made once for each class: a listing converts thousands of rows."""
+    hints = typing.get_type_hints(kind)
+    fields = descriptor.fields_by_name
+    return [(name, _reader(hints[name], fields[name])) for name in hints if name not in given]
 
 
-def _value(hint: Any, message: Message, name: str) -> Any:
-    value = getattr(message, name)
+def _reader(hint: Any, field: Any) -> _Reader:
+    value = operator.attrgetter(field.name)
     arguments: tuple[Any, ...] = typing.get_args(hint)
     if typing.get_origin(hint) is tuple:
-        plain = not dataclasses.is_dataclass(arguments[0])
-        return tuple(one if plain else taken(arguments[0], one) for one in value)
+        if dataclasses.is_dataclass(arguments[0]):
+            return lambda message: tuple(taken(arguments[0], one) for one in value(message))
+        return lambda message: tuple(value(message))
     if type(None) in arguments:
-        if not message.HasField(name):
-            return None
-        hint = arguments[0]
+        read = _reader(arguments[0], field)
+        return lambda message: read(message) if message.HasField(field.name) else None
     if hint is datetime:
-        return value.ToDatetime(UTC)
+        return lambda message: value(message).ToDatetime(UTC)
     if dataclasses.is_dataclass(hint):
-        return taken(typing.cast(type[Any], hint), value)
-    enum = message.DESCRIPTOR.fields_by_name[name].enum_type
-    return value if enum is None else _word(enum, value)
+        return lambda message: taken(typing.cast(type[Any], hint), value(message))
+    if field.enum_type is not None:
+        return lambda message: _word(field.enum_type, value(message))
+    return value
 
 
 def _word(enum: Any, number: int) -> str:

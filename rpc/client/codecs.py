@@ -12,6 +12,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 from google.rpc import status_pb2
 
 from quorepo.rpc.client import types
+from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.errors import InvalidArgument, LimitExceeded
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import (
@@ -42,67 +43,12 @@ def revision(message: common_pb2.Revision) -> types.Revision:
 
 
 def repository(message: repository_pb2.Repository) -> types.Repository:
-    return types.Repository(
-        path=message.path,
-        repository_id=message.repository_id,
-        revision=revision(message.revision),
-        object_format=_word(common_pb2.ObjectFormat, message.object_format, "OBJECT_FORMAT_"),
-        head=message.head,
-        create_time=message.create_time.ToDatetime(UTC),
-        ref_count=message.ref_count,
-        pack_count=message.pack_count,
-        checksum=message.checksum,
-        description=message.description,
-        read_only=message.read_only,
-        detached_head_oid=message.detached_head_oid,
-        forked_from_id=message.forked_from_id,
-    )
-
-
-def deleted_repository(message: repository_pb2.DeletedRepository) -> types.DeletedRepository:
-    return types.DeletedRepository(
-        repository_id=message.repository_id,
-        path=message.path,
-        delete_time=message.delete_time.ToDatetime(UTC),
-        purge_time=message.purge_time.ToDatetime(UTC),
-        revision=revision(message.revision),
-    )
-
-
-def repository_size(message: repository_pb2.GetRepositorySizeResponse) -> types.RepositorySize:
-    return types.RepositorySize(
-        pack_bytes=message.pack_bytes,
-        objects=message.objects,
-        pack_count=message.pack_count,
-        ref_count=message.ref_count,
-        revision=revision(message.revision),
-    )
-
-
-def fsck_report(message: repository_pb2.FsckRepositoryResponse) -> types.FsckReport:
-    return types.FsckReport(
-        problems=tuple(
-            types.FsckProblem(found.message_id, found.oid, found.ref_name, found.text)
-            for found in message.problems
-        ),
-        objects=message.objects,
-        packs=message.packs,
-        truncated=message.truncated,
-        revision=revision(message.revision),
-    )
+    kind = _word(common_pb2.ObjectFormat, message.object_format, "OBJECT_FORMAT_")
+    return taken(types.Repository, message, object_format=kind)
 
 
 def pack_change(at: common_pb2.Revision, message: repository_pb2.PackChange) -> types.PackChange:
-    return types.PackChange(
-        revision=revision(at),
-        packs_before=message.packs_before,
-        packs_after=message.packs_after,
-        packs_removed=message.packs_removed,
-        bytes_removed=message.bytes_removed,
-        bytes_added=message.bytes_added,
-        objects=message.objects,
-        objects_dropped=message.objects_dropped,
-    )
+    return taken(types.PackChange, message, revision=revision(at))
 
 
 def ref(message: ref_pb2.Ref) -> types.Ref:
@@ -119,13 +65,8 @@ def ref_update(update: types.RefUpdate) -> ref_pb2.RefUpdate:
 
 
 def ref_update_result(message: ref_pb2.RefUpdateResult) -> types.RefUpdateResult:
-    return types.RefUpdateResult(
-        name=message.name,
-        status=_word(ref_pb2.RefUpdateStatus, message.status, "REF_UPDATE_STATUS_"),
-        actual_oid=message.actual_old_oid,
-        conflicting_name=message.conflicting_name,
-        refusal=message.refusal,
-    )
+    word = _word(ref_pb2.RefUpdateStatus, message.status, "REF_UPDATE_STATUS_")
+    return taken(types.RefUpdateResult, message, status=word, actual_oid=message.actual_old_oid)
 
 
 def status(error: ref_pb2.BatchError) -> status_pb2.Status:
@@ -145,32 +86,14 @@ def signature_message(signature: types.Signature | None) -> commit_pb2.Signature
 
 
 def commit(message: commit_pb2.Commit) -> types.Commit:
-    return types.Commit(
-        oid=message.oid,
-        tree_oid=message.tree_oid,
-        parent_oids=tuple(message.parent_oids),
-        author=_signature(message.author),
-        committer=_signature(message.committer),
-        message=message.message,
-        encoding=message.encoding,
-        pgp_signature=message.pgp_signature,
-        message_size=message.message_size,
-        is_cut=message.is_cut,
-    )
+    author, committer = _signature(message.author), _signature(message.committer)
+    return taken(types.Commit, message, author=author, committer=committer)
 
 
 def tag(message: commit_pb2.Tag) -> types.Tag:
-    return types.Tag(
-        oid=message.oid,
-        name=message.name,
-        target_oid=message.target_oid,
-        target_type=_word(common_pb2.ObjectType, message.target_type, "OBJECT_TYPE_"),
-        tagger=_signature(message.tagger) if message.HasField("tagger") else None,
-        message=message.message,
-        signature=message.signature,
-        message_size=message.message_size,
-        is_cut=message.is_cut,
-    )
+    kind = _word(common_pb2.ObjectType, message.target_type, "OBJECT_TYPE_")
+    tagger = _signature(message.tagger) if message.HasField("tagger") else None
+    return taken(types.Tag, message, target_type=kind, tagger=tagger)
 
 
 def _signature(message: commit_pb2.Signature) -> types.Signature:
@@ -181,54 +104,13 @@ def _signature(message: commit_pb2.Signature) -> types.Signature:
     return types.Signature(message.name, message.email, time)
 
 
-def commit_stats(message: commit_pb2.GetCommitStatsResponse) -> types.CommitStats:
-    return types.CommitStats(
-        oid=message.oid,
-        files=message.files,
-        additions=message.additions,
-        deletions=message.deletions,
-        truncated=message.truncated,
-    )
-
-
 def found_object(message: commit_pb2.CheckObjectsExistResponse.Object) -> types.FoundObject:
     kind: Any = _word(common_pb2.ObjectType, message.type, "OBJECT_TYPE_") if message.oid else ""
     return types.FoundObject(message.name, message.oid, kind)
 
 
 def blame_hunk(message: commit_pb2.BlameResponse.Hunk, of: types.Commit) -> types.BlameHunk:
-    return types.BlameHunk(
-        commit=of,
-        first_line=message.first_line,
-        line_count=message.line_count,
-        original_first_line=message.original_first_line,
-        original_path=message.original_path,
-        boundary=message.boundary,
-    )
-
-
-def search_result(message: commit_pb2.SearchContentResponse) -> types.SearchResult:
-    return types.SearchResult(
-        matches=tuple(
-            types.SearchMatch(
-                path=match.path,
-                line_number=match.line_number,
-                column=match.column,
-                line=match.line,
-                blob_oid=match.blob_oid,
-            )
-            for match in message.matches
-        ),
-        commit_oid=message.commit_oid,
-        truncated_by=message.truncated_by,
-    )
-
-
-def blob_info(message: blob_pb2.BlobInfo) -> types.BlobInfo:
-    pointer = None
-    if message.HasField("lfs_pointer"):
-        pointer = types.LfsPointer(message.lfs_pointer.oid_sha256, message.lfs_pointer.size)
-    return types.BlobInfo(message.path, message.oid, message.mode, message.size, pointer)
+    return taken(types.BlameHunk, message, commit=of)
 
 
 def batch_item(wanted: str | bytes) -> blob_pb2.BatchGetBlobsRequest.Item:
@@ -247,14 +129,9 @@ def batch_blob(
 
 
 def tree_entry(message: commit_pb2.TreeEntry) -> types.TreeEntry:
-    return types.TreeEntry(
-        name=message.name,
-        path=message.path,
-        mode=message.mode,
-        type=_word(common_pb2.ObjectType, message.type, "OBJECT_TYPE_"),
-        oid=message.oid,
-        last_commit=commit(message.last_commit) if message.HasField("last_commit") else None,
-    )
+    kind = _word(common_pb2.ObjectType, message.type, "OBJECT_TYPE_")
+    last = commit(message.last_commit) if message.HasField("last_commit") else None
+    return taken(types.TreeEntry, message, type=kind, last_commit=last)
 
 
 def diff_range(base: str | bytes, head: str | bytes, from_merge_base: bool) -> diff_pb2.DiffRange:
@@ -288,20 +165,8 @@ def limit_met(what: str, limit: str) -> LimitExceeded:
 
 
 def file_change(message: diff_pb2.FileChange) -> types.FileChange:
-    return types.FileChange(
-        status=_word(diff_pb2.ChangeStatus, message.status, "CHANGE_STATUS_"),
-        old_path=message.old_path,
-        new_path=message.new_path,
-        old_mode=message.old_mode,
-        new_mode=message.new_mode,
-        old_oid=message.old_oid,
-        new_oid=message.new_oid,
-        similarity=message.similarity,
-        additions=message.additions,
-        deletions=message.deletions,
-        binary=message.binary,
-        left_out=message.patch_left_out,
-    )
+    word = _word(diff_pb2.ChangeStatus, message.status, "CHANGE_STATUS_")
+    return taken(types.FileChange, message, status=word, left_out=message.patch_left_out)
 
 
 def file_patch(message: diff_pb2.FileChange, patch: bytes) -> types.FilePatch:
@@ -315,64 +180,22 @@ def expectation(oid: str | None) -> operation_pb2.BranchExpectation | None:
 
 def merge_result(message: operation_pb2.MergeResponse) -> types.MergeResult:
     outcome = _word(operation_pb2.MergeResponse.Outcome, message.outcome, "OUTCOME_")
-    return types.MergeResult(
-        outcome, message.commit_oid, revision(message.revision), tuple(message.warnings)
-    )
+    return taken(types.MergeResult, message, outcome=outcome)
 
 
 def merge_check(message: operation_pb2.MergeCheckResponse) -> types.MergeCheck:
-    return types.MergeCheck(
-        clean=message.clean,
-        up_to_date=message.up_to_date,
-        fast_forward=message.fast_forward,
-        tree_oid=message.tree_oid,
-        conflict_paths=tuple(conflict.path for conflict in message.conflicts),
-        conflict_count=message.conflict_count,
-        merge_base_oids=tuple(message.merge_base_oids),
-        refusal=message.refusal,
-        warnings=tuple(message.warnings),
-    )
+    paths = tuple(conflict.path for conflict in message.conflicts)
+    return taken(types.MergeCheck, message, conflict_paths=paths)
 
 
 def event(cursor: bytes, message: event_pb2.Event) -> types.Event:
-    return types.Event(
-        cursor=cursor,
-        kind=_word(event_pb2.Event.Kind, message.kind, "KIND_"),
-        time=message.time.ToDatetime(UTC),
-        actor=message.actor,
-        request_id=message.request_id,
-        repository_id=message.repository_id,
-        path=message.path,
-        revision=revision(message.revision),
-        ref_changes=tuple(
-            types.RefChange(change.name, change.old_oid, change.new_oid)
-            for change in message.ref_changes
-        ),
-        continued=message.continued,
-        source_repository_id=message.source_repository_id,
-        head=message.head,
-        group=message.group,
-        index=message.index,
-        old_path=message.old_path,
-        new_path=message.new_path,
-    )
+    kind = _word(event_pb2.Event.Kind, message.kind, "KIND_")
+    return taken(types.Event, message, cursor=cursor, kind=kind)
 
 
 def long_running_operation(message: import_pb2.LongRunningOperation) -> types.LongRunningOperation:
-    return types.LongRunningOperation(
-        name=message.name,
-        request_id=message.request_id,
-        path=message.path,
-        state=_word(import_pb2.LongRunningOperation.State, message.state, "STATE_"),
-        phase=message.phase,
-        bytes_done=message.bytes_done,
-        objects=message.objects,
-        error_reason=message.error_reason,
-        error_message=message.error_message,
-        revision=revision(message.revision) if message.HasField("revision") else None,
-        start_time=message.start_time.ToDatetime(UTC) if message.HasField("start_time") else None,
-        end_time=message.end_time.ToDatetime(UTC) if message.HasField("end_time") else None,
-    )
+    state = _word(import_pb2.LongRunningOperation.State, message.state, "STATE_")
+    return taken(types.LongRunningOperation, message, state=state)
 
 
 def timestamp(value: datetime | None) -> Timestamp | None:

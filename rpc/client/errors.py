@@ -278,11 +278,14 @@ _BY_REASON: dict[str, type[ApiError]] = {
 }
 
 
-def from_rpc_error(error: grpc.RpcError, endpoint: str, request_id: str = "") -> ApiError:
+def from_rpc_error(
+    error: grpc.RpcError, endpoint: str, request_id: str = "", *, changes: bool = False
+) -> ApiError:
     """What a failed call means.
 
     Without an ErrorInfo no node said anything: the connection broke, or a time ran out. Then the
-    reason is "TRANSPORT", and the conclusion of a call with a request id is "unknown".
+    reason is "TRANSPORT", and the conclusion is "unknown" if the call has a request id or `changes`
+    something.
     """
     call: Any = error  # what a call raises is a grpc.Call too
     code, text = call.code().name, call.details() or ""
@@ -295,7 +298,7 @@ def from_rpc_error(error: grpc.RpcError, endpoint: str, request_id: str = "") ->
             f"{endpoint} gave no answer ({code}: {text})",
             reason="TRANSPORT",
             code=code,
-            conclusion="unknown" if request_id else "rejected",
+            conclusion="unknown" if request_id or changes else "rejected",
             request_id=request_id,
         )
     return from_status(status, request_id)

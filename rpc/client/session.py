@@ -9,11 +9,22 @@ from __future__ import annotations
 
 import threading
 from collections import OrderedDict
+from typing import Any
 
 from quorepo.rpc.client.choices import check_consistency
-from quorepo.v1 import common_pb2
+from quorepo.rpc.client.requests import repository_of
+from quorepo.rpc.common.methods import Method
+from quorepo.v1 import common_pb2, event_pb2
 
 _PATHS_MAX = 10_000  # the least recently used is read linearizably again
+# Events after which another repository, or none, is at the path.
+_MOVES = (
+    event_pb2.Event.KIND_REPOSITORY_CREATED,
+    event_pb2.Event.KIND_REPOSITORY_FORKED,
+    event_pb2.Event.KIND_REPOSITORY_DELETED,
+    event_pb2.Event.KIND_REPOSITORY_UNDELETED,
+    event_pb2.Event.KIND_REPOSITORY_RENAMED,
+)
 
 Consistency = common_pb2.Consistency
 
@@ -28,22 +39,31 @@ class Session:
         self._seen: OrderedDict[str, tuple[int, int] | None] = OrderedDict()
 
     def wanted(self, path: str, asked: str | None) -> Consistency:
-        """The consistency of a read of a repository."""
+        """The consistency of a read of the repository at `path`; empty: of no single one."""
         level = asked or self._default
-        if level == "session":
+        if level == "session" and path:
             with self._lock:
                 seen = self._seen.get(path)
             if seen is None:
                 return _linearizable()
             return Consistency(at_least=common_pb2.Revision(incarnation=seen[0], counter=seen[1]))
-        return self.wanted_of_all(level)
+        check_consistency(level)
+        return Consistency(local=Consistency.Local()) if level == "local" else _linearizable()
 
-    def wanted_of_all(self, asked: str | None) -> Consistency:
-        """The consistency of a read that is not of one repository."""
-        check_consistency(asked)
-        if (asked or self._default) == "local":
-            return Consistency(local=Consistency.Local())
-        return _linearizable()
+    def learn(self, method: Method, request: Any, answer: Any) -> None:
+        """Records what an answer, or one message of it, tells of revisions and paths."""
+        if method.moves:
+            told = getattr(getattr(answer, "repository", answer), "path", "")  # as it is stored
+            self.moved(*filter(None, (told, *(getattr(request, name) for name in method.moves))))
+        elif isinstance(answer, event_pb2.WatchResponse):
+            event = answer.event
+            self.heard(event.path, event.revision, is_new=event.kind in _MOVES)
+            self.heard(event.old_path, event.revision, is_new=True)
+        elif hasattr(request, "requests"):
+            for one, item in zip(request.requests, answer.items, strict=True):
+                self.learn(method, one, item.response)
+        elif (revision := _revision_in(answer)) and (path := repository_of(method, request)):
+            self.saw(path, revision)
 
     def saw(self, path: str, revision: common_pb2.Revision) -> None:
         """An answer about the repository at `path` showed this revision, or led to it."""
@@ -79,6 +99,18 @@ class Session:
         if known is not None:
             self._seen[path] = max(known, (revision.incarnation, revision.counter))
         self._seen.move_to_end(path)
+
+
+def _revision_in(answer: Any) -> common_pb2.Revision | None:
+    """A stream tells its revision in a header or a trailer, which may lie in a group."""
+    fields = answer.DESCRIPTOR.fields_by_name
+    if "revision" in fields:
+        return answer.revision if answer.HasField("revision") else None
+    for part in ("header", "trailer", "group"):
+        is_set = part in fields and fields[part].message_type and answer.HasField(part)
+        if is_set and (revision := _revision_in(getattr(answer, part))):
+            return revision
+    return None
 
 
 def _linearizable() -> Consistency:

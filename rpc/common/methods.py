@@ -13,6 +13,7 @@ from typing import Any
 
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
+from google.protobuf.message import Message
 
 import quorepo.v1
 from quorepo.v1 import options_pb2
@@ -43,6 +44,7 @@ class Method:
     while_unready: bool
     audited_as_read: bool
     action: str
+    moves: tuple[str, ...]
 
     @property
     def name(self) -> str:
@@ -78,21 +80,25 @@ def described(descriptor: MethodDescriptor) -> Method:
         while_unready=facts.while_unready,
         audited_as_read=facts.audited_as_read if facts.HasField("audited_as_read") else not changes,
         action=facts.action or descriptor.name,
+        moves=tuple(facts.moves),
     )
 
 
 @functools.cache
-def method_named(name: str) -> Method:
-    """The method SERVICE/METHOD, with or without the package. Its stubs must be imported."""
-    full = name.removeprefix("/").removeprefix(f"{PACKAGE}.").replace("/", ".")
-    return described(descriptor_pool.Default().FindMethodByName(f"{PACKAGE}.{full}"))
+def method_named(path: str) -> Method:
+    """The method `/quorepo.v1.SERVICE/METHOD`. Its messages must be imported."""
+    name = path.removeprefix("/").replace("/", ".")
+    return described(descriptor_pool.Default().FindMethodByName(name))
+
+
+def method_taking(request: object) -> Method | None:
+    """The method that takes this message; None: the object is no request of the API."""
+    return _method_taking(request.DESCRIPTOR) if isinstance(request, Message) else None
 
 
 @functools.cache
-def method_taking(request: type[Any]) -> Method | None:
-    """The method whose request has this class; None: the class is no request of the API."""
-    message = getattr(request, "DESCRIPTOR", None)
-    if message is None or message.file.package != PACKAGE:
+def _method_taking(message: Any) -> Method | None:
+    if message.file.package != PACKAGE:
         return None
     for service in message.file.services_by_name.values():
         for method in service.methods:

@@ -22,12 +22,11 @@ from quorepo.rpc.client.access_types import (
     Issuer,
     MintedToken,
 )
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Role, TokenOperation
-from quorepo.rpc.client.session import Session
 from quorepo.v1 import access_pb2 as pb
 
 
@@ -38,9 +37,8 @@ class Access:
     user, `@group` or `@anyone`.
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def grant(
         self, subject: str, role: Role, path: str, *, request_id: str | None = None
@@ -56,7 +54,7 @@ class Access:
             role=role_value(role),
             path=path,
         )
-        return await self._change("AccessService/SetGrant", request)
+        return await self._change(request)
 
     async def revoke(
         self, subject: str, path: str, *, all_below: bool = False, request_id: str | None = None
@@ -74,16 +72,14 @@ class Access:
         asked = {"request_id": codecs.request_uuid(request_id), "subject": subject, "path": path}
         if all_below:
             request = pb.RevokeGrantsBelowRequest(**asked)
-            return await self._change("AccessService/RevokeGrantsBelow", request)
-        return await self._change("AccessService/RevokeGrant", pb.RevokeGrantRequest(**asked))
+            return await self._change(request)
+        return await self._change(pb.RevokeGrantRequest(**asked))
 
     def list(self, path: str = "/", *, subject: str = "", page_size: int = 1000) -> Listing[Grant]:
         """The grants on a path and below it, in the order of their subjects."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListGrantsResponse,
-            "AccessService/ListGrants",
             lambda: pb.ListGrantsRequest(path=path, subject=subject, page_size=page_size),
             lambda answer: (taken(Grant, grant) for grant in answer.grants),
         )
@@ -92,9 +88,7 @@ class Access:
     async def check(self, subject: str, path: str) -> AccessCheck:
         """The role of a subject on a path, and the grants that decide it."""
         request = pb.CheckAccessRequest(user=subject, path=path)
-        answer = await self._transport.unary(
-            pb.CheckAccessResponse, "AccessService/CheckAccess", request
-        )
+        answer: pb.CheckAccessResponse = await self._calls.unary(request)
         found = taken(AccessCheck, answer)
         return found if answer.file_role else dataclasses.replace(found, file_role="")
 
@@ -109,13 +103,15 @@ class Access:
             ttl_s: None: an hour. The token ends with the caller's own token at the latest.
         """
         request = pb.MintTokenRequest(path=path, options=mint_options(write, as_name, ttl_s))
-        answer = await self._transport.unary(pb.MintedToken, "AccessService/MintToken", request)
+        answer = await self._calls.unary(
+            request, attempts=self._calls.attempts("")
+        )  # stores nothing
         return taken(MintedToken, answer)
 
     async def rotate_signing_key(self, *, request_id: str | None = None) -> AccessChange:
         """Replaces the cluster's key, which ends all tokens and bundle URLs that it signed."""
         request = pb.RotateSigningKeyRequest(request_id=codecs.request_uuid(request_id))
-        return await self._change("AccessService/RotateSigningKey", request)
+        return await self._change(request)
 
     async def add_issuer(
         self,
@@ -156,16 +152,12 @@ class Access:
         request = pb.AddIssuerRequest(
             request_id=codecs.request_uuid(request_id), issuer=issuer, replace=replace
         )
-        answer = await self._transport.unary(
-            pb.AddIssuerResponse, "AccessService/AddIssuer", request
-        )
+        answer: pb.AddIssuerResponse = await self._calls.unary(request)
         return taken(AddedIssuer, answer)
 
     async def issuers(self) -> tuple[Issuer, ...]:
         """All issuers, in the order of their names."""
-        answer = await self._transport.unary(
-            pb.ListIssuersResponse, "AccessService/ListIssuers", pb.ListIssuersRequest()
-        )
+        answer: pb.ListIssuersResponse = await self._calls.unary(pb.ListIssuersRequest())
         return tuple(taken(Issuer, issuer) for issuer in answer.issuers)
 
     async def revoke_issued(
@@ -177,14 +169,14 @@ class Access:
         request = pb.RevokeIssuedRequest(
             request_id=codecs.request_uuid(request_id), issuer_name=name, sub=sub or ""
         )
-        return await self._change("AccessService/RevokeIssued", request)
+        return await self._change(request)
 
     async def remove_issuer(self, name: str, *, request_id: str | None = None) -> AccessChange:
         """Removes an issuer, which ends all of its tokens."""
         request = pb.RemoveIssuerRequest(
             request_id=codecs.request_uuid(request_id), issuer_name=name
         )
-        return await self._change("AccessService/RemoveIssuer", request)
+        return await self._change(request)
 
-    async def _change(self, method: str, request: Message) -> AccessChange:
-        return taken(AccessChange, await self._transport.unary(pb.AccessChange, method, request))
+    async def _change(self, request: Message) -> AccessChange:
+        return taken(AccessChange, await self._calls.unary(request))

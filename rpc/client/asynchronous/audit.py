@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 from typing import cast
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.audit_types import AuditKind, AuditNode, AuditPage, AuditRecord, AuditRef
 from quorepo.rpc.client.choices import choice
 from quorepo.v1 import audit_pb2 as pb
@@ -23,8 +23,8 @@ _WORDS = {number: cast(AuditKind, word) for word, number in _KINDS.items()}
 class Audit:
     """AuditService."""
 
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def pages(
         self,
@@ -55,9 +55,7 @@ class Audit:
             page_token=token,
         )
         while True:
-            answer = await self._transport.unary(
-                pb.ListAuditRecordsResponse, "AuditService/ListAuditRecords", request
-            )
+            answer: pb.ListAuditRecordsResponse = await self._calls.unary(request)
             records, nodes = map(_record, answer.records), map(_node, answer.nodes)
             cut_time = answer.cut_time.ToDatetime(UTC) if answer.HasField("cut_time") else None
             yield AuditPage(tuple(records), tuple(nodes), answer.next_page_token, cut_time)

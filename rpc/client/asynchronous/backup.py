@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.by_name import taken
 from quorepo.v1 import backup_pb2 as pb
@@ -11,15 +11,12 @@ from quorepo.v1 import backup_pb2 as pb
 class Backup:
     """Calls of BackupService. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def status(self) -> BackupStatus:
         """How far the archive is behind, and what is wrong with the backup."""
-        method, request = "BackupService/GetBackupStatus", pb.GetBackupStatusRequest()
-        answer = await self._transport.unary(
-            pb.GetBackupStatusResponse, method, request, unready_will_do=True
-        )
+        answer = await self._calls.unary(pb.GetBackupStatusRequest())
         return taken(BackupStatus, answer.status)
 
     async def now(self, *, base: bool = False, timeout_s: float = 600.0) -> BackupStatus:
@@ -28,11 +25,7 @@ class Backup:
         Args:
             base: also write a new base of every group.
         """
-        answer = await self._transport.unary(
-            pb.BackupNowResponse,
-            "BackupService/BackupNow",
-            pb.BackupNowRequest(base=base),
-            timeout_s=timeout_s,
-            unready_will_do=True,
+        answer: pb.BackupNowResponse = await self._calls.unary(
+            pb.BackupNowRequest(base=base), timeout_s=timeout_s
         )
         return taken(BackupStatus, answer.status)

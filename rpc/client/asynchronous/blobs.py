@@ -6,12 +6,12 @@ import hashlib
 from collections.abc import AsyncIterator, Sequence
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.commits import Commits
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.errors import CutStream, LimitExceeded
 from quorepo.rpc.client.literals import Consistency
-from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import BatchBlob, Blob, BlobInfo
 from quorepo.v1 import blob_pb2 as pb
 
@@ -19,9 +19,8 @@ from quorepo.v1 import blob_pb2 as pb
 class Blobs:
     """Calls of BlobService. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def get(
         self, repository: str, oid: str, *, consistency: Consistency | None = None
@@ -32,19 +31,14 @@ class Blobs:
             NotFound
             CutStream: it came damaged or in part.
         """
-        request = pb.GetBlobRequest(
-            repository=repository,
-            oid=oid,
-            consistency=self._session.wanted(repository, consistency),
-        )
+        request = pb.GetBlobRequest(repository=repository, oid=oid)
         try:
-            answer = await self._transport.unary(pb.GetBlobResponse, "BlobService/GetBlob", request)
+            answer: pb.GetBlobResponse = await self._calls.unary(request, consistency=consistency)
         except LimitExceeded:
             data = bytearray()
             async for chunk in self.read(repository, oid, consistency=consistency):
                 data += chunk
             return Blob(oid, len(data), bytes(data))
-        self._session.saw(repository, answer.revision)
         return Blob(answer.oid, answer.size, answer.data)
 
     async def read(
@@ -56,23 +50,15 @@ class Blobs:
             NotFound
             CutStream: it came damaged or in part.
         """
-        request = pb.ReadBlobRequest(
-            repository=repository,
-            oid=oid,
-            consistency=self._session.wanted(repository, consistency),
-        )
+        request = pb.ReadBlobRequest(repository=repository, oid=oid)
         digest = hashlib.sha256()
         told: bytes | None = None
-        async for message in self._transport.stream(
-            pb.ReadBlobResponse, "BlobService/ReadBlob", request
-        ):
+        async for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
-            if part == "header":
-                self._session.saw(repository, message.header.revision)
-            elif part == "chunk":
+            if part == "chunk":
                 digest.update(message.chunk)
                 yield message.chunk
-            else:
+            elif part == "trailer":
                 told = message.trailer.sha256
         if told != digest.digest():
             raise CutStream(f"blob {oid} came damaged or in part", reason="CUT_STREAM")
@@ -102,19 +88,14 @@ class Blobs:
             commit=codecs.to_bytes(commit),
             blob_bytes_max=blob_bytes_max,
             grouped=True,
-            consistency=self._session.wanted(repository, consistency),
         )
         digest = hashlib.sha256()
         told: bytes | None = None
         blob: pb.BatchGetBlobsResponse.Blob | None = None  # whose chunks are on the way
         data = bytearray()
-        async for message in self._transport.stream(
-            pb.BatchGetBlobsResponse, "BlobService/BatchGetBlobs", request
-        ):
+        async for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
-            if part == "header":
-                self._session.saw(repository, message.header.revision)
-            elif part == "trailer":
+            if part == "trailer":
                 told = message.trailer.sha256
             elif part == "chunk" and blob is not None:
                 data += message.chunk
@@ -148,10 +129,8 @@ class Blobs:
             path: only below this folder.
         """
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListBlobsResponse,
-            "BlobService/ListBlobs",
             lambda: pb.ListBlobsRequest(
                 repository=repository,
                 commit=codecs.to_bytes(commit),
@@ -159,7 +138,7 @@ class Blobs:
                 lfs_pointers_only=lfs_pointers_only,
                 page_size=page_size,
             ),
-            lambda answer: map(codecs.blob_info, answer.blobs),
+            lambda answer: (taken(BlobInfo, row) for row in answer.blobs),
             consistency,
         )
         return Listing(call)
@@ -177,6 +156,6 @@ class Blobs:
         Raises:
             NotFound
         """
-        commits = Commits(self._transport, self._session)
+        commits = Commits(self._calls)
         entry = await commits.entry(repository, path, commit, consistency=consistency)
         return await self.get(repository, codecs.blob_oid(entry), consistency=consistency)

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_types import AccessChange, Callback
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.errors import node_too_old
-from quorepo.rpc.client.session import Session
 from quorepo.v1 import access_pb2
 from quorepo.v1 import callback_pb2 as pb
 
@@ -16,9 +15,8 @@ from quorepo.v1 import callback_pb2 as pb
 class Callbacks:
     """Calls of CallbackService, for admins of the path. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def set(
         self,
@@ -55,9 +53,7 @@ class Callbacks:
         request = pb.SetCallbackRequest(
             request_id=codecs.request_uuid(request_id), callback=callback, secret=secret
         )
-        answer = await self._transport.unary(
-            access_pb2.AccessChange, "CallbackService/SetCallback", request
-        )
+        answer: access_pb2.AccessChange = await self._calls.unary(request)
         # A node of an older release drops the field.
         if renames and url not in [each.url async for each in self.list(path) if each.renames]:
             raise node_too_old("the callback is set, but is not asked about renames", "applied")
@@ -70,18 +66,14 @@ class Callbacks:
             NotFound: it has none.
         """
         request = pb.RemoveCallbackRequest(request_id=codecs.request_uuid(request_id), path=path)
-        answer = await self._transport.unary(
-            access_pb2.AccessChange, "CallbackService/RemoveCallback", request
-        )
+        answer: access_pb2.AccessChange = await self._calls.unary(request)
         return taken(AccessChange, answer)
 
     def list(self, path: str = "/", *, page_size: int = 1000) -> Listing[Callback]:
         """The callbacks on a path and below it."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListCallbacksResponse,
-            "CallbackService/ListCallbacks",
             lambda: pb.ListCallbacksRequest(path=path, page_size=page_size),
             lambda answer: (taken(Callback, callback) for callback in answer.callbacks),
         )

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
-from typing import Self
+from collections.abc import Iterable, Sequence
+from typing import Any, Self
+
+from google.protobuf.message import Message
 
 from quorepo.rpc.client.asynchronous.access import Access
 from quorepo.rpc.client.asynchronous.audit import Audit
 from quorepo.rpc.client.asynchronous.backup import Backup
 from quorepo.rpc.client.asynchronous.blobs import Blobs
 from quorepo.rpc.client.asynchronous.callbacks import Callbacks
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.cluster import Cluster
 from quorepo.rpc.client.asynchronous.commits import Commits
 from quorepo.rpc.client.asynchronous.diffs import Diffs
@@ -69,23 +72,50 @@ class Client:
         )
         session = Session(consistency)
         self._transport = Transport(options, session)
-        self.repositories = Repositories(self._transport, session)
-        self.refs = Refs(self._transport, session)
-        self.commits = Commits(self._transport, session)
-        self.tags = Tags(self._transport, session)
-        self.blobs = Blobs(self._transport, session)
-        self.diffs = Diffs(self._transport, session)
-        self.operations = Operations(self._transport, session)
-        self.imports = Imports(self._transport, session)
-        self.transfers = Transfers(self._transport, session)
-        self.events = Events(self._transport, session)
-        self.rules = Rules(self._transport, session)
-        self.users = Users(self._transport, session)
-        self.callbacks = Callbacks(self._transport, session)
-        self.access = Access(self._transport, session)
-        self.audit = Audit(self._transport)
-        self.backup = Backup(self._transport)
-        self.cluster = Cluster(self._transport)
+        self._calls = calls = Calls(self._transport, session)
+        self.repositories = Repositories(calls)
+        self.refs = Refs(calls)
+        self.commits = Commits(calls)
+        self.tags = Tags(calls)
+        self.blobs = Blobs(calls)
+        self.diffs = Diffs(calls)
+        self.operations = Operations(calls)
+        self.imports = Imports(calls)
+        self.transfers = Transfers(calls)
+        self.events = Events(calls)
+        self.rules = Rules(calls)
+        self.users = Users(calls)
+        self.callbacks = Callbacks(calls)
+        self.access = Access(calls)
+        self.audit = Audit(calls)
+        self.backup = Backup(calls)
+        self.cluster = Cluster(calls)
+
+    def call(
+        self,
+        request: Message | Iterable[Message],
+        *,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> Any:
+        """Makes any call of the API. The class of the request, from `quorepo.v1`, names the method.
+
+        An empty `request_id` or `consistency` is filled in, on a copy. Failover, repeats and errors
+        are those of the typed methods.
+
+        Args:
+            request: for a method that takes a stream, all its messages.
+            consistency: of a read whose request does not say.
+            timeout_s: of all attempts together; default: the method's, else the client's.
+
+        Returns:
+            The response, or an iterator of them if the method answers with a stream. The asyncio
+            client returns an awaitable or an async iterator.
+
+        Raises:
+            ApiError: `OutcomeUnknown` has an empty `request_id` if the method takes none.
+        """
+        return self._calls.call(request, consistency, timeout_s)
 
     async def close(self) -> None:
         """Closes all connections; the client may be used again."""

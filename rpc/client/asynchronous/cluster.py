@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import uuid
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.cluster_types import (
     ClusterHistory,
@@ -29,8 +29,6 @@ from quorepo.rpc.client.errors import ApiError
 from quorepo.rpc.client.undo_types import HistoryCut
 from quorepo.v1 import cluster_pb2 as pb
 
-_Answer = TypeVar("_Answer", bound=Message)
-
 
 class Cluster:
     """Calls of ClusterService. All raise `quorepo.errors.ApiError`.
@@ -41,13 +39,13 @@ class Cluster:
     by itself: see `change`.
     """
 
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def status(self, *, this_node_only: bool = False) -> ClusterStatus:
         """Nodes and groups as the next node in turn sees them."""
         request = pb.GetStatusRequest(this_node_only=this_node_only)
-        return taken(ClusterStatus, await self._call(pb.GetStatusResponse, "GetStatus", request))
+        return taken(ClusterStatus, await self._calls.unary(request))
 
     async def groups(self) -> tuple[GroupStatus, ...]:
         """The Raft groups, with their leaders and each replica's progress."""
@@ -55,7 +53,7 @@ class Cluster:
 
     async def nodes(self) -> tuple[NodeStatus, ...]:
         """The members, and newcomers that are not promoted yet."""
-        answer = await self._call(pb.ListNodesResponse, "ListNodes", pb.ListNodesRequest())
+        answer = await self._calls.unary(pb.ListNodesRequest())
         return tuple(taken(NodeStatus, node) for node in answer.nodes)
 
     async def node(self, name: str) -> NodeInfo:
@@ -65,7 +63,7 @@ class Cluster:
             NotFound
         """
         request = pb.GetNodeRequest(node=name)
-        return taken(NodeInfo, await self._call(pb.GetNodeResponse, "GetNode", request))
+        return taken(NodeInfo, await self._calls.unary(request))
 
     # ---- members
 
@@ -86,28 +84,28 @@ class Cluster:
             keep_learner: it gets no vote before `promote_node`.
         """
         request = pb.AddNodeRequest(node=name, peer_address=peer_address, keep_learner=keep_learner)
-        return await self._change("AddNode", request, dry_run, force, request_id)
+        return await self._change(request, dry_run, force, request_id)
 
     async def promote_node(
         self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
     ) -> MembershipAnswer:
         """Gives a learner the vote."""
         request = pb.PromoteNodeRequest(node=name)
-        return await self._change("PromoteNode", request, dry_run, force, request_id)
+        return await self._change(request, dry_run, force, request_id)
 
     async def demote_node(
         self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
     ) -> MembershipAnswer:
         """Makes a voter a learner, until `promote_node`."""
         request = pb.DemoteNodeRequest(node=name)
-        return await self._change("DemoteNode", request, dry_run, force, request_id)
+        return await self._change(request, dry_run, force, request_id)
 
     async def remove_node(
         self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
     ) -> MembershipAnswer:
         """Removes a member for good, dead or alive."""
         request = pb.RemoveNodeRequest(node=name)
-        return await self._change("RemoveNode", request, dry_run, force, request_id)
+        return await self._change(request, dry_run, force, request_id)
 
     async def replace_node(
         self,
@@ -120,7 +118,7 @@ class Cluster:
     ) -> MembershipAnswer:
         """Takes a node back that runs on an empty disk; `peer_address` if it moved."""
         request = pb.ReplaceNodeRequest(node=name, peer_address=peer_address)
-        return await self._change("ReplaceNode", request, dry_run, force, request_id)
+        return await self._change(request, dry_run, force, request_id)
 
     async def change(self, change_id: str = "") -> MembershipChange:
         """The progress of a change; without an id, of the running change or else the last change.
@@ -129,15 +127,13 @@ class Cluster:
             NotFound
         """
         request = pb.GetMembershipChangeRequest(change_id=change_id)
-        answer = await self._call(pb.MembershipChange, "GetMembershipChange", request)
+        answer = await self._calls.unary(request)
         return taken(MembershipChange, answer)
 
     async def history(self, limit: int = 100) -> ClusterHistory:
         """Changes and configurations, the newest first."""
         request = pb.ListMembershipChangesRequest(limit=limit)
-        answer = await self._call(
-            pb.ListMembershipChangesResponse, "ListMembershipChanges", request
-        )
+        answer = await self._calls.unary(request)
         return taken(ClusterHistory, answer)
 
     async def cancel_change(
@@ -145,9 +141,7 @@ class Cluster:
     ) -> MembershipChange:
         """Takes a running `add_node` or `replace_node` back, or gives a promotion up."""
         request = pb.CancelMembershipChangeRequest(change_id=change_id)
-        answer = await self._once(
-            pb.MembershipChange, "CancelMembershipChange", request, request_id
-        )
+        answer = await self._once(request, request_id)
         return taken(MembershipChange, answer)
 
     async def drain_node(
@@ -155,7 +149,7 @@ class Cluster:
     ) -> MembershipPlan:
         """The node hands over what it leads and takes no writes; it stays a member."""
         request = pb.DrainNodeRequest(node=name, dry_run=dry_run)
-        answer = await self._once(pb.DrainNodeResponse, "DrainNode", request, request_id)
+        answer = await self._once(request, request_id)
         return taken(MembershipPlan, answer.plan)
 
     async def undrain_node(
@@ -163,7 +157,7 @@ class Cluster:
     ) -> MembershipPlan:
         """The node may lead and takes writes again."""
         request = pb.UndrainNodeRequest(node=name, dry_run=dry_run)
-        answer = await self._once(pb.DrainNodeResponse, "UndrainNode", request, request_id)
+        answer = await self._once(request, request_id)
         return taken(MembershipPlan, answer.plan)
 
     async def transfer_leader(
@@ -172,7 +166,7 @@ class Cluster:
         """Hands the leadership of one group or of all to the named node, or else to the most
         up-to-date voter."""
         request = pb.TransferLeaderRequest(group=group, to_node=to_node, dry_run=dry_run)
-        answer = await self._call(pb.TransferLeaderResponse, "TransferLeader", request)
+        answer = await self._as_a_read(request)
         return taken(LeaderTransfers, answer)
 
     # ---- join tokens and verification
@@ -188,7 +182,7 @@ class Cluster:
         request = pb.CreateJoinTokenRequest(
             node=node, lifetime_s=lifetime_s, keep_learner=keep_learner
         )
-        answer = await self._call(pb.CreateJoinTokenResponse, "CreateJoinToken", request)
+        answer = await self._as_a_read(request)
         if keep_learner and not answer.keep_learner:
             raise ApiError(
                 "the node that answered is too old to make a token for a learner",
@@ -200,7 +194,7 @@ class Cluster:
     async def join_tokens(self) -> tuple[JoinToken, ...]:
         """The tokens that the cluster knows, the newest first."""
         request = pb.ListJoinTokensRequest()
-        answer = await self._call(pb.ListJoinTokensResponse, "ListJoinTokens", request)
+        answer = await self._calls.unary(request)
         return tuple(taken(JoinToken, token) for token in answer.tokens)
 
     async def revoke_join_token(self, token_id: str, *, request_id: str | None = None) -> None:
@@ -210,50 +204,38 @@ class Cluster:
             NotFound
         """
         request = pb.RevokeJoinTokenRequest(id=token_id)
-        await self._once(pb.RevokeJoinTokenResponse, "RevokeJoinToken", request, request_id)
+        await self._once(request, request_id)
 
     async def verify(self, *, start: bool = False) -> Verification:
         """How far every node's check of its stored packs is; `start`: begins one, or joins it."""
         request = pb.VerifyRequest(start=start)
-        return taken(Verification, await self._call(pb.VerifyResponse, "Verify", request))
+        return taken(Verification, await self._calls.unary(request))
 
     async def cut_history(self, before: datetime, *, timeout_s: float = 3600.0) -> HistoryCut:
         """Removes ref logs, events and audited changes before a time, for good.
 
         The cluster keeps the last storage.prune_grace_s, and at least 26 hours.
         """
-        answer = await self._transport.unary(
-            pb.CutHistoryResponse,
-            "ClusterService/CutHistory",
+        answer: pb.CutHistoryResponse = await self._calls.unary(
             pb.CutHistoryRequest(before=codecs.timestamp(before)),
-            attempts=self._transport.attempts(codecs.request_uuid(None), timeout_s),
+            attempts=self._calls.attempts(codecs.request_uuid(None), timeout_s),
         )
         return taken(HistoryCut, answer)
 
     # ---- what they share
 
     async def _change(
-        self, method: str, request: Any, dry_run: bool, force: str, request_id: str | None
+        self, request: Any, dry_run: bool, force: str, request_id: str | None
     ) -> MembershipAnswer:
         request.dry_run, request.force, request.confirm_cluster = dry_run, bool(force), force
-        answer = await self._once(pb.MembershipResponse, method, request, request_id)
+        answer = await self._once(request, request_id)
         return taken(MembershipAnswer, answer)
 
-    async def _once(
-        self, kind: type[_Answer], method: str, request: Any, request_id: str | None
-    ) -> _Answer:
+    async def _once(self, request: Any, request_id: str | None) -> Any:
         """A call that changes something: all its attempts are one request."""
-        request_id = codecs.request_uuid(request_id)
-        request.request_id = uuid.UUID(request_id).bytes
-        return await self._call(kind, method, request, request_id)
+        request.request_id = uuid.UUID(codecs.request_uuid(request_id)).bytes
+        return await self._calls.unary(request)
 
-    async def _call(
-        self, kind: type[_Answer], method: str, request: Message, request_id: str = ""
-    ) -> _Answer:
-        return await self._transport.unary(
-            kind,
-            f"ClusterService/{method}",
-            request,
-            attempts=self._transport.attempts(request_id),
-            unready_will_do=True,
-        )
+    async def _as_a_read(self, request: Message) -> Any:
+        """A change without a request id that is repeated all the same: a second one is harmless."""
+        return await self._calls.unary(request, attempts=self._calls.attempts(""))

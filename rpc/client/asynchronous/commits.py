@@ -7,12 +7,12 @@ from collections.abc import AsyncIterator, Sequence
 from datetime import datetime
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.choices import choice
 from quorepo.rpc.client.errors import CutStream
 from quorepo.rpc.client.literals import CommitOrder, Consistency
-from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import (
     BlameHunk,
     Commit,
@@ -31,9 +31,8 @@ _ORDERS = {"date": pb.COMMIT_ORDER_DATE, "topological": pb.COMMIT_ORDER_TOPOLOGI
 class Commits:
     """Calls of CommitService. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def get(
         self,
@@ -47,15 +46,8 @@ class Commits:
         Raises:
             NotFound
         """
-        request = pb.GetCommitRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            consistency=self._session.wanted(repository, consistency),
-        )
-        answer = await self._transport.unary(
-            pb.GetCommitResponse, "CommitService/GetCommit", request
-        )
-        self._session.saw(repository, answer.revision)
+        request = pb.GetCommitRequest(repository=repository, commit=codecs.to_bytes(commit))
+        answer: pb.GetCommitResponse = await self._calls.unary(request, consistency=consistency)
         return codecs.commit(answer.commit)
 
     async def signed_bytes(
@@ -70,15 +62,10 @@ class Commits:
         Raises:
             NotFound, LimitExceeded
         """
-        request = pb.GetSignedBytesRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            consistency=self._session.wanted(repository, consistency),
+        request = pb.GetSignedBytesRequest(repository=repository, commit=codecs.to_bytes(commit))
+        answer: pb.GetSignedBytesResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        answer = await self._transport.unary(
-            pb.GetSignedBytesResponse, "CommitService/GetSignedBytes", request
-        )
-        self._session.saw(repository, answer.revision)
         return SignedBytes(answer.oid, answer.payload, answer.signature)
 
     def list(
@@ -111,10 +98,8 @@ class Commits:
             page_size: 0: 100; a loop over the rows asks for 1,000 after the first page.
         """
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListCommitsResponse,
-            "CommitService/ListCommits",
             lambda: pb.ListCommitsRequest(
                 repository=repository,
                 revisions=[codecs.to_bytes(revision) for revision in revisions],
@@ -157,12 +142,8 @@ class Commits:
             until=codecs.timestamp(until),
             first_parent=first_parent,
             count_max=count_max,
-            consistency=self._session.wanted(repository, consistency),
         )
-        answer = await self._transport.unary(
-            pb.CountCommitsResponse, "CommitService/CountCommits", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.CountCommitsResponse = await self._calls.unary(request, consistency=consistency)
         return answer.count
 
     async def count_diverging(
@@ -184,12 +165,10 @@ class Commits:
             left=codecs.to_bytes(left),
             right=codecs.to_bytes(right),
             count_max=count_max,
-            consistency=self._session.wanted(repository, consistency),
         )
-        answer = await self._transport.unary(
-            pb.CountDivergingCommitsResponse, "CommitService/CountDivergingCommits", request
+        answer: pb.CountDivergingCommitsResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        self._session.saw(repository, answer.revision)
         return DivergingCounts(answer.left_count, answer.right_count)
 
     async def last_for_path(
@@ -202,15 +181,11 @@ class Commits:
     ) -> Commit | None:
         """The last commit that changed a file or folder; None: no commit ever had it."""
         request = pb.GetLastCommitForPathRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            path=codecs.to_bytes(path),
-            consistency=self._session.wanted(repository, consistency),
+            repository=repository, commit=codecs.to_bytes(commit), path=codecs.to_bytes(path)
         )
-        answer = await self._transport.unary(
-            pb.GetLastCommitForPathResponse, "CommitService/GetLastCommitForPath", request
+        answer: pb.GetLastCommitForPathResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        self._session.saw(repository, answer.revision)
         return codecs.commit(answer.commit) if answer.HasField("commit") else None
 
     async def stats(
@@ -221,16 +196,11 @@ class Commits:
         consistency: Consistency | None = None,
     ) -> CommitStats:
         """How many files and lines a commit changed against its first parent."""
-        request = pb.GetCommitStatsRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            consistency=self._session.wanted(repository, consistency),
+        request = pb.GetCommitStatsRequest(repository=repository, commit=codecs.to_bytes(commit))
+        answer: pb.GetCommitStatsResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        answer = await self._transport.unary(
-            pb.GetCommitStatsResponse, "CommitService/GetCommitStats", request
-        )
-        self._session.saw(repository, answer.revision)
-        return codecs.commit_stats(answer)
+        return taken(CommitStats, answer)
 
     async def check_objects(
         self,
@@ -241,14 +211,11 @@ class Commits:
     ) -> tuple[FoundObject, ...]:
         """What each of the revisions names, in their order; no error for what names nothing."""
         request = pb.CheckObjectsExistRequest(
-            repository=repository,
-            revisions=[codecs.to_bytes(revision) for revision in revisions],
-            consistency=self._session.wanted(repository, consistency),
+            repository=repository, revisions=[codecs.to_bytes(revision) for revision in revisions]
         )
-        answer = await self._transport.unary(
-            pb.CheckObjectsExistResponse, "CommitService/CheckObjectsExist", request
+        answer: pb.CheckObjectsExistResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        self._session.saw(repository, answer.revision)
         return tuple(codecs.found_object(found) for found in answer.objects)
 
     async def is_ancestor(
@@ -264,12 +231,8 @@ class Commits:
             repository=repository,
             ancestor=codecs.to_bytes(ancestor),
             descendant=codecs.to_bytes(descendant),
-            consistency=self._session.wanted(repository, consistency),
         )
-        answer = await self._transport.unary(
-            pb.IsAncestorResponse, "CommitService/IsAncestor", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.IsAncestorResponse = await self._calls.unary(request, consistency=consistency)
         return answer.is_ancestor
 
     def tree(
@@ -291,10 +254,8 @@ class Commits:
             with_last_commit: each entry with the last commit that changed it.
         """
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListTreeResponse,
-            "CommitService/ListTree",
             lambda: pb.ListTreeRequest(
                 repository=repository,
                 commit=codecs.to_bytes(commit),
@@ -323,15 +284,9 @@ class Commits:
             NotFound
         """
         request = pb.GetTreeEntryRequest(
-            repository=repository,
-            commit=codecs.to_bytes(commit),
-            path=codecs.to_bytes(path),
-            consistency=self._session.wanted(repository, consistency),
+            repository=repository, commit=codecs.to_bytes(commit), path=codecs.to_bytes(path)
         )
-        answer = await self._transport.unary(
-            pb.GetTreeEntryResponse, "CommitService/GetTreeEntry", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.GetTreeEntryResponse = await self._calls.unary(request, consistency=consistency)
         return codecs.tree_entry(answer.entry)
 
     def files(
@@ -345,10 +300,8 @@ class Commits:
     ) -> Listing[bytes]:
         """The paths of all files below a folder, in order, without submodules; page by page."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListFilesResponse,
-            "CommitService/ListFiles",
             lambda: pb.ListFilesRequest(
                 repository=repository,
                 commit=codecs.to_bytes(commit),
@@ -387,13 +340,9 @@ class Commits:
             ignore_case=ignore_case,
             paths=[codecs.to_bytes(path) for path in paths],
             matches_max=matches_max,
-            consistency=self._session.wanted(repository, consistency),
         )
-        answer = await self._transport.unary(
-            pb.SearchContentResponse, "CommitService/SearchContent", request
-        )
-        self._session.saw(repository, answer.revision)
-        return codecs.search_result(answer)
+        answer: pb.SearchContentResponse = await self._calls.unary(request, consistency=consistency)
+        return taken(SearchResult, answer)
 
     async def blame(
         self,
@@ -421,19 +370,12 @@ class Commits:
             first_line=first_line,
             last_line=last_line,
             grouped=True,
-            consistency=self._session.wanted(repository, consistency),
         )
         digest = hashlib.sha256()
         told: bytes | None = None
         commits: dict[str, Commit] = {}
-        async for message in self._transport.stream(
-            pb.BlameResponse, "CommitService/Blame", request
-        ):
+        async for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
-            if part == "header":
-                self._session.saw(repository, message.header.revision)
-            elif part == "group" and message.group.HasField("header"):
-                self._session.saw(repository, message.group.header.revision)
             for hunk in [message.hunk] if part == "hunk" else message.group.hunks:
                 digest.update(
                     f"{hunk.commit_oid} {hunk.first_line} {hunk.line_count} "

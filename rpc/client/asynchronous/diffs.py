@@ -6,11 +6,10 @@ import hashlib
 from collections.abc import AsyncIterator, Sequence
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.errors import CutStream, node_too_old
 from quorepo.rpc.client.literals import Consistency
-from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import DiffOptions, DiffStats, FileChange, FilePatch
 from quorepo.v1 import diff_pb2 as pb
 
@@ -22,9 +21,8 @@ class Diffs:
     compares as `git diff BASE...HEAD`.
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def patches(
         self,
@@ -49,16 +47,15 @@ class Diffs:
             options=codecs.diff_options(options, paths),
             format=pb.DIFF_FORMAT_PATCH,
             grouped=True,
-            consistency=self._session.wanted(repository, consistency),
         )
         digest = hashlib.sha256()
         change: pb.FileChange | None = None  # whose chunks are on the way
         chunks: list[bytes] = []
         trailer: pb.DiffResponse.Trailer | None = None
-        async for message in self._transport.stream(pb.DiffResponse, "DiffService/Diff", request):
+        async for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
             if part == "header":
-                self._saw(repository, request.options, message.header)
+                _check_options(request.options, message.header)
             elif part == "chunk":
                 digest.update(message.chunk)
                 chunks.append(message.chunk)
@@ -66,7 +63,7 @@ class Diffs:
             elif part == "trailer":
                 trailer = message.trailer
             elif part == "group":
-                trailer = self._ends_of(repository, request.options, message.group)
+                trailer = _ends_of(request.options, message.group)
             if change is not None:
                 yield codecs.file_patch(change, b"".join(chunks))
             change, chunks = message.change if part == "change" else None, []
@@ -101,42 +98,22 @@ class Diffs:
             options=codecs.diff_options(options, paths),
             format=pb.DIFF_FORMAT_NUMSTAT,
             grouped=True,
-            consistency=self._session.wanted(repository, consistency),
         )
         trailer: pb.DiffResponse.Trailer | None = None
-        async for message in self._transport.stream(pb.DiffResponse, "DiffService/Diff", request):
+        async for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
             if part == "header":
-                self._saw(repository, request.options, message.header)
+                _check_options(request.options, message.header)
             elif part == "trailer":
                 trailer = message.trailer
             elif part == "group":
-                trailer = self._ends_of(repository, request.options, message.group)
+                trailer = _ends_of(request.options, message.group)
             for change in [message.change] if part == "change" else message.group.changes:
                 yield codecs.file_change(change)
         if trailer is None:
             raise CutStream("the diff came in part", reason="CUT_STREAM")
         if trailer.truncated_by:
             raise codecs.limit_met("the diff", trailer.truncated_by)
-
-    def _ends_of(
-        self, repository: str, options: pb.DiffOptions, group: pb.DiffResponse.ChangeGroup
-    ) -> pb.DiffResponse.Trailer | None:
-        """Notes the header of a group, and gives its trailer, as far as it has them."""
-        if group.HasField("header"):
-            self._saw(repository, options, group.header)
-        return group.trailer if group.HasField("trailer") else None
-
-    def _saw(
-        self,
-        repository: str,
-        options: pb.DiffOptions,
-        answer: pb.DiffResponse.Header | pb.GetDiffStatsResponse,
-    ) -> None:
-        """Notes the revision. Raises ApiError if the node is too old for an option."""
-        if options.apply_attributes and not answer.HasField("attributes_applied"):
-            raise node_too_old("the node cannot apply attributes to a diff", "rejected")
-        self._session.saw(repository, answer.revision)
 
     def changes(
         self,
@@ -152,10 +129,8 @@ class Diffs:
     ) -> Listing[FileChange]:
         """The changed paths, page by page; lines are not counted."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListChangedPathsResponse,
-            "DiffService/ListChangedPaths",
             lambda: pb.ListChangedPathsRequest(
                 repository=repository,
                 range=codecs.diff_range(base, head, from_merge_base),
@@ -183,12 +158,9 @@ class Diffs:
             repository=repository,
             range=codecs.diff_range(base, head, from_merge_base),
             options=codecs.diff_options(options, paths),
-            consistency=self._session.wanted(repository, consistency),
         )
-        answer = await self._transport.unary(
-            pb.GetDiffStatsResponse, "DiffService/GetDiffStats", request
-        )
-        self._saw(repository, request.options, answer)
+        answer: pb.GetDiffStatsResponse = await self._calls.unary(request, consistency=consistency)
+        _check_options(request.options, answer)
         return DiffStats(
             base_oid=answer.base_oid,
             head_oid=answer.head_oid,
@@ -197,3 +169,20 @@ class Diffs:
             deletions=answer.deletions,
             truncated_by=answer.truncated_by,
         )
+
+
+def _ends_of(
+    options: pb.DiffOptions, group: pb.DiffResponse.ChangeGroup
+) -> pb.DiffResponse.Trailer | None:
+    """Checks the header of a group and returns its trailer, if the group has them."""
+    if group.HasField("header"):
+        _check_options(options, group.header)
+    return group.trailer if group.HasField("trailer") else None
+
+
+def _check_options(
+    options: pb.DiffOptions, answer: pb.DiffResponse.Header | pb.GetDiffStatsResponse
+) -> None:
+    """Raises ApiError if the node is too old for an option."""
+    if options.apply_attributes and not answer.HasField("attributes_applied"):
+        raise node_too_old("the node cannot apply attributes to a diff", "rejected")

@@ -6,31 +6,27 @@ import hashlib
 import os
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.errors import NotFound
-from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.requests import method_of
 from quorepo.rpc.client.types import LongRunningOperation, Page, Revision
 from quorepo.v1 import import_pb2 as pb
-
-_Answer = TypeVar("_Answer", bound=Message)
 
 _CHUNK_BYTES = 256 * 1024
 _BUNDLE_TIMEOUT_S = 3600.0
 _WAIT_S = 20.0  # one WaitOperation; then the next one
-_WAIT_MARGIN_S = 10.0
 
 
 class Imports:
     """Calls of ImportService. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def from_bundle(
         self,
@@ -48,14 +44,11 @@ class Imports:
         header = pb.CreateRepositoryFromBundleRequest.Header(
             request_id=codecs.request_uuid(request_id), path=path
         )
-        answer = await self._transport.upload(
-            pb.CreateRepositoryFromBundleResponse,
-            "ImportService/CreateRepositoryFromBundle",
-            header,
+        answer = await self._calls.upload(
+            pb.CreateRepositoryFromBundleRequest(header=header),
             lambda: _messages(header, bundle),
             timeout_s=timeout_s,
         )
-        self._session.moved(path, answer.path)
         return codecs.revision(answer.revision)
 
     async def start(
@@ -76,10 +69,7 @@ class Imports:
             url=url,
             authorization=authorization,
         )
-        answer = await self._transport.unary(
-            pb.ImportRepositoryResponse, "ImportService/ImportRepository", request
-        )
-        self._session.moved(path)
+        answer: pb.ImportRepositoryResponse = await self._calls.unary(request)
         return codecs.long_running_operation(answer.operation)
 
     async def get(self, name: str) -> LongRunningOperation:
@@ -88,11 +78,7 @@ class Imports:
         Raises:
             NotFound: none does; nothing was made.
         """
-        answer = await self._ask(
-            pb.GetOperationResponse,
-            "ImportService/GetOperation",
-            pb.GetOperationRequest(name=name),
-        )
+        answer = await self._ask(pb.GetOperationRequest(name=name))
         return codecs.long_running_operation(answer.operation)
 
     async def wait(self, name: str) -> LongRunningOperation:
@@ -103,9 +89,7 @@ class Imports:
         """
         request = pb.WaitOperationRequest(name=name, timeout_s=_WAIT_S)
         while True:
-            answer = await self._ask(
-                pb.WaitOperationResponse, "ImportService/WaitOperation", request
-            )
+            answer = await self._ask(request)
             operation = codecs.long_running_operation(answer.operation)
             if operation.state != "running":
                 return operation
@@ -120,9 +104,7 @@ class Imports:
         """`list` in pages. Each page is of the next node in turn: give the client one endpoint."""
         request = pb.ListOperationsRequest(page_size=page_size, page_token=token or "")
         while True:
-            answer = await self._transport.unary(
-                pb.ListOperationsResponse, "ImportService/ListOperations", request
-            )
+            answer: pb.ListOperationsResponse = await self._calls.unary(request)
             operations = tuple(map(codecs.long_running_operation, answer.operations))
             yield Page(operations, answer.next_page_token)
             if not answer.next_page_token:
@@ -135,20 +117,15 @@ class Imports:
         Raises:
             NotFound
         """
-        answer = await self._ask(
-            pb.CancelOperationResponse,
-            "ImportService/CancelOperation",
-            pb.CancelOperationRequest(name=name),
-        )
+        answer = await self._ask(pb.CancelOperationRequest(name=name))
         return codecs.long_running_operation(answer.operation)
 
-    async def _ask(self, kind: type[_Answer], method: str, request: Any) -> _Answer:
+    async def _ask(self, request: Message) -> Any:
         """An operation is known to one node: the endpoints are asked in turn."""
-        for left in range(self._transport.endpoint_count - 1, -1, -1):
+        for left in range(self._calls.endpoint_count - 1, -1, -1):
             try:
-                return await self._transport.unary(
-                    kind, method, request, timeout_s=_WAIT_S + _WAIT_MARGIN_S
-                )
+                attempts = self._calls.attempts("", method_of(request).timeout_s)
+                return await self._calls.unary(request, attempts=attempts)
             except NotFound:
                 if not left:
                     raise

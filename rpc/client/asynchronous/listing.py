@@ -10,9 +10,8 @@ from typing import Any, Generic, TypeVar
 from google.protobuf.message import Message
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.literals import Consistency
-from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import Page
 
 _Row = TypeVar("_Row")
@@ -26,10 +25,8 @@ _LATER_PAGE_SIZE = 1000
 class PagedCall(Generic[_Answer, _Row]):
     """A method of the API that answers in pages."""
 
-    transport: Transport
-    session: Session
-    kind: type[_Answer]
-    method: str
+    calls: Calls
+    kind: type[_Answer]  # gives `rows` its type
     request: Callable[[], Any]  # called for the first page: a listing raises only when it is read
     rows: Callable[[_Answer], Iterable[_Row]]
     consistency: Consistency | None = None
@@ -55,14 +52,7 @@ class PagedCall(Generic[_Answer, _Row]):
                 yield row
 
     async def _page(self, request: Any) -> Page[_Row]:
-        repository = getattr(request, "repository", None)
-        if repository is not None:
-            request.consistency.CopyFrom(self.session.wanted(repository, self.consistency))
-        elif hasattr(request, "consistency"):
-            request.consistency.CopyFrom(self.session.wanted_of_all(self.consistency))
-        answer: Any = await self.transport.unary(self.kind, self.method, request)
-        if repository is not None:
-            self.session.saw(repository, answer.revision)
+        answer = await self.calls.unary(request, consistency=self.consistency)
         truncated_by = getattr(answer, "truncated_by", "")
         is_cut = hasattr(answer, "cut_time") and answer.HasField("cut_time")
         cut_time = answer.cut_time.ToDatetime(UTC) if is_cut else None

@@ -6,10 +6,9 @@ import hashlib
 from collections.abc import Iterator, Sequence
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.choices import check_action, choice
 from quorepo.rpc.client.literals import Consistency, MergeMode
-from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import (
     BranchResult,
     CommitResult,
@@ -37,9 +36,8 @@ class Operations:
     `expected_oid`: what the branch has to be; None: any value, empty: it must not exist.
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def commit_files(
         self,
@@ -81,15 +79,12 @@ class Operations:
             committer=codecs.signature_message(committer),
             allow_empty=allow_empty,
         )
-        answer = await self._transport.upload(
-            pb.CommitFilesResponse,
-            "OperationService/CommitFiles",
-            header,
+        answer = await self._calls.upload(
+            pb.CommitFilesRequest(header=header),
             lambda: _messages(header, actions, apply_attributes),
             whole=None if apply_attributes else _whole(header, actions, content_bytes),
             timeout_s=timeout_s,
         )
-        self._session.saw(repository, answer.revision)
         return CommitResult(
             answer.commit_oid,
             answer.tree_oid,
@@ -117,10 +112,7 @@ class Operations:
             branch=codecs.to_bytes(branch),
             start=codecs.to_bytes(start),
         )
-        answer = await self._transport.unary(
-            pb.CreateBranchResponse, "OperationService/CreateBranch", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.CreateBranchResponse = await self._calls.unary(request)
         return BranchResult(answer.oid, codecs.revision(answer.revision))
 
     async def delete_branch(
@@ -142,10 +134,7 @@ class Operations:
             branch=codecs.to_bytes(branch),
             expected=codecs.expectation(expected_oid),
         )
-        answer = await self._transport.unary(
-            pb.DeleteBranchResponse, "OperationService/DeleteBranch", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.DeleteBranchResponse = await self._calls.unary(request)
         return BranchResult(answer.oid, codecs.revision(answer.revision))
 
     async def create_tag(
@@ -171,10 +160,7 @@ class Operations:
             message=codecs.to_bytes(message),
             tagger=codecs.signature_message(tagger),
         )
-        answer = await self._transport.unary(
-            pb.CreateTagResponse, "OperationService/CreateTag", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.CreateTagResponse = await self._calls.unary(request)
         return TagResult(answer.oid, answer.target_oid, codecs.revision(answer.revision))
 
     async def delete_tag(
@@ -196,10 +182,7 @@ class Operations:
             tag=codecs.to_bytes(tag),
             expected=codecs.expectation(expected_oid),
         )
-        answer = await self._transport.unary(
-            pb.DeleteTagResponse, "OperationService/DeleteTag", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.DeleteTagResponse = await self._calls.unary(request)
         return BranchResult(answer.oid, codecs.revision(answer.revision))
 
     async def merge(
@@ -236,8 +219,7 @@ class Operations:
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
         )
-        answer = await self._transport.unary(pb.MergeResponse, "OperationService/Merge", request)
-        self._session.saw(repository, answer.revision)
+        answer: pb.MergeResponse = await self._calls.unary(request)
         return codecs.merge_result(answer)
 
     async def merge_check(
@@ -255,12 +237,8 @@ class Operations:
             target=codecs.to_bytes(target),
             source=codecs.to_bytes(source),
             allow_unrelated_histories=allow_unrelated_histories,
-            consistency=self._session.wanted(repository, consistency),
         )
-        answer = await self._transport.unary(
-            pb.MergeCheckResponse, "OperationService/MergeCheck", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.MergeCheckResponse = await self._calls.unary(request, consistency=consistency)
         return codecs.merge_check(answer)
 
     async def cherry_pick(
@@ -290,10 +268,7 @@ class Operations:
             message=codecs.to_bytes(message),
             committer=codecs.signature_message(committer),
         )
-        answer = await self._transport.unary(
-            pb.CherryPickResponse, "OperationService/CherryPick", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.CherryPickResponse = await self._calls.unary(request)
         return _picked(answer)
 
     async def revert(
@@ -323,8 +298,7 @@ class Operations:
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
         )
-        answer = await self._transport.unary(pb.RevertResponse, "OperationService/Revert", request)
-        self._session.saw(repository, answer.revision)
+        answer: pb.RevertResponse = await self._calls.unary(request)
         return _picked(answer)
 
     async def rebase(
@@ -352,8 +326,7 @@ class Operations:
             expected=codecs.expectation(expected_oid),
             committer=codecs.signature_message(committer),
         )
-        answer = await self._transport.unary(pb.RebaseResponse, "OperationService/Rebase", request)
-        self._session.saw(repository, answer.revision)
+        answer: pb.RebaseResponse = await self._calls.unary(request)
         return BranchResult(
             answer.commit_oid,
             codecs.revision(answer.revision),

@@ -6,13 +6,11 @@ from collections.abc import Sequence
 from datetime import UTC, datetime
 
 from quorepo.rpc.client import codecs
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.asynchronous.transport import Transport
-from quorepo.rpc.client.attempts import Attempts
 from quorepo.rpc.client.choices import check_not_emptied, choice
 from quorepo.rpc.client.errors import OutcomeUnknown, from_status
 from quorepo.rpc.client.literals import Consistency, RefOrder
-from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import (
     DefaultBranch,
     Ref,
@@ -32,9 +30,8 @@ _ORDERS = {"name": pb.REF_ORDER_NAME, "date": pb.REF_ORDER_COMMITTER_DATE}
 class Refs:
     """Calls of RefService. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def list(
         self,
@@ -56,10 +53,8 @@ class Refs:
             order: "name", or "date" of the commit that the ref leads to.
         """
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListRefsResponse,
-            "RefService/ListRefs",
             lambda: pb.ListRefsRequest(
                 repository=repository,
                 prefix=codecs.to_bytes(prefix),
@@ -82,41 +77,28 @@ class Refs:
         Raises:
             NotFound
         """
-        request = pb.GetRefRequest(
-            repository=repository,
-            name=codecs.to_bytes(name),
-            consistency=self._session.wanted(repository, consistency),
-        )
-        answer = await self._transport.unary(pb.GetRefResponse, "RefService/GetRef", request)
-        self._session.saw(repository, answer.revision)
+        request = pb.GetRefRequest(repository=repository, name=codecs.to_bytes(name))
+        answer: pb.GetRefResponse = await self._calls.unary(request, consistency=consistency)
         return codecs.ref(answer.ref)
 
     async def exists(
         self, repository: str, name: str | bytes, *, consistency: Consistency | None = None
     ) -> bool:
         """Whether there is a ref of this full name, or `HEAD` leads to something."""
-        request = pb.CheckRefExistsRequest(
-            repository=repository,
-            name=codecs.to_bytes(name),
-            consistency=self._session.wanted(repository, consistency),
+        request = pb.CheckRefExistsRequest(repository=repository, name=codecs.to_bytes(name))
+        answer: pb.CheckRefExistsResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        answer = await self._transport.unary(
-            pb.CheckRefExistsResponse, "RefService/CheckRefExists", request
-        )
-        self._session.saw(repository, answer.revision)
         return answer.exists
 
     async def default_branch(
         self, repository: str, *, consistency: Consistency | None = None
     ) -> DefaultBranch:
         """What HEAD points to."""
-        request = pb.GetDefaultBranchRequest(
-            repository=repository, consistency=self._session.wanted(repository, consistency)
+        request = pb.GetDefaultBranchRequest(repository=repository)
+        answer: pb.GetDefaultBranchResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        answer = await self._transport.unary(
-            pb.GetDefaultBranchResponse, "RefService/GetDefaultBranch", request
-        )
-        self._session.saw(repository, answer.revision)
         return DefaultBranch(answer.name, answer.oid)
 
     def containing(
@@ -130,10 +112,8 @@ class Refs:
     ) -> Listing[Ref]:
         """The refs whose history has a commit, in order of their names, page by page."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListRefsContainingResponse,
-            "RefService/ListRefsContaining",
             lambda: pb.ListRefsContainingRequest(
                 repository=repository,
                 commit=codecs.to_bytes(commit),
@@ -167,10 +147,7 @@ class Refs:
             updates=[codecs.ref_update(update) for update in updates],
             allow_partial=allow_partial,
         )
-        answer = await self._transport.unary(
-            pb.UpdateRefsResponse, "RefService/UpdateRefs", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.UpdateRefsResponse = await self._calls.unary(request)
         results = tuple(codecs.ref_update_result(result) for result in answer.results)
         return codecs.revision(answer.revision), results
 
@@ -194,31 +171,21 @@ class Refs:
             )
             for transaction in transactions
         ]
-        attempts = self._transport.attempts(requests[0].request_id if requests else "")
+        attempts = self._calls.attempts(requests[0].request_id if requests else "")
         try:
-            answer = await self._transport.unary(
-                pb.BatchUpdateRefsResponse,
-                "RefService/BatchUpdateRefs",
-                pb.BatchUpdateRefsRequest(requests=requests),
-                attempts=attempts,
-            )
+            batch = pb.BatchUpdateRefsRequest(requests=requests)
+            answer: pb.BatchUpdateRefsResponse = await self._calls.unary(batch, attempts=attempts)
         except OutcomeUnknown:
             return tuple(
                 RefTransactionOutcome(request.request_id, attempts.of_one(request.request_id))
                 for request in requests
             )
-        return tuple(
-            self._outcome(request.repository, item, attempts)
-            for request, item in zip(requests, answer.items, strict=True)
-        )
+        return tuple(map(self._outcome, answer.items))
 
-    def _outcome(
-        self, repository: str, item: pb.BatchUpdateRefsItem, attempts: Attempts
-    ) -> RefTransactionOutcome:
+    def _outcome(self, item: pb.BatchUpdateRefsItem) -> RefTransactionOutcome:
         if item.WhichOneof("outcome") == "error":
             refusal = from_status(codecs.status(item.error), item.request_id)
-            return RefTransactionOutcome(item.request_id, attempts.of_one(item.request_id, refusal))
-        self._session.saw(repository, item.response.revision)
+            return RefTransactionOutcome(item.request_id, refusal)
         return RefTransactionOutcome(
             item.request_id,
             None,
@@ -235,10 +202,7 @@ class Refs:
             repository=repository,
             names=[codecs.to_bytes(name) for name in names],
         )
-        answer = await self._transport.unary(
-            pb.DeleteRefsResponse, "RefService/DeleteRefs", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.DeleteRefsResponse = await self._calls.unary(request)
         return codecs.revision(answer.revision)
 
     def log(
@@ -256,10 +220,8 @@ class Refs:
             mark_forced: tell in `forced` whether a change needed `git push --force`.
         """
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListRefLogResponse,
-            "RefService/ListRefLog",
             lambda: pb.ListRefLogRequest(
                 repository=repository,
                 name=codecs.to_bytes(name),
@@ -302,10 +264,7 @@ class Refs:
         )
         if before is not None:
             request.before.incarnation, request.before.counter = before.incarnation, before.counter
-        answer = await self._transport.unary(
-            pb.RestoreRefsResponse, "RefService/RestoreRefs", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.RestoreRefsResponse = await self._calls.unary(request)
         changes = tuple(RefChange(c.name, c.old_oid, c.new_oid) for c in answer.changes)
         return RefRestore(
             codecs.revision(answer.revision), changes, answer.change_count, answer.plan
@@ -320,10 +279,7 @@ class Refs:
             repository=repository,
             branch=codecs.to_bytes(branch),
         )
-        answer = await self._transport.unary(
-            pb.SetDefaultBranchResponse, "RefService/SetDefaultBranch", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.SetDefaultBranchResponse = await self._calls.unary(request)
         return codecs.revision(answer.revision)
 
     async def set_head(
@@ -356,8 +312,7 @@ class Refs:
             request.expected_branch = codecs.to_bytes(expected_branch)
         if expected_oid is not None:
             request.expected_oid = expected_oid
-        answer = await self._transport.unary(pb.SetHeadResponse, "RefService/SetHead", request)
-        self._session.saw(repository, answer.revision)
+        answer: pb.SetHeadResponse = await self._calls.unary(request)
         return codecs.revision(answer.revision)
 
     async def merge_bases(
@@ -369,14 +324,9 @@ class Refs:
     ) -> tuple[str, ...]:
         """The best common ancestors of two or more commits; none: no common history."""
         request = pb.FindMergeBaseRequest(
-            repository=repository,
-            commits=[codecs.to_bytes(commit) for commit in commits],
-            consistency=self._session.wanted(repository, consistency),
+            repository=repository, commits=[codecs.to_bytes(commit) for commit in commits]
         )
-        answer = await self._transport.unary(
-            pb.FindMergeBaseResponse, "RefService/FindMergeBase", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.FindMergeBaseResponse = await self._calls.unary(request, consistency=consistency)
         return tuple(answer.oids)
 
 

@@ -11,13 +11,12 @@ from typing import Literal
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_arguments import mint_options
 from quorepo.rpc.client.access_types import MintedToken
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.choices import check_not_emptied, choice
 from quorepo.rpc.client.errors import CutStream, node_too_old
 from quorepo.rpc.client.literals import ArchiveKind, Consistency, ObjectFormat
-from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import (
     DeletedRepository,
     Deletion,
@@ -51,9 +50,8 @@ _FSCK_TIMEOUT_S = 1800.0
 class Repositories:
     """Calls of RepositoryService. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def create(
         self,
@@ -102,10 +100,7 @@ class Repositories:
             object_format=choice("object_format", _FORMATS, object_format),
             mint=mint,
         )
-        answer = await self._transport.unary(
-            pb.CreateRepositoryResponse, "RepositoryService/CreateRepository", request
-        )
-        self._session.moved(path, answer.repository.path)
+        answer: pb.CreateRepositoryResponse = await self._calls.unary(request)
         return answer
 
     async def get(self, path: str, *, consistency: Consistency | None = None) -> Repository:
@@ -114,22 +109,15 @@ class Repositories:
         Raises:
             NotFound
         """
-        request = pb.GetRepositoryRequest(
-            path=path, consistency=self._session.wanted(path, consistency)
-        )
-        answer = await self._transport.unary(
-            pb.GetRepositoryResponse, "RepositoryService/GetRepository", request
-        )
-        self._session.saw(path, answer.revision)
+        request = pb.GetRepositoryRequest(path=path)
+        answer: pb.GetRepositoryResponse = await self._calls.unary(request, consistency=consistency)
         return codecs.repository(answer.repository)
 
     async def exists(self, path: str, *, consistency: Consistency | None = None) -> bool:
         """Whether a path has a repository."""
-        request = pb.CheckRepositoryExistsRequest(
-            path=path, consistency=self._session.wanted_of_all(consistency)
-        )
-        answer = await self._transport.unary(
-            pb.CheckRepositoryExistsResponse, "RepositoryService/CheckRepositoryExists", request
+        request = pb.CheckRepositoryExistsRequest(path=path)
+        answer: pb.CheckRepositoryExistsResponse = await self._calls.unary(
+            request, consistency=consistency
         )
         return answer.exists
 
@@ -151,10 +139,8 @@ class Repositories:
             read_only: and the others: None or empty: any.
         """
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListRepositoriesResponse,
-            "RepositoryService/ListRepositories",
             lambda: pb.ListRepositoriesRequest(
                 path_prefix=path_prefix,
                 page_size=page_size,
@@ -186,10 +172,7 @@ class Repositories:
             description=description,
             read_only=read_only,
         )
-        answer = await self._transport.unary(
-            pb.UpdateRepositoryResponse, "RepositoryService/UpdateRepository", request
-        )
-        self._session.saw(path, answer.revision)
+        answer: pb.UpdateRepositoryResponse = await self._calls.unary(request)
         return codecs.revision(answer.revision)
 
     async def rename(
@@ -199,10 +182,7 @@ class Repositories:
         request = pb.RenameRepositoryRequest(
             request_id=codecs.request_uuid(request_id), path=path, new_path=new_path
         )
-        answer = await self._transport.unary(
-            pb.RenameRepositoryResponse, "RepositoryService/RenameRepository", request
-        )
-        self._session.moved(path, new_path)
+        answer: pb.RenameRepositoryResponse = await self._calls.unary(request)
         return RenamedRepository(
             answer.repository_id, answer.path, codecs.revision(answer.revision)
         )
@@ -237,10 +217,7 @@ class Repositories:
         request = pb.ForkRepositoryRequest(
             request_id=codecs.request_uuid(request_id), path=path, new_path=new_path, mint=mint
         )
-        answer = await self._transport.unary(
-            pb.ForkRepositoryResponse, "RepositoryService/ForkRepository", request
-        )
-        self._session.moved(new_path)
+        answer: pb.ForkRepositoryResponse = await self._calls.unary(request)
         return answer
 
     async def delete(self, path: str, *, request_id: str | None = None) -> Deletion:
@@ -250,10 +227,7 @@ class Repositories:
             NotFound
         """
         request = pb.DeleteRepositoryRequest(request_id=codecs.request_uuid(request_id), path=path)
-        answer = await self._transport.unary(
-            pb.DeleteRepositoryResponse, "RepositoryService/DeleteRepository", request
-        )
-        self._session.moved(path)
+        answer: pb.DeleteRepositoryResponse = await self._calls.unary(request)
         return Deletion(
             repository_id=answer.repository_id,
             purge_time=answer.purge_time.ToDatetime(UTC),
@@ -267,10 +241,7 @@ class Repositories:
         request = pb.UndeleteRepositoryRequest(
             request_id=codecs.request_uuid(request_id), repository_id=repository_id, path=path
         )
-        answer = await self._transport.unary(
-            pb.UndeleteRepositoryResponse, "RepositoryService/UndeleteRepository", request
-        )
-        self._session.moved(answer.path)
+        answer: pb.UndeleteRepositoryResponse = await self._calls.unary(request)
         return answer.path
 
     async def purge(
@@ -291,9 +262,7 @@ class Repositories:
             path=path,
             dry_run=dry_run,
         )
-        answer = await self._transport.unary(
-            pb.PurgeRepositoryResponse, "RepositoryService/PurgeRepository", request
-        )
+        answer: pb.PurgeRepositoryResponse = await self._calls.unary(request)
         forks = tuple(SharingFork(f.repository_id, f.path, f.deleted) for f in answer.forks)
         return Purge(
             answer.repository_id,
@@ -316,13 +285,9 @@ class Repositories:
         request = pb.OptimizeRepositoryRequest(
             request_id=codecs.request_uuid(request_id), path=path, incremental=incremental
         )
-        answer = await self._transport.unary(
-            pb.OptimizeRepositoryResponse,
-            "RepositoryService/OptimizeRepository",
-            request,
-            timeout_s=timeout_s,
+        answer: pb.OptimizeRepositoryResponse = await self._calls.unary(
+            request, timeout_s=timeout_s
         )
-        self._session.saw(path, answer.revision)
         return codecs.pack_change(answer.revision, answer.change)
 
     async def prune(
@@ -341,13 +306,7 @@ class Repositories:
         request = pb.PruneRepositoryRequest(
             request_id=codecs.request_uuid(request_id), path=path, grace_s=grace_s
         )
-        answer = await self._transport.unary(
-            pb.PruneRepositoryResponse,
-            "RepositoryService/PruneRepository",
-            request,
-            timeout_s=timeout_s,
-        )
-        self._session.saw(path, answer.revision)
+        answer: pb.PruneRepositoryResponse = await self._calls.unary(request, timeout_s=timeout_s)
         return codecs.pack_change(answer.revision, answer.change)
 
     def list_deleted(
@@ -355,14 +314,12 @@ class Repositories:
     ) -> Listing[DeletedRepository]:
         """Deleted repositories that can still be restored, in order of their ids."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListDeletedRepositoriesResponse,
-            "RepositoryService/ListDeletedRepositories",
             lambda: pb.ListDeletedRepositoriesRequest(
                 page_size=page_size,
             ),
-            lambda answer: map(codecs.deleted_repository, answer.repositories),
+            lambda answer: (taken(DeletedRepository, row) for row in answer.repositories),
             consistency,
         )
         return Listing(call)
@@ -390,14 +347,11 @@ class Repositories:
         Raises:
             NotFound
         """
-        request = pb.GetRepositorySizeRequest(
-            path=path, consistency=self._session.wanted(path, consistency)
+        request = pb.GetRepositorySizeRequest(path=path)
+        answer: pb.GetRepositorySizeResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        answer = await self._transport.unary(
-            pb.GetRepositorySizeResponse, "RepositoryService/GetRepositorySize", request
-        )
-        self._session.saw(path, answer.revision)
-        return codecs.repository_size(answer)
+        return taken(RepositorySize, answer)
 
     async def checksum(
         self, path: str, *, consistency: Consistency | None = None
@@ -407,13 +361,10 @@ class Repositories:
         Raises:
             NotFound
         """
-        request = pb.GetRepositoryChecksumRequest(
-            path=path, consistency=self._session.wanted(path, consistency)
+        request = pb.GetRepositoryChecksumRequest(path=path)
+        answer: pb.GetRepositoryChecksumResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        answer = await self._transport.unary(
-            pb.GetRepositoryChecksumResponse, "RepositoryService/GetRepositoryChecksum", request
-        )
-        self._session.saw(path, answer.revision)
         return RepositoryChecksum(answer.checksum, codecs.revision(answer.revision))
 
     async def fsck(
@@ -428,17 +379,11 @@ class Repositories:
         Raises:
             NotFound
         """
-        request = pb.FsckRepositoryRequest(
-            path=path, consistency=self._session.wanted(path, consistency)
+        request = pb.FsckRepositoryRequest(path=path)
+        answer: pb.FsckRepositoryResponse = await self._calls.unary(
+            request, timeout_s=timeout_s, consistency=consistency
         )
-        answer = await self._transport.unary(
-            pb.FsckRepositoryResponse,
-            "RepositoryService/FsckRepository",
-            request,
-            timeout_s=timeout_s,
-        )
-        self._session.saw(path, answer.revision)
-        return codecs.fsck_report(answer)
+        return taken(FsckReport, answer)
 
     async def archive(
         self,
@@ -467,20 +412,15 @@ class Repositories:
             format=choice("kind", _ARCHIVES, kind),
             folder=codecs.to_bytes(folder),
             prefix=codecs.to_bytes(prefix),
-            consistency=self._session.wanted(path, consistency),
         )
         digest = hashlib.sha256()
         told: bytes | None = None
-        async for message in self._transport.stream(
-            pb.GetArchiveResponse, "RepositoryService/GetArchive", request
-        ):
+        async for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
-            if part == "header":
-                self._session.saw(path, message.header.revision)
-            elif part == "chunk":
+            if part == "chunk":
                 digest.update(message.chunk)
                 yield message.chunk
-            else:
+            elif part == "trailer":
                 told = message.trailer.sha256
         if told != digest.digest():
             raise CutStream("the archive came damaged or in part", reason="CUT_STREAM")
@@ -509,20 +449,15 @@ class Repositories:
             path=path,
             refs=[codecs.to_bytes(name) for name in refs],
             exclusions=[codecs.to_bytes(name) for name in exclusions],
-            consistency=self._session.wanted(path, consistency),
         )
         digest = hashlib.sha256()
         told: bytes | None = None
-        async for message in self._transport.stream(
-            pb.CreateBundleResponse, "RepositoryService/CreateBundle", request
-        ):
+        async for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
-            if part == "header":
-                self._session.saw(path, message.header.revision)
-            elif part == "chunk":
+            if part == "chunk":
                 digest.update(message.chunk)
                 yield message.chunk
-            else:
+            elif part == "trailer":
                 told = message.trailer.sha256
         if told != digest.digest():
             raise CutStream("the bundle came damaged or in part", reason="CUT_STREAM")

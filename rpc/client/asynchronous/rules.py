@@ -6,12 +6,11 @@ from collections.abc import Sequence
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_types import AccessChange, Rule
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.choices import check_pushers
 from quorepo.rpc.client.errors import InvalidArgument
-from quorepo.rpc.client.session import Session
 from quorepo.v1 import access_pb2
 from quorepo.v1 import rule_pb2 as pb
 
@@ -22,9 +21,8 @@ class Rules:
     A path is one repository (`team/app`), all below a path (`team/`), or all (`/`).
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def set(
         self,
@@ -58,9 +56,7 @@ class Rules:
             max_repository_bytes=max_repository_bytes,
         )
         request = pb.SetRuleRequest(request_id=codecs.request_uuid(request_id), rule=rule)
-        answer = await self._transport.unary(
-            access_pb2.AccessChange, "RuleService/SetRule", request
-        )
+        answer: access_pb2.AccessChange = await self._calls.unary(request)
         return taken(AccessChange, answer)
 
     async def remove(
@@ -74,18 +70,14 @@ class Rules:
         request = pb.RemoveRuleRequest(
             request_id=codecs.request_uuid(request_id), path=path, ref_pattern=ref_pattern
         )
-        answer = await self._transport.unary(
-            access_pb2.AccessChange, "RuleService/RemoveRule", request
-        )
+        answer: access_pb2.AccessChange = await self._calls.unary(request)
         return taken(AccessChange, answer)
 
     def list(self, path: str = "/", *, page_size: int = 1000) -> Listing[Rule]:
         """The rules on a path, above it and below it, in the order of their paths."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListRulesResponse,
-            "RuleService/ListRules",
             lambda: pb.ListRulesRequest(path=path, page_size=page_size),
             lambda answer: (taken(Rule, rule) for rule in answer.rules),
         )

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.literals import Consistency
-from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.types import SignedBytes, Tag
 from quorepo.v1 import commit_pb2 as pb
 
@@ -13,9 +12,8 @@ from quorepo.v1 import commit_pb2 as pb
 class Tags:
     """Calls of CommitService about tags. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def get(
         self, repository: str, tag: str | bytes, *, consistency: Consistency | None = None
@@ -26,13 +24,8 @@ class Tags:
             NotFound
             InvalidArgument: it is a lightweight tag, or no tag.
         """
-        request = pb.GetTagRequest(
-            repository=repository,
-            tag=codecs.to_bytes(tag),
-            consistency=self._session.wanted(repository, consistency),
-        )
-        answer = await self._transport.unary(pb.GetTagResponse, "CommitService/GetTag", request)
-        self._session.saw(repository, answer.revision)
+        request = pb.GetTagRequest(repository=repository, tag=codecs.to_bytes(tag))
+        answer: pb.GetTagResponse = await self._calls.unary(request, consistency=consistency)
         return codecs.tag(answer.tag)
 
     async def signed_bytes(
@@ -44,13 +37,8 @@ class Tags:
             NotFound, LimitExceeded
             InvalidArgument: it is a lightweight tag, or no tag.
         """
-        request = pb.GetSignedBytesRequest(
-            repository=repository,
-            tag=codecs.to_bytes(tag),
-            consistency=self._session.wanted(repository, consistency),
+        request = pb.GetSignedBytesRequest(repository=repository, tag=codecs.to_bytes(tag))
+        answer: pb.GetSignedBytesResponse = await self._calls.unary(
+            request, consistency=consistency
         )
-        answer = await self._transport.unary(
-            pb.GetSignedBytesResponse, "CommitService/GetSignedBytes", request
-        )
-        self._session.saw(repository, answer.revision)
         return SignedBytes(answer.oid, answer.payload, answer.signature)

@@ -6,29 +6,14 @@ import hashlib
 import os
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from quorepo.rpc.client import codecs
-from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.errors import ApiError, CutStream, OutcomeUnknown
-from quorepo.rpc.client.session import Session
 from quorepo.v1 import transfer_pb2 as pb
 
 _CHUNK_BYTES = 256 * 1024
-
-
-class _Service(NamedTuple):
-    """A method and its messages."""
-
-    method: str
-    request: Any
-    response: Any
-
-
-_UPLOAD_PACK = _Service("TransferService/UploadPack", pb.UploadPackRequest, pb.UploadPackResponse)
-_RECEIVE_PACK = _Service(
-    "TransferService/ReceivePack", pb.ReceivePackRequest, pb.ReceivePackResponse
-)
 
 
 class Transfers:
@@ -38,9 +23,8 @@ class Transfers:
     path of a file, or an iterator of pieces of any size; an iterator is sent once only.
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     async def upload_pack_refs(
         self, repository: str, *, git_protocol: str = "version=2", timeout_s: float | None = None
@@ -52,7 +36,7 @@ class Transfers:
             CutStream: it came damaged or in part.
         """
         header = pb.TransferHeader(repository=repository, advertise=True, git_protocol=git_protocol)
-        return await self._refs(_UPLOAD_PACK, header, timeout_s)
+        return await self._refs(pb.UploadPackRequest, header, timeout_s)
 
     async def upload_pack(
         self,
@@ -71,7 +55,7 @@ class Transfers:
             CutStream: it came damaged or in part: fetch again.
         """
         header = pb.TransferHeader(repository=repository, git_protocol=git_protocol)
-        async for chunk in self._exchange(_UPLOAD_PACK, header, body, timeout_s):
+        async for chunk in self._exchange(pb.UploadPackRequest, header, body, timeout_s):
             yield chunk
 
     async def receive_pack_refs(self, repository: str, *, timeout_s: float | None = None) -> bytes:
@@ -82,7 +66,7 @@ class Transfers:
             CutStream: it came damaged or in part.
         """
         header = pb.TransferHeader(repository=repository, advertise=True)
-        return await self._refs(_RECEIVE_PACK, header, timeout_s)
+        return await self._refs(pb.ReceivePackRequest, header, timeout_s)
 
     async def receive_pack(
         self,
@@ -106,8 +90,7 @@ class Transfers:
         """
         request_id = codecs.request_uuid(request_id)
         header = pb.TransferHeader(repository=repository, request_id=request_id)
-        self._session.moved(repository)
-        answer = self._exchange(_RECEIVE_PACK, header, body, timeout_s)
+        answer = self._exchange(pb.ReceivePackRequest, header, body, timeout_s)
         try:
             async for chunk in answer:
                 yield chunk
@@ -116,40 +99,33 @@ class Transfers:
                 raise
             raise _unknown(error, request_id) from error
 
-    async def _refs(
-        self, service: _Service, header: pb.TransferHeader, timeout_s: float | None
-    ) -> bytes:
+    async def _refs(self, kind: Any, header: pb.TransferHeader, timeout_s: float | None) -> bytes:
         told = bytearray()
-        async for chunk in self._exchange(service, header, b"", timeout_s):
+        async for chunk in self._exchange(kind, header, b"", timeout_s):
             told += chunk
         return bytes(told)
 
     async def _exchange(
         self,
-        service: _Service,
+        kind: Any,
         header: pb.TransferHeader,
         body: bytes | os.PathLike[str] | AsyncIterator[bytes],
         timeout_s: float | None,
     ) -> AsyncIterator[bytes]:
         """One call: the chunks of its answer, whose digest is checked."""
-        request = _Body(service.request, header, body)
+        request = _Body(kind, header, body)
         digest = hashlib.sha256()
         told: bytes | None = None
 
         try:
-            async for message in self._transport.stream(
-                service.response,
-                service.method,
-                header,
-                messages=request.messages,
-                may_repeat=lambda _error: request.repeatable,
+            async for message in self._calls.exchange(
+                kind(header=header),
+                request.messages,
+                repeatable=request.repeatable,
                 timeout_s=timeout_s,
-                request_id=header.request_id,
             ):
                 if message.WhichOneof("part") == "trailer":
                     told = message.trailer.sha256
-                    if message.trailer.HasField("revision"):
-                        self._session.saw(header.repository, message.trailer.revision)
                 else:
                     digest.update(message.chunk)
                     yield message.chunk

@@ -9,12 +9,11 @@ from google.protobuf.message import Message
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.access_arguments import lifetime_s, role_value, ssh_public_key
 from quorepo.rpc.client.access_types import AccessChange, NewCredential, User, UserGroup
+from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.errors import OutcomeUnknown
 from quorepo.rpc.client.literals import Role
-from quorepo.rpc.client.session import Session
 from quorepo.rpc.common.tokens import new_token, token_digest
 from quorepo.v1 import access_pb2
 from quorepo.v1 import user_pb2 as pb
@@ -26,9 +25,8 @@ class Users:
     They need an admin of `/`, but users may `get` themselves and manage their own tokens and keys.
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
         self._tokens_in_doubt: dict[tuple[str, str], str] = {}  # by request id and user
 
     async def add(
@@ -52,7 +50,7 @@ class Users:
             role=access_pb2.ROLE_UNSPECIFIED if role is None else role_value(role),
             token=_token_options(label, ttl_s, never_expires),
         )
-        return await self._with_new_token("UserService/AddUser", request)
+        return await self._with_new_token(request)
 
     async def get(self, user: str) -> User:
         """One user, with groups, tokens and keys.
@@ -61,15 +59,13 @@ class Users:
             NotFound
         """
         request = pb.GetUserRequest(user=user)
-        return taken(User, await self._transport.unary(pb.User, "UserService/GetUser", request))
+        return taken(User, await self._calls.unary(request))
 
     def list(self, *, group: str = "", page_size: int = 1000) -> Listing[User]:
         """All users, or the members of a group, by name and without their tokens and keys."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListUsersResponse,
-            "UserService/ListUsers",
             lambda: pb.ListUsersRequest(group=group, page_size=page_size),
             lambda answer: (taken(User, user) for user in answer.users),
         )
@@ -78,19 +74,19 @@ class Users:
     async def disable(self, user: str, *, request_id: str | None = None) -> AccessChange:
         """Shuts a user out. Tokens, keys and grants stay."""
         request = pb.DisableUserRequest(request_id=codecs.request_uuid(request_id), user=user)
-        return await self._change("UserService/DisableUser", request)
+        return await self._change(request)
 
     async def enable(self, user: str, *, request_id: str | None = None) -> AccessChange:
         """Lets a disabled user in again."""
         request = pb.DisableUserRequest(
             request_id=codecs.request_uuid(request_id), user=user, enable=True
         )
-        return await self._change("UserService/DisableUser", request)
+        return await self._change(request)
 
     async def remove(self, user: str, *, request_id: str | None = None) -> AccessChange:
         """Removes a user with all tokens, keys, grants and places in groups."""
         request = pb.RemoveUserRequest(request_id=codecs.request_uuid(request_id), user=user)
-        return await self._change("UserService/RemoveUser", request)
+        return await self._change(request)
 
     async def create_token(
         self,
@@ -115,7 +111,7 @@ class Users:
             user=user,
             token=_token_options(label, ttl_s, never_expires),
         )
-        return await self._with_new_token("UserService/CreateToken", request)
+        return await self._with_new_token(request)
 
     async def revoke_token(
         self, user: str, token_id: str, *, request_id: str | None = None
@@ -124,7 +120,7 @@ class Users:
         request = pb.RevokeTokenRequest(
             request_id=codecs.request_uuid(request_id), user=user, id=token_id
         )
-        return await self._change("UserService/RevokeToken", request)
+        return await self._change(request)
 
     async def add_key(
         self, user: str, public_key: str | bytes, *, label: str = "", request_id: str | None = None
@@ -144,7 +140,7 @@ class Users:
             public_key=ssh_public_key(public_key),
             label=label,
         )
-        answer = await self._transport.unary(pb.NewCredential, "UserService/AddKey", request)
+        answer: pb.NewCredential = await self._calls.unary(request)
         return taken(NewCredential, answer)
 
     async def remove_key(
@@ -154,7 +150,7 @@ class Users:
         request = pb.RemoveKeyRequest(
             request_id=codecs.request_uuid(request_id), user=user, id=key_id
         )
-        return await self._change("UserService/RemoveKey", request)
+        return await self._change(request)
 
     async def add_to_group(
         self, group: str, user: str, *, request_id: str | None = None
@@ -163,7 +159,7 @@ class Users:
         request = pb.SetGroupMemberRequest(
             request_id=codecs.request_uuid(request_id), group=group, user=user
         )
-        return await self._change("UserService/SetGroupMember", request)
+        return await self._change(request)
 
     async def remove_from_group(
         self, group: str, user: str, *, request_id: str | None = None
@@ -172,37 +168,35 @@ class Users:
         request = pb.SetGroupMemberRequest(
             request_id=codecs.request_uuid(request_id), group=group, user=user, remove=True
         )
-        return await self._change("UserService/SetGroupMember", request)
+        return await self._change(request)
 
     def groups(self, *, page_size: int = 1000) -> Listing[UserGroup]:
         """Groups in the order of their names."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListGroupsResponse,
-            "UserService/ListGroups",
             lambda: pb.ListGroupsRequest(page_size=page_size),
             lambda answer: (taken(UserGroup, group) for group in answer.groups),
         )
         return Listing(call)
 
     async def _with_new_token(
-        self, method: str, request: pb.AddUserRequest | pb.CreateTokenRequest
+        self, request: pb.AddUserRequest | pb.CreateTokenRequest
     ) -> NewCredential:
         """A token that a node made would be lost with the answer to the first attempt."""
         key = (request.request_id, request.user)
         token = self._tokens_in_doubt.get(key) or new_token()
         request.token.sha256 = token_digest(token)
         try:
-            answer = await self._transport.unary(pb.NewCredential, method, request)
+            answer: pb.NewCredential = await self._calls.unary(request)
         except OutcomeUnknown:
             self._tokens_in_doubt[key] = token
             raise
         self._tokens_in_doubt.pop(key, None)
         return dataclasses.replace(taken(NewCredential, answer), token=token)
 
-    async def _change(self, method: str, request: Message) -> AccessChange:
-        answer = await self._transport.unary(access_pb2.AccessChange, method, request)
+    async def _change(self, request: Message) -> AccessChange:
+        answer: access_pb2.AccessChange = await self._calls.unary(request)
         return taken(AccessChange, answer)
 
 

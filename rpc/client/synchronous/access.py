@@ -26,9 +26,8 @@ from quorepo.rpc.client.access_types import (
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.errors import InvalidArgument
 from quorepo.rpc.client.literals import Role, TokenOperation
-from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.v1 import access_pb2 as pb
 
 
@@ -39,9 +38,8 @@ class Access:
     user, `@group` or `@anyone`.
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def grant(
         self, subject: str, role: Role, path: str, *, request_id: str | None = None
@@ -57,7 +55,7 @@ class Access:
             role=role_value(role),
             path=path,
         )
-        return self._change("AccessService/SetGrant", request)
+        return self._change(request)
 
     def revoke(
         self, subject: str, path: str, *, all_below: bool = False, request_id: str | None = None
@@ -75,16 +73,14 @@ class Access:
         asked = {"request_id": codecs.request_uuid(request_id), "subject": subject, "path": path}
         if all_below:
             request = pb.RevokeGrantsBelowRequest(**asked)
-            return self._change("AccessService/RevokeGrantsBelow", request)
-        return self._change("AccessService/RevokeGrant", pb.RevokeGrantRequest(**asked))
+            return self._change(request)
+        return self._change(pb.RevokeGrantRequest(**asked))
 
     def list(self, path: str = "/", *, subject: str = "", page_size: int = 1000) -> Listing[Grant]:
         """The grants on a path and below it, in the order of their subjects."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListGrantsResponse,
-            "AccessService/ListGrants",
             lambda: pb.ListGrantsRequest(path=path, subject=subject, page_size=page_size),
             lambda answer: (taken(Grant, grant) for grant in answer.grants),
         )
@@ -93,7 +89,7 @@ class Access:
     def check(self, subject: str, path: str) -> AccessCheck:
         """The role of a subject on a path, and the grants that decide it."""
         request = pb.CheckAccessRequest(user=subject, path=path)
-        answer = self._transport.unary(pb.CheckAccessResponse, "AccessService/CheckAccess", request)
+        answer: pb.CheckAccessResponse = self._calls.unary(request)
         found = taken(AccessCheck, answer)
         return found if answer.file_role else dataclasses.replace(found, file_role="")
 
@@ -108,13 +104,13 @@ class Access:
             ttl_s: None: an hour. The token ends with the caller's own token at the latest.
         """
         request = pb.MintTokenRequest(path=path, options=mint_options(write, as_name, ttl_s))
-        answer = self._transport.unary(pb.MintedToken, "AccessService/MintToken", request)
+        answer = self._calls.unary(request, attempts=self._calls.attempts(""))  # stores nothing
         return taken(MintedToken, answer)
 
     def rotate_signing_key(self, *, request_id: str | None = None) -> AccessChange:
         """Replaces the cluster's key, which ends all tokens and bundle URLs that it signed."""
         request = pb.RotateSigningKeyRequest(request_id=codecs.request_uuid(request_id))
-        return self._change("AccessService/RotateSigningKey", request)
+        return self._change(request)
 
     def add_issuer(
         self,
@@ -155,14 +151,12 @@ class Access:
         request = pb.AddIssuerRequest(
             request_id=codecs.request_uuid(request_id), issuer=issuer, replace=replace
         )
-        answer = self._transport.unary(pb.AddIssuerResponse, "AccessService/AddIssuer", request)
+        answer: pb.AddIssuerResponse = self._calls.unary(request)
         return taken(AddedIssuer, answer)
 
     def issuers(self) -> tuple[Issuer, ...]:
         """All issuers, in the order of their names."""
-        answer = self._transport.unary(
-            pb.ListIssuersResponse, "AccessService/ListIssuers", pb.ListIssuersRequest()
-        )
+        answer: pb.ListIssuersResponse = self._calls.unary(pb.ListIssuersRequest())
         return tuple(taken(Issuer, issuer) for issuer in answer.issuers)
 
     def revoke_issued(
@@ -174,14 +168,14 @@ class Access:
         request = pb.RevokeIssuedRequest(
             request_id=codecs.request_uuid(request_id), issuer_name=name, sub=sub or ""
         )
-        return self._change("AccessService/RevokeIssued", request)
+        return self._change(request)
 
     def remove_issuer(self, name: str, *, request_id: str | None = None) -> AccessChange:
         """Removes an issuer, which ends all of its tokens."""
         request = pb.RemoveIssuerRequest(
             request_id=codecs.request_uuid(request_id), issuer_name=name
         )
-        return self._change("AccessService/RemoveIssuer", request)
+        return self._change(request)
 
-    def _change(self, method: str, request: Message) -> AccessChange:
-        return taken(AccessChange, self._transport.unary(pb.AccessChange, method, request))
+    def _change(self, request: Message) -> AccessChange:
+        return taken(AccessChange, self._calls.unary(request))

@@ -10,7 +10,7 @@ from typing import cast
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.audit_types import AuditKind, AuditNode, AuditPage, AuditRecord, AuditRef
 from quorepo.rpc.client.choices import choice
-from quorepo.rpc.client.synchronous.transport import Transport
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.v1 import audit_pb2 as pb
 
 _KINDS = {
@@ -24,8 +24,8 @@ _WORDS = {number: cast(AuditKind, word) for word, number in _KINDS.items()}
 class Audit:
     """AuditService."""
 
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def pages(
         self,
@@ -56,9 +56,7 @@ class Audit:
             page_token=token,
         )
         while True:
-            answer = self._transport.unary(
-                pb.ListAuditRecordsResponse, "AuditService/ListAuditRecords", request
-            )
+            answer: pb.ListAuditRecordsResponse = self._calls.unary(request)
             records, nodes = map(_record, answer.records), map(_node, answer.nodes)
             cut_time = answer.cut_time.ToDatetime(UTC) if answer.HasField("cut_time") else None
             yield AuditPage(tuple(records), tuple(nodes), answer.next_page_token, cut_time)

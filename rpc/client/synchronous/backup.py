@@ -5,22 +5,19 @@ from __future__ import annotations
 
 from quorepo.rpc.client.backup_types import BackupStatus
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.client.synchronous.transport import Transport
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.v1 import backup_pb2 as pb
 
 
 class Backup:
     """Calls of BackupService. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def status(self) -> BackupStatus:
         """How far the archive is behind, and what is wrong with the backup."""
-        method, request = "BackupService/GetBackupStatus", pb.GetBackupStatusRequest()
-        answer = self._transport.unary(
-            pb.GetBackupStatusResponse, method, request, unready_will_do=True
-        )
+        answer = self._calls.unary(pb.GetBackupStatusRequest())
         return taken(BackupStatus, answer.status)
 
     def now(self, *, base: bool = False, timeout_s: float = 600.0) -> BackupStatus:
@@ -29,11 +26,7 @@ class Backup:
         Args:
             base: also write a new base of every group.
         """
-        answer = self._transport.unary(
-            pb.BackupNowResponse,
-            "BackupService/BackupNow",
-            pb.BackupNowRequest(base=base),
-            timeout_s=timeout_s,
-            unready_will_do=True,
+        answer: pb.BackupNowResponse = self._calls.unary(
+            pb.BackupNowRequest(base=base), timeout_s=timeout_s
         )
         return taken(BackupStatus, answer.status)

@@ -5,7 +5,7 @@ from __future__ import annotations
 
 import uuid
 from datetime import datetime
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -26,11 +26,9 @@ from quorepo.rpc.client.cluster_types import (
     Verification,
 )
 from quorepo.rpc.client.errors import ApiError
-from quorepo.rpc.client.synchronous.transport import Transport
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.undo_types import HistoryCut
 from quorepo.v1 import cluster_pb2 as pb
-
-_Answer = TypeVar("_Answer", bound=Message)
 
 
 class Cluster:
@@ -42,13 +40,13 @@ class Cluster:
     by itself: see `change`.
     """
 
-    def __init__(self, transport: Transport) -> None:
-        self._transport = transport
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def status(self, *, this_node_only: bool = False) -> ClusterStatus:
         """Nodes and groups as the next node in turn sees them."""
         request = pb.GetStatusRequest(this_node_only=this_node_only)
-        return taken(ClusterStatus, self._call(pb.GetStatusResponse, "GetStatus", request))
+        return taken(ClusterStatus, self._calls.unary(request))
 
     def groups(self) -> tuple[GroupStatus, ...]:
         """The Raft groups, with their leaders and each replica's progress."""
@@ -56,7 +54,7 @@ class Cluster:
 
     def nodes(self) -> tuple[NodeStatus, ...]:
         """The members, and newcomers that are not promoted yet."""
-        answer = self._call(pb.ListNodesResponse, "ListNodes", pb.ListNodesRequest())
+        answer = self._calls.unary(pb.ListNodesRequest())
         return tuple(taken(NodeStatus, node) for node in answer.nodes)
 
     def node(self, name: str) -> NodeInfo:
@@ -66,7 +64,7 @@ class Cluster:
             NotFound
         """
         request = pb.GetNodeRequest(node=name)
-        return taken(NodeInfo, self._call(pb.GetNodeResponse, "GetNode", request))
+        return taken(NodeInfo, self._calls.unary(request))
 
     # ---- members
 
@@ -87,28 +85,28 @@ class Cluster:
             keep_learner: it gets no vote before `promote_node`.
         """
         request = pb.AddNodeRequest(node=name, peer_address=peer_address, keep_learner=keep_learner)
-        return self._change("AddNode", request, dry_run, force, request_id)
+        return self._change(request, dry_run, force, request_id)
 
     def promote_node(
         self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
     ) -> MembershipAnswer:
         """Gives a learner the vote."""
         request = pb.PromoteNodeRequest(node=name)
-        return self._change("PromoteNode", request, dry_run, force, request_id)
+        return self._change(request, dry_run, force, request_id)
 
     def demote_node(
         self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
     ) -> MembershipAnswer:
         """Makes a voter a learner, until `promote_node`."""
         request = pb.DemoteNodeRequest(node=name)
-        return self._change("DemoteNode", request, dry_run, force, request_id)
+        return self._change(request, dry_run, force, request_id)
 
     def remove_node(
         self, name: str, *, dry_run: bool = False, force: str = "", request_id: str | None = None
     ) -> MembershipAnswer:
         """Removes a member for good, dead or alive."""
         request = pb.RemoveNodeRequest(node=name)
-        return self._change("RemoveNode", request, dry_run, force, request_id)
+        return self._change(request, dry_run, force, request_id)
 
     def replace_node(
         self,
@@ -121,7 +119,7 @@ class Cluster:
     ) -> MembershipAnswer:
         """Takes a node back that runs on an empty disk; `peer_address` if it moved."""
         request = pb.ReplaceNodeRequest(node=name, peer_address=peer_address)
-        return self._change("ReplaceNode", request, dry_run, force, request_id)
+        return self._change(request, dry_run, force, request_id)
 
     def change(self, change_id: str = "") -> MembershipChange:
         """The progress of a change; without an id, of the running change or else the last change.
@@ -130,13 +128,13 @@ class Cluster:
             NotFound
         """
         request = pb.GetMembershipChangeRequest(change_id=change_id)
-        answer = self._call(pb.MembershipChange, "GetMembershipChange", request)
+        answer = self._calls.unary(request)
         return taken(MembershipChange, answer)
 
     def history(self, limit: int = 100) -> ClusterHistory:
         """Changes and configurations, the newest first."""
         request = pb.ListMembershipChangesRequest(limit=limit)
-        answer = self._call(pb.ListMembershipChangesResponse, "ListMembershipChanges", request)
+        answer = self._calls.unary(request)
         return taken(ClusterHistory, answer)
 
     def cancel_change(
@@ -144,7 +142,7 @@ class Cluster:
     ) -> MembershipChange:
         """Takes a running `add_node` or `replace_node` back, or gives a promotion up."""
         request = pb.CancelMembershipChangeRequest(change_id=change_id)
-        answer = self._once(pb.MembershipChange, "CancelMembershipChange", request, request_id)
+        answer = self._once(request, request_id)
         return taken(MembershipChange, answer)
 
     def drain_node(
@@ -152,7 +150,7 @@ class Cluster:
     ) -> MembershipPlan:
         """The node hands over what it leads and takes no writes; it stays a member."""
         request = pb.DrainNodeRequest(node=name, dry_run=dry_run)
-        answer = self._once(pb.DrainNodeResponse, "DrainNode", request, request_id)
+        answer = self._once(request, request_id)
         return taken(MembershipPlan, answer.plan)
 
     def undrain_node(
@@ -160,7 +158,7 @@ class Cluster:
     ) -> MembershipPlan:
         """The node may lead and takes writes again."""
         request = pb.UndrainNodeRequest(node=name, dry_run=dry_run)
-        answer = self._once(pb.DrainNodeResponse, "UndrainNode", request, request_id)
+        answer = self._once(request, request_id)
         return taken(MembershipPlan, answer.plan)
 
     def transfer_leader(
@@ -169,7 +167,7 @@ class Cluster:
         """Hands the leadership of one group or of all to the named node, or else to the most
         up-to-date voter."""
         request = pb.TransferLeaderRequest(group=group, to_node=to_node, dry_run=dry_run)
-        answer = self._call(pb.TransferLeaderResponse, "TransferLeader", request)
+        answer = self._as_a_read(request)
         return taken(LeaderTransfers, answer)
 
     # ---- join tokens and verification
@@ -185,7 +183,7 @@ class Cluster:
         request = pb.CreateJoinTokenRequest(
             node=node, lifetime_s=lifetime_s, keep_learner=keep_learner
         )
-        answer = self._call(pb.CreateJoinTokenResponse, "CreateJoinToken", request)
+        answer = self._as_a_read(request)
         if keep_learner and not answer.keep_learner:
             raise ApiError(
                 "the node that answered is too old to make a token for a learner",
@@ -197,7 +195,7 @@ class Cluster:
     def join_tokens(self) -> tuple[JoinToken, ...]:
         """The tokens that the cluster knows, the newest first."""
         request = pb.ListJoinTokensRequest()
-        answer = self._call(pb.ListJoinTokensResponse, "ListJoinTokens", request)
+        answer = self._calls.unary(request)
         return tuple(taken(JoinToken, token) for token in answer.tokens)
 
     def revoke_join_token(self, token_id: str, *, request_id: str | None = None) -> None:
@@ -207,50 +205,38 @@ class Cluster:
             NotFound
         """
         request = pb.RevokeJoinTokenRequest(id=token_id)
-        self._once(pb.RevokeJoinTokenResponse, "RevokeJoinToken", request, request_id)
+        self._once(request, request_id)
 
     def verify(self, *, start: bool = False) -> Verification:
         """How far every node's check of its stored packs is; `start`: begins one, or joins it."""
         request = pb.VerifyRequest(start=start)
-        return taken(Verification, self._call(pb.VerifyResponse, "Verify", request))
+        return taken(Verification, self._calls.unary(request))
 
     def cut_history(self, before: datetime, *, timeout_s: float = 3600.0) -> HistoryCut:
         """Removes ref logs, events and audited changes before a time, for good.
 
         The cluster keeps the last storage.prune_grace_s, and at least 26 hours.
         """
-        answer = self._transport.unary(
-            pb.CutHistoryResponse,
-            "ClusterService/CutHistory",
+        answer: pb.CutHistoryResponse = self._calls.unary(
             pb.CutHistoryRequest(before=codecs.timestamp(before)),
-            attempts=self._transport.attempts(codecs.request_uuid(None), timeout_s),
+            attempts=self._calls.attempts(codecs.request_uuid(None), timeout_s),
         )
         return taken(HistoryCut, answer)
 
     # ---- what they share
 
     def _change(
-        self, method: str, request: Any, dry_run: bool, force: str, request_id: str | None
+        self, request: Any, dry_run: bool, force: str, request_id: str | None
     ) -> MembershipAnswer:
         request.dry_run, request.force, request.confirm_cluster = dry_run, bool(force), force
-        answer = self._once(pb.MembershipResponse, method, request, request_id)
+        answer = self._once(request, request_id)
         return taken(MembershipAnswer, answer)
 
-    def _once(
-        self, kind: type[_Answer], method: str, request: Any, request_id: str | None
-    ) -> _Answer:
+    def _once(self, request: Any, request_id: str | None) -> Any:
         """A call that changes something: all its attempts are one request."""
-        request_id = codecs.request_uuid(request_id)
-        request.request_id = uuid.UUID(request_id).bytes
-        return self._call(kind, method, request, request_id)
+        request.request_id = uuid.UUID(codecs.request_uuid(request_id)).bytes
+        return self._calls.unary(request)
 
-    def _call(
-        self, kind: type[_Answer], method: str, request: Message, request_id: str = ""
-    ) -> _Answer:
-        return self._transport.unary(
-            kind,
-            f"ClusterService/{method}",
-            request,
-            attempts=self._transport.attempts(request_id),
-            unready_will_do=True,
-        )
+    def _as_a_read(self, request: Message) -> Any:
+        """A change without a request id that is repeated all the same: a second one is harmless."""
+        return self._calls.unary(request, attempts=self._calls.attempts(""))

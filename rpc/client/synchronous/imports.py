@@ -7,31 +7,27 @@ import hashlib
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.errors import NotFound
-from quorepo.rpc.client.session import Session
-from quorepo.rpc.client.synchronous.transport import Transport
+from quorepo.rpc.client.requests import method_of
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.types import LongRunningOperation, Page, Revision
 from quorepo.v1 import import_pb2 as pb
-
-_Answer = TypeVar("_Answer", bound=Message)
 
 _CHUNK_BYTES = 256 * 1024
 _BUNDLE_TIMEOUT_S = 3600.0
 _WAIT_S = 20.0  # one WaitOperation; then the next one
-_WAIT_MARGIN_S = 10.0
 
 
 class Imports:
     """Calls of ImportService. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def from_bundle(
         self,
@@ -49,14 +45,11 @@ class Imports:
         header = pb.CreateRepositoryFromBundleRequest.Header(
             request_id=codecs.request_uuid(request_id), path=path
         )
-        answer = self._transport.upload(
-            pb.CreateRepositoryFromBundleResponse,
-            "ImportService/CreateRepositoryFromBundle",
-            header,
+        answer = self._calls.upload(
+            pb.CreateRepositoryFromBundleRequest(header=header),
             lambda: _messages(header, bundle),
             timeout_s=timeout_s,
         )
-        self._session.moved(path, answer.path)
         return codecs.revision(answer.revision)
 
     def start(
@@ -77,10 +70,7 @@ class Imports:
             url=url,
             authorization=authorization,
         )
-        answer = self._transport.unary(
-            pb.ImportRepositoryResponse, "ImportService/ImportRepository", request
-        )
-        self._session.moved(path)
+        answer: pb.ImportRepositoryResponse = self._calls.unary(request)
         return codecs.long_running_operation(answer.operation)
 
     def get(self, name: str) -> LongRunningOperation:
@@ -89,11 +79,7 @@ class Imports:
         Raises:
             NotFound: none does; nothing was made.
         """
-        answer = self._ask(
-            pb.GetOperationResponse,
-            "ImportService/GetOperation",
-            pb.GetOperationRequest(name=name),
-        )
+        answer = self._ask(pb.GetOperationRequest(name=name))
         return codecs.long_running_operation(answer.operation)
 
     def wait(self, name: str) -> LongRunningOperation:
@@ -104,7 +90,7 @@ class Imports:
         """
         request = pb.WaitOperationRequest(name=name, timeout_s=_WAIT_S)
         while True:
-            answer = self._ask(pb.WaitOperationResponse, "ImportService/WaitOperation", request)
+            answer = self._ask(request)
             operation = codecs.long_running_operation(answer.operation)
             if operation.state != "running":
                 return operation
@@ -119,9 +105,7 @@ class Imports:
         """`list` in pages. Each page is of the next node in turn: give the client one endpoint."""
         request = pb.ListOperationsRequest(page_size=page_size, page_token=token or "")
         while True:
-            answer = self._transport.unary(
-                pb.ListOperationsResponse, "ImportService/ListOperations", request
-            )
+            answer: pb.ListOperationsResponse = self._calls.unary(request)
             operations = tuple(map(codecs.long_running_operation, answer.operations))
             yield Page(operations, answer.next_page_token)
             if not answer.next_page_token:
@@ -134,20 +118,15 @@ class Imports:
         Raises:
             NotFound
         """
-        answer = self._ask(
-            pb.CancelOperationResponse,
-            "ImportService/CancelOperation",
-            pb.CancelOperationRequest(name=name),
-        )
+        answer = self._ask(pb.CancelOperationRequest(name=name))
         return codecs.long_running_operation(answer.operation)
 
-    def _ask(self, kind: type[_Answer], method: str, request: Any) -> _Answer:
+    def _ask(self, request: Message) -> Any:
         """An operation is known to one node: the endpoints are asked in turn."""
-        for left in range(self._transport.endpoint_count - 1, -1, -1):
+        for left in range(self._calls.endpoint_count - 1, -1, -1):
             try:
-                return self._transport.unary(
-                    kind, method, request, timeout_s=_WAIT_S + _WAIT_MARGIN_S
-                )
+                attempts = self._calls.attempts("", method_of(request).timeout_s)
+                return self._calls.unary(request, attempts=attempts)
             except NotFound:
                 if not left:
                     raise

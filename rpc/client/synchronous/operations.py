@@ -9,8 +9,7 @@ from collections.abc import Iterator, Sequence
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.choices import check_action, choice
 from quorepo.rpc.client.literals import Consistency, MergeMode
-from quorepo.rpc.client.session import Session
-from quorepo.rpc.client.synchronous.transport import Transport
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.types import (
     BranchResult,
     CommitResult,
@@ -38,9 +37,8 @@ class Operations:
     `expected_oid`: what the branch has to be; None: any value, empty: it must not exist.
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def commit_files(
         self,
@@ -82,15 +80,12 @@ class Operations:
             committer=codecs.signature_message(committer),
             allow_empty=allow_empty,
         )
-        answer = self._transport.upload(
-            pb.CommitFilesResponse,
-            "OperationService/CommitFiles",
-            header,
+        answer = self._calls.upload(
+            pb.CommitFilesRequest(header=header),
             lambda: _messages(header, actions, apply_attributes),
             whole=None if apply_attributes else _whole(header, actions, content_bytes),
             timeout_s=timeout_s,
         )
-        self._session.saw(repository, answer.revision)
         return CommitResult(
             answer.commit_oid,
             answer.tree_oid,
@@ -118,10 +113,7 @@ class Operations:
             branch=codecs.to_bytes(branch),
             start=codecs.to_bytes(start),
         )
-        answer = self._transport.unary(
-            pb.CreateBranchResponse, "OperationService/CreateBranch", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.CreateBranchResponse = self._calls.unary(request)
         return BranchResult(answer.oid, codecs.revision(answer.revision))
 
     def delete_branch(
@@ -143,10 +135,7 @@ class Operations:
             branch=codecs.to_bytes(branch),
             expected=codecs.expectation(expected_oid),
         )
-        answer = self._transport.unary(
-            pb.DeleteBranchResponse, "OperationService/DeleteBranch", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.DeleteBranchResponse = self._calls.unary(request)
         return BranchResult(answer.oid, codecs.revision(answer.revision))
 
     def create_tag(
@@ -172,8 +161,7 @@ class Operations:
             message=codecs.to_bytes(message),
             tagger=codecs.signature_message(tagger),
         )
-        answer = self._transport.unary(pb.CreateTagResponse, "OperationService/CreateTag", request)
-        self._session.saw(repository, answer.revision)
+        answer: pb.CreateTagResponse = self._calls.unary(request)
         return TagResult(answer.oid, answer.target_oid, codecs.revision(answer.revision))
 
     def delete_tag(
@@ -195,8 +183,7 @@ class Operations:
             tag=codecs.to_bytes(tag),
             expected=codecs.expectation(expected_oid),
         )
-        answer = self._transport.unary(pb.DeleteTagResponse, "OperationService/DeleteTag", request)
-        self._session.saw(repository, answer.revision)
+        answer: pb.DeleteTagResponse = self._calls.unary(request)
         return BranchResult(answer.oid, codecs.revision(answer.revision))
 
     def merge(
@@ -233,8 +220,7 @@ class Operations:
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
         )
-        answer = self._transport.unary(pb.MergeResponse, "OperationService/Merge", request)
-        self._session.saw(repository, answer.revision)
+        answer: pb.MergeResponse = self._calls.unary(request)
         return codecs.merge_result(answer)
 
     def merge_check(
@@ -252,12 +238,8 @@ class Operations:
             target=codecs.to_bytes(target),
             source=codecs.to_bytes(source),
             allow_unrelated_histories=allow_unrelated_histories,
-            consistency=self._session.wanted(repository, consistency),
         )
-        answer = self._transport.unary(
-            pb.MergeCheckResponse, "OperationService/MergeCheck", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.MergeCheckResponse = self._calls.unary(request, consistency=consistency)
         return codecs.merge_check(answer)
 
     def cherry_pick(
@@ -287,10 +269,7 @@ class Operations:
             message=codecs.to_bytes(message),
             committer=codecs.signature_message(committer),
         )
-        answer = self._transport.unary(
-            pb.CherryPickResponse, "OperationService/CherryPick", request
-        )
-        self._session.saw(repository, answer.revision)
+        answer: pb.CherryPickResponse = self._calls.unary(request)
         return _picked(answer)
 
     def revert(
@@ -320,8 +299,7 @@ class Operations:
             message=codecs.to_bytes(message),
             author=codecs.signature_message(author),
         )
-        answer = self._transport.unary(pb.RevertResponse, "OperationService/Revert", request)
-        self._session.saw(repository, answer.revision)
+        answer: pb.RevertResponse = self._calls.unary(request)
         return _picked(answer)
 
     def rebase(
@@ -349,8 +327,7 @@ class Operations:
             expected=codecs.expectation(expected_oid),
             committer=codecs.signature_message(committer),
         )
-        answer = self._transport.unary(pb.RebaseResponse, "OperationService/Rebase", request)
-        self._session.saw(repository, answer.revision)
+        answer: pb.RebaseResponse = self._calls.unary(request)
         return BranchResult(
             answer.commit_oid,
             codecs.revision(answer.revision),

@@ -16,9 +16,8 @@ from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.choices import check_not_emptied, choice
 from quorepo.rpc.client.errors import CutStream, node_too_old
 from quorepo.rpc.client.literals import ArchiveKind, Consistency, ObjectFormat
-from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.client.types import (
     DeletedRepository,
     Deletion,
@@ -52,9 +51,8 @@ _FSCK_TIMEOUT_S = 1800.0
 class Repositories:
     """Calls of RepositoryService. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def create(
         self,
@@ -103,10 +101,7 @@ class Repositories:
             object_format=choice("object_format", _FORMATS, object_format),
             mint=mint,
         )
-        answer = self._transport.unary(
-            pb.CreateRepositoryResponse, "RepositoryService/CreateRepository", request
-        )
-        self._session.moved(path, answer.repository.path)
+        answer: pb.CreateRepositoryResponse = self._calls.unary(request)
         return answer
 
     def get(self, path: str, *, consistency: Consistency | None = None) -> Repository:
@@ -115,22 +110,15 @@ class Repositories:
         Raises:
             NotFound
         """
-        request = pb.GetRepositoryRequest(
-            path=path, consistency=self._session.wanted(path, consistency)
-        )
-        answer = self._transport.unary(
-            pb.GetRepositoryResponse, "RepositoryService/GetRepository", request
-        )
-        self._session.saw(path, answer.revision)
+        request = pb.GetRepositoryRequest(path=path)
+        answer: pb.GetRepositoryResponse = self._calls.unary(request, consistency=consistency)
         return codecs.repository(answer.repository)
 
     def exists(self, path: str, *, consistency: Consistency | None = None) -> bool:
         """Whether a path has a repository."""
-        request = pb.CheckRepositoryExistsRequest(
-            path=path, consistency=self._session.wanted_of_all(consistency)
-        )
-        answer = self._transport.unary(
-            pb.CheckRepositoryExistsResponse, "RepositoryService/CheckRepositoryExists", request
+        request = pb.CheckRepositoryExistsRequest(path=path)
+        answer: pb.CheckRepositoryExistsResponse = self._calls.unary(
+            request, consistency=consistency
         )
         return answer.exists
 
@@ -152,10 +140,8 @@ class Repositories:
             read_only: and the others: None or empty: any.
         """
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListRepositoriesResponse,
-            "RepositoryService/ListRepositories",
             lambda: pb.ListRepositoriesRequest(
                 path_prefix=path_prefix,
                 page_size=page_size,
@@ -187,10 +173,7 @@ class Repositories:
             description=description,
             read_only=read_only,
         )
-        answer = self._transport.unary(
-            pb.UpdateRepositoryResponse, "RepositoryService/UpdateRepository", request
-        )
-        self._session.saw(path, answer.revision)
+        answer: pb.UpdateRepositoryResponse = self._calls.unary(request)
         return codecs.revision(answer.revision)
 
     def rename(
@@ -200,10 +183,7 @@ class Repositories:
         request = pb.RenameRepositoryRequest(
             request_id=codecs.request_uuid(request_id), path=path, new_path=new_path
         )
-        answer = self._transport.unary(
-            pb.RenameRepositoryResponse, "RepositoryService/RenameRepository", request
-        )
-        self._session.moved(path, new_path)
+        answer: pb.RenameRepositoryResponse = self._calls.unary(request)
         return RenamedRepository(
             answer.repository_id, answer.path, codecs.revision(answer.revision)
         )
@@ -236,10 +216,7 @@ class Repositories:
         request = pb.ForkRepositoryRequest(
             request_id=codecs.request_uuid(request_id), path=path, new_path=new_path, mint=mint
         )
-        answer = self._transport.unary(
-            pb.ForkRepositoryResponse, "RepositoryService/ForkRepository", request
-        )
-        self._session.moved(new_path)
+        answer: pb.ForkRepositoryResponse = self._calls.unary(request)
         return answer
 
     def delete(self, path: str, *, request_id: str | None = None) -> Deletion:
@@ -249,10 +226,7 @@ class Repositories:
             NotFound
         """
         request = pb.DeleteRepositoryRequest(request_id=codecs.request_uuid(request_id), path=path)
-        answer = self._transport.unary(
-            pb.DeleteRepositoryResponse, "RepositoryService/DeleteRepository", request
-        )
-        self._session.moved(path)
+        answer: pb.DeleteRepositoryResponse = self._calls.unary(request)
         return Deletion(
             repository_id=answer.repository_id,
             purge_time=answer.purge_time.ToDatetime(UTC),
@@ -264,10 +238,7 @@ class Repositories:
         request = pb.UndeleteRepositoryRequest(
             request_id=codecs.request_uuid(request_id), repository_id=repository_id, path=path
         )
-        answer = self._transport.unary(
-            pb.UndeleteRepositoryResponse, "RepositoryService/UndeleteRepository", request
-        )
-        self._session.moved(answer.path)
+        answer: pb.UndeleteRepositoryResponse = self._calls.unary(request)
         return answer.path
 
     def purge(
@@ -288,9 +259,7 @@ class Repositories:
             path=path,
             dry_run=dry_run,
         )
-        answer = self._transport.unary(
-            pb.PurgeRepositoryResponse, "RepositoryService/PurgeRepository", request
-        )
+        answer: pb.PurgeRepositoryResponse = self._calls.unary(request)
         forks = tuple(SharingFork(f.repository_id, f.path, f.deleted) for f in answer.forks)
         return Purge(
             answer.repository_id,
@@ -313,13 +282,7 @@ class Repositories:
         request = pb.OptimizeRepositoryRequest(
             request_id=codecs.request_uuid(request_id), path=path, incremental=incremental
         )
-        answer = self._transport.unary(
-            pb.OptimizeRepositoryResponse,
-            "RepositoryService/OptimizeRepository",
-            request,
-            timeout_s=timeout_s,
-        )
-        self._session.saw(path, answer.revision)
+        answer: pb.OptimizeRepositoryResponse = self._calls.unary(request, timeout_s=timeout_s)
         return codecs.pack_change(answer.revision, answer.change)
 
     def prune(
@@ -338,13 +301,7 @@ class Repositories:
         request = pb.PruneRepositoryRequest(
             request_id=codecs.request_uuid(request_id), path=path, grace_s=grace_s
         )
-        answer = self._transport.unary(
-            pb.PruneRepositoryResponse,
-            "RepositoryService/PruneRepository",
-            request,
-            timeout_s=timeout_s,
-        )
-        self._session.saw(path, answer.revision)
+        answer: pb.PruneRepositoryResponse = self._calls.unary(request, timeout_s=timeout_s)
         return codecs.pack_change(answer.revision, answer.change)
 
     def list_deleted(
@@ -352,14 +309,12 @@ class Repositories:
     ) -> Listing[DeletedRepository]:
         """Deleted repositories that can still be restored, in order of their ids."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListDeletedRepositoriesResponse,
-            "RepositoryService/ListDeletedRepositories",
             lambda: pb.ListDeletedRepositoriesRequest(
                 page_size=page_size,
             ),
-            lambda answer: map(codecs.deleted_repository, answer.repositories),
+            lambda answer: (taken(DeletedRepository, row) for row in answer.repositories),
             consistency,
         )
         return Listing(call)
@@ -385,14 +340,9 @@ class Repositories:
         Raises:
             NotFound
         """
-        request = pb.GetRepositorySizeRequest(
-            path=path, consistency=self._session.wanted(path, consistency)
-        )
-        answer = self._transport.unary(
-            pb.GetRepositorySizeResponse, "RepositoryService/GetRepositorySize", request
-        )
-        self._session.saw(path, answer.revision)
-        return codecs.repository_size(answer)
+        request = pb.GetRepositorySizeRequest(path=path)
+        answer: pb.GetRepositorySizeResponse = self._calls.unary(request, consistency=consistency)
+        return taken(RepositorySize, answer)
 
     def checksum(self, path: str, *, consistency: Consistency | None = None) -> RepositoryChecksum:
         """The digest of all refs.
@@ -400,13 +350,10 @@ class Repositories:
         Raises:
             NotFound
         """
-        request = pb.GetRepositoryChecksumRequest(
-            path=path, consistency=self._session.wanted(path, consistency)
+        request = pb.GetRepositoryChecksumRequest(path=path)
+        answer: pb.GetRepositoryChecksumResponse = self._calls.unary(
+            request, consistency=consistency
         )
-        answer = self._transport.unary(
-            pb.GetRepositoryChecksumResponse, "RepositoryService/GetRepositoryChecksum", request
-        )
-        self._session.saw(path, answer.revision)
         return RepositoryChecksum(answer.checksum, codecs.revision(answer.revision))
 
     def fsck(
@@ -421,17 +368,11 @@ class Repositories:
         Raises:
             NotFound
         """
-        request = pb.FsckRepositoryRequest(
-            path=path, consistency=self._session.wanted(path, consistency)
+        request = pb.FsckRepositoryRequest(path=path)
+        answer: pb.FsckRepositoryResponse = self._calls.unary(
+            request, timeout_s=timeout_s, consistency=consistency
         )
-        answer = self._transport.unary(
-            pb.FsckRepositoryResponse,
-            "RepositoryService/FsckRepository",
-            request,
-            timeout_s=timeout_s,
-        )
-        self._session.saw(path, answer.revision)
-        return codecs.fsck_report(answer)
+        return taken(FsckReport, answer)
 
     def archive(
         self,
@@ -460,20 +401,15 @@ class Repositories:
             format=choice("kind", _ARCHIVES, kind),
             folder=codecs.to_bytes(folder),
             prefix=codecs.to_bytes(prefix),
-            consistency=self._session.wanted(path, consistency),
         )
         digest = hashlib.sha256()
         told: bytes | None = None
-        for message in self._transport.stream(
-            pb.GetArchiveResponse, "RepositoryService/GetArchive", request
-        ):
+        for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
-            if part == "header":
-                self._session.saw(path, message.header.revision)
-            elif part == "chunk":
+            if part == "chunk":
                 digest.update(message.chunk)
                 yield message.chunk
-            else:
+            elif part == "trailer":
                 told = message.trailer.sha256
         if told != digest.digest():
             raise CutStream("the archive came damaged or in part", reason="CUT_STREAM")
@@ -502,20 +438,15 @@ class Repositories:
             path=path,
             refs=[codecs.to_bytes(name) for name in refs],
             exclusions=[codecs.to_bytes(name) for name in exclusions],
-            consistency=self._session.wanted(path, consistency),
         )
         digest = hashlib.sha256()
         told: bytes | None = None
-        for message in self._transport.stream(
-            pb.CreateBundleResponse, "RepositoryService/CreateBundle", request
-        ):
+        for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
-            if part == "header":
-                self._session.saw(path, message.header.revision)
-            elif part == "chunk":
+            if part == "chunk":
                 digest.update(message.chunk)
                 yield message.chunk
-            else:
+            elif part == "trailer":
                 told = message.trailer.sha256
         if told != digest.digest():
             raise CutStream("the bundle came damaged or in part", reason="CUT_STREAM")

@@ -10,9 +10,8 @@ from quorepo.rpc.client.access_types import AccessChange, Rule
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.choices import check_pushers
 from quorepo.rpc.client.errors import InvalidArgument
-from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.v1 import access_pb2
 from quorepo.v1 import rule_pb2 as pb
 
@@ -23,9 +22,8 @@ class Rules:
     A path is one repository (`team/app`), all below a path (`team/`), or all (`/`).
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def set(
         self,
@@ -59,7 +57,7 @@ class Rules:
             max_repository_bytes=max_repository_bytes,
         )
         request = pb.SetRuleRequest(request_id=codecs.request_uuid(request_id), rule=rule)
-        answer = self._transport.unary(access_pb2.AccessChange, "RuleService/SetRule", request)
+        answer: access_pb2.AccessChange = self._calls.unary(request)
         return taken(AccessChange, answer)
 
     def remove(self, path: str, ref_pattern: str, *, request_id: str | None = None) -> AccessChange:
@@ -71,16 +69,14 @@ class Rules:
         request = pb.RemoveRuleRequest(
             request_id=codecs.request_uuid(request_id), path=path, ref_pattern=ref_pattern
         )
-        answer = self._transport.unary(access_pb2.AccessChange, "RuleService/RemoveRule", request)
+        answer: access_pb2.AccessChange = self._calls.unary(request)
         return taken(AccessChange, answer)
 
     def list(self, path: str = "/", *, page_size: int = 1000) -> Listing[Rule]:
         """The rules on a path, above it and below it, in the order of their paths."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListRulesResponse,
-            "RuleService/ListRules",
             lambda: pb.ListRulesRequest(path=path, page_size=page_size),
             lambda answer: (taken(Rule, rule) for rule in answer.rules),
         )

@@ -5,8 +5,7 @@ from __future__ import annotations
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.literals import Consistency
-from quorepo.rpc.client.session import Session
-from quorepo.rpc.client.synchronous.transport import Transport
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.types import SignedBytes, Tag
 from quorepo.v1 import commit_pb2 as pb
 
@@ -14,9 +13,8 @@ from quorepo.v1 import commit_pb2 as pb
 class Tags:
     """Calls of CommitService about tags. All raise `quorepo.errors.ApiError`."""
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
 
     def get(
         self, repository: str, tag: str | bytes, *, consistency: Consistency | None = None
@@ -27,13 +25,8 @@ class Tags:
             NotFound
             InvalidArgument: it is a lightweight tag, or no tag.
         """
-        request = pb.GetTagRequest(
-            repository=repository,
-            tag=codecs.to_bytes(tag),
-            consistency=self._session.wanted(repository, consistency),
-        )
-        answer = self._transport.unary(pb.GetTagResponse, "CommitService/GetTag", request)
-        self._session.saw(repository, answer.revision)
+        request = pb.GetTagRequest(repository=repository, tag=codecs.to_bytes(tag))
+        answer: pb.GetTagResponse = self._calls.unary(request, consistency=consistency)
         return codecs.tag(answer.tag)
 
     def signed_bytes(
@@ -45,13 +38,6 @@ class Tags:
             NotFound, LimitExceeded
             InvalidArgument: it is a lightweight tag, or no tag.
         """
-        request = pb.GetSignedBytesRequest(
-            repository=repository,
-            tag=codecs.to_bytes(tag),
-            consistency=self._session.wanted(repository, consistency),
-        )
-        answer = self._transport.unary(
-            pb.GetSignedBytesResponse, "CommitService/GetSignedBytes", request
-        )
-        self._session.saw(repository, answer.revision)
+        request = pb.GetSignedBytesRequest(repository=repository, tag=codecs.to_bytes(tag))
+        answer: pb.GetSignedBytesResponse = self._calls.unary(request, consistency=consistency)
         return SignedBytes(answer.oid, answer.payload, answer.signature)

@@ -11,7 +11,7 @@ import functools
 import threading
 import time
 from collections.abc import Callable, Generator, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from google.protobuf.message import Message
@@ -30,9 +30,7 @@ from quorepo.rpc.client.options import CHANNEL_OPTIONS, WORK_CHANNEL_OPTIONS, Cl
 from quorepo.rpc.client.sent_messages import SentMessages
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.common.endpoints import is_refusal, wrong_port
-from quorepo.rpc.common.methods import method_named
-
-_Answer = TypeVar("_Answer", bound=Message)
+from quorepo.rpc.common.methods import Method
 
 _HEALTH_TIMEOUT_S = 1.0
 _HEALTH_INTERVAL_S = 5.0  # a node that serves is asked again after this
@@ -88,50 +86,27 @@ class Transport:
             endpoint.channel.close()
             endpoint.work_channel.close()
 
-    def unary(
-        self,
-        kind: type[_Answer],
-        method: str,
-        request: Message,
-        *,
-        timeout_s: float | None = None,
-        attempts: Attempts | None = None,
-        unready_will_do: bool = False,
-    ) -> _Answer:
-        """One call with one answer, repeated as `Attempts` allows.
-
-        Args:
-            method: SERVICE/METHOD of quorepo.v1.
-            timeout_s: of all attempts together; default: the client's.
-            attempts: instead; of a request that has no id of its own and still changes something.
-            unready_will_do: it may be asked of a node that does not serve.
+    def unary(self, method: Method, request: Message, attempts: Attempts) -> Any:
+        """One call with one answer, repeated as `attempts` allows.
 
         Raises:
             ApiError
         """
-        answer: _Answer = self._attempt(
-            [self._one_message(kind, method, request)],
-            request,
-            attempts or self.attempts(getattr(request, "request_id", ""), timeout_s),
-            patient=not method_named(method).quick,
-            unready_will_do=unready_will_do,
-        )
-        return answer
+        forms = [self._one_message(method, request)]
+        return self._attempt(method, forms, request, attempts)
 
     def upload(
         self,
-        kind: type[_Answer],
-        method: str,
+        method: Method,
         header: Message,
         messages: Callable[[], Iterable[Message]],
+        attempts: Attempts,
         *,
         whole: Message | None = None,
-        timeout_s: float | None = None,
-    ) -> _Answer:
+    ) -> Any:
         """A call that sends a stream; `messages` makes it anew for each attempt.
 
         Args:
-            header: has the request id.
             whole: all of it in one message, which is sent first. Nodes of an older version refuse
                 that without a look at the request id, so only what `messages` are answered counts.
 
@@ -139,14 +114,13 @@ class Transport:
             ApiError
             Exception: of `messages`, that is of the caller's own data; nothing was changed.
         """
-        attempts = self.attempts(getattr(header, "request_id", ""), timeout_s)
 
         def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
             sent = SentMessages(messages())
             call: Any = endpoint.channel.stream_unary(
-                f"/quorepo.v1.{method}",
+                method.path,
                 request_serializer=lambda message: message.SerializeToString(),
-                response_deserializer=kind.FromString,
+                response_deserializer=method.response.FromString,
             )
             try:
                 return call(iter(sent), timeout=attempt_timeout_s, metadata=metadata)
@@ -157,46 +131,43 @@ class Transport:
 
         forms: list[_Start] = [start]
         if whole is not None:
-            forms.insert(0, self._one_message(kind, method, whole))
-        answer: _Answer = self._attempt(forms, header, attempts, patient=True)
-        return answer
+            forms.insert(0, self._one_message(method, whole))
+        return self._attempt(method, forms, header, attempts)
 
     def stream(
         self,
-        kind: type[_Answer],
-        method: str,
+        method: Method,
         request: Message,
+        attempts: Attempts,
         *,
         messages: Callable[[], Any] | None = None,
-        may_repeat: Callable[[ApiError], bool] = lambda _error: True,
+        repeatable: bool = True,
         timeout_s: float | None = None,
-        endless: bool = False,
-        request_id: str = "",
-    ) -> Generator[_Answer, None, None]:
+    ) -> Generator[Any, None, None]:
         """A call that is answered by a stream; repeated only until its first message arrives.
 
         Args:
             request: the only message, or the first one of `messages`.
             messages: what is sent, made anew for each attempt.
-            may_repeat: asked before another attempt, where an error alone would allow it.
-            request_id: of a call that changes something.
+            repeatable: False: `messages` can be made only once.
+            timeout_s: of the whole stream.
 
         Raises:
             ApiError
         """
-        check_size(request, request_id)
-        attempts = self.attempts(request_id, timeout_s)
-        length_s = _NO_TIMEOUT_S if endless else timeout_s or _STREAM_TIMEOUT_S
+        check_size(request, attempts.request_id)
+        endless = method.endless and not timeout_s
+        length_s = _NO_TIMEOUT_S if endless else timeout_s or method.timeout_s or _STREAM_TIMEOUT_S
         while True:
-            endpoint = self._pick(attempts, _is_local(request))
+            endpoint = self._pick(attempts, method.while_unready or _is_local(request))
             begun = False
             open_call: Any = endpoint.channel.unary_stream
             if messages is not None:
                 open_call = endpoint.channel.stream_stream
             call: Any = open_call(
-                f"/quorepo.v1.{method}",
+                method.path,
                 request_serializer=lambda message: message.SerializeToString(),
-                response_deserializer=kind.FromString,
+                response_deserializer=method.response.FromString,
             )(
                 request if messages is None else messages(),
                 timeout=length_s,
@@ -213,9 +184,8 @@ class Transport:
                     yield from answers
                 return
             except grpc.RpcError as raised:
-                error = from_rpc_error(raised, endpoint.address, request_id)
-                self._suspect(endpoint, error)
-                if begun or not may_repeat(error):
+                error = self._error(raised, endpoint, attempts)
+                if begun or not repeatable:
                     attempts.check_settled(error)
                     raise error from raised
                 if isinstance(error, RevisionNotReached) and self._was_replaced(request):
@@ -225,40 +195,31 @@ class Transport:
                 call.cancel()
             time.sleep(delay_s)
 
-    def _one_message(self, kind: type[_Answer], method: str, request: Message) -> _Start:
+    def _one_message(self, method: Method, request: Message) -> _Start:
         """A request of one message; on the wire that is a stream too, sent in one write."""
 
         def start(endpoint: _Endpoint, attempt_timeout_s: float, metadata: _Metadata) -> Any:
-            is_quick = method_named(method).quick
-            channel = endpoint.channel if is_quick else endpoint.work_channel
+            channel = endpoint.channel if method.quick else endpoint.work_channel
             return channel.unary_unary(
-                f"/quorepo.v1.{method}",
+                method.path,
                 request_serializer=type(request).SerializeToString,
-                response_deserializer=kind.FromString,
+                response_deserializer=method.response.FromString,
             )(request, timeout=attempt_timeout_s, metadata=metadata)
 
         return start
 
     def _attempt(
-        self,
-        forms: list[_Start],
-        request: Any,
-        attempts: Attempts,
-        *,
-        patient: bool,
-        unready_will_do: bool = False,
+        self, method: Method, forms: list[_Start], request: Any, attempts: Attempts
     ) -> Any:
-        """`forms`: of the same request; the next one is for nodes that do not know the first.
-        `patient`: one attempt may take all the time there is."""
+        """`forms`: of the same request; the next one is for nodes that do not know the first."""
         check_size(request, attempts.request_id)
         while True:
-            endpoint = self._pick(attempts, unready_will_do or _is_local(request))
-            limit_s = attempts.time_left_s() if patient else attempts.attempt_timeout_s()
+            endpoint = self._pick(attempts, method.while_unready or _is_local(request))
+            limit_s = attempts.attempt_timeout_s() if method.quick else attempts.time_left_s()
             try:
                 return forms[0](endpoint, limit_s, self._metadata(attempts))
             except grpc.RpcError as raised:
-                error = from_rpc_error(raised, endpoint.address, attempts.request_id)
-                self._suspect(endpoint, error)
+                error = self._error(raised, endpoint, attempts)
                 if isinstance(error, RevisionNotReached) and self._was_replaced(request):
                     continue
                 if isinstance(error, InvalidArgument) and len(forms) > 1:
@@ -267,14 +228,23 @@ class Transport:
                 delay_s = attempts.failed(error)
             time.sleep(delay_s)
 
-    def attempts(self, request_id: str, timeout_s: float | None = None) -> Attempts:
-        """Those of one call, which tell afterwards what was in doubt; `request_id`: see there."""
+    def attempts(
+        self,
+        request_id: str,
+        timeout_s: float | None = None,
+        *,
+        changes: bool = False,
+        repeatable: bool = True,
+    ) -> Attempts:
+        """The attempts of one call, which tell afterwards what was in doubt: see `Attempts`."""
         options = self._options
         return Attempts(
             timeout_s or options.timeout_s,
             options.attempt_timeout_s,
             len(options.endpoints),
             request_id,
+            changes=changes,
+            repeatable=repeatable,
         )
 
     def _metadata(self, attempts: Attempts) -> _Metadata:
@@ -296,10 +266,13 @@ class Transport:
         self._session.moved(getattr(request, "repository", "") or request.path)
         return True
 
-    def _suspect(self, endpoint: _Endpoint, error: ApiError) -> None:
-        """After an error that may be the node's own its health is asked before it is used again."""
+    def _error(self, raised: grpc.RpcError, endpoint: _Endpoint, attempts: Attempts) -> ApiError:
+        """The typed error. If the node may be at fault, its health is asked before its next use."""
+        request_id, changes = attempts.request_id, attempts.changes
+        error = from_rpc_error(raised, endpoint.address, request_id, changes=changes)
         if error.reason in OF_ONE_NODE:
             endpoint.known_until = 0.0
+        return error
 
     def _pick(self, attempts: Attempts, unready_will_do: bool) -> _Endpoint:
         """The next endpoint in turn that serves; waits for one for the client's own `timeout_s`,
@@ -348,9 +321,9 @@ class Transport:
             return grpc.insecure_channel(address, options=options)
         return grpc.secure_channel(address, credentials, options=options)
 
-    def _works(self, method: str, endpoint: _Endpoint, attempts: Attempts) -> bool:
+    def _works(self, method: Method, endpoint: _Endpoint, attempts: Attempts) -> bool:
         """Whether a node that says nothing yet may still be at work on a call."""
-        if method_named(method).quick or not attempts.time_left_s():
+        if method.quick or not attempts.time_left_s():
             return False
         self._check(endpoint, attempts.time_left_s())
         return endpoint.answers

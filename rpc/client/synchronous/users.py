@@ -13,9 +13,8 @@ from quorepo.rpc.client.access_types import AccessChange, NewCredential, User, U
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.errors import OutcomeUnknown
 from quorepo.rpc.client.literals import Role
-from quorepo.rpc.client.session import Session
+from quorepo.rpc.client.synchronous.calls import Calls
 from quorepo.rpc.client.synchronous.listing import Listing, PagedCall
-from quorepo.rpc.client.synchronous.transport import Transport
 from quorepo.rpc.common.tokens import new_token, token_digest
 from quorepo.v1 import access_pb2
 from quorepo.v1 import user_pb2 as pb
@@ -27,9 +26,8 @@ class Users:
     They need an admin of `/`, but users may `get` themselves and manage their own tokens and keys.
     """
 
-    def __init__(self, transport: Transport, session: Session) -> None:
-        self._transport = transport
-        self._session = session
+    def __init__(self, calls: Calls) -> None:
+        self._calls = calls
         self._tokens_in_doubt: dict[tuple[str, str], str] = {}  # by request id and user
 
     def add(
@@ -53,7 +51,7 @@ class Users:
             role=access_pb2.ROLE_UNSPECIFIED if role is None else role_value(role),
             token=_token_options(label, ttl_s, never_expires),
         )
-        return self._with_new_token("UserService/AddUser", request)
+        return self._with_new_token(request)
 
     def get(self, user: str) -> User:
         """One user, with groups, tokens and keys.
@@ -62,15 +60,13 @@ class Users:
             NotFound
         """
         request = pb.GetUserRequest(user=user)
-        return taken(User, self._transport.unary(pb.User, "UserService/GetUser", request))
+        return taken(User, self._calls.unary(request))
 
     def list(self, *, group: str = "", page_size: int = 1000) -> Listing[User]:
         """All users, or the members of a group, by name and without their tokens and keys."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListUsersResponse,
-            "UserService/ListUsers",
             lambda: pb.ListUsersRequest(group=group, page_size=page_size),
             lambda answer: (taken(User, user) for user in answer.users),
         )
@@ -79,19 +75,19 @@ class Users:
     def disable(self, user: str, *, request_id: str | None = None) -> AccessChange:
         """Shuts a user out. Tokens, keys and grants stay."""
         request = pb.DisableUserRequest(request_id=codecs.request_uuid(request_id), user=user)
-        return self._change("UserService/DisableUser", request)
+        return self._change(request)
 
     def enable(self, user: str, *, request_id: str | None = None) -> AccessChange:
         """Lets a disabled user in again."""
         request = pb.DisableUserRequest(
             request_id=codecs.request_uuid(request_id), user=user, enable=True
         )
-        return self._change("UserService/DisableUser", request)
+        return self._change(request)
 
     def remove(self, user: str, *, request_id: str | None = None) -> AccessChange:
         """Removes a user with all tokens, keys, grants and places in groups."""
         request = pb.RemoveUserRequest(request_id=codecs.request_uuid(request_id), user=user)
-        return self._change("UserService/RemoveUser", request)
+        return self._change(request)
 
     def create_token(
         self,
@@ -116,7 +112,7 @@ class Users:
             user=user,
             token=_token_options(label, ttl_s, never_expires),
         )
-        return self._with_new_token("UserService/CreateToken", request)
+        return self._with_new_token(request)
 
     def revoke_token(
         self, user: str, token_id: str, *, request_id: str | None = None
@@ -125,7 +121,7 @@ class Users:
         request = pb.RevokeTokenRequest(
             request_id=codecs.request_uuid(request_id), user=user, id=token_id
         )
-        return self._change("UserService/RevokeToken", request)
+        return self._change(request)
 
     def add_key(
         self, user: str, public_key: str | bytes, *, label: str = "", request_id: str | None = None
@@ -145,7 +141,7 @@ class Users:
             public_key=ssh_public_key(public_key),
             label=label,
         )
-        answer = self._transport.unary(pb.NewCredential, "UserService/AddKey", request)
+        answer: pb.NewCredential = self._calls.unary(request)
         return taken(NewCredential, answer)
 
     def remove_key(self, user: str, key_id: str, *, request_id: str | None = None) -> AccessChange:
@@ -153,14 +149,14 @@ class Users:
         request = pb.RemoveKeyRequest(
             request_id=codecs.request_uuid(request_id), user=user, id=key_id
         )
-        return self._change("UserService/RemoveKey", request)
+        return self._change(request)
 
     def add_to_group(self, group: str, user: str, *, request_id: str | None = None) -> AccessChange:
         """A group exists while it has members. Its `@` is optional here."""
         request = pb.SetGroupMemberRequest(
             request_id=codecs.request_uuid(request_id), group=group, user=user
         )
-        return self._change("UserService/SetGroupMember", request)
+        return self._change(request)
 
     def remove_from_group(
         self, group: str, user: str, *, request_id: str | None = None
@@ -169,37 +165,33 @@ class Users:
         request = pb.SetGroupMemberRequest(
             request_id=codecs.request_uuid(request_id), group=group, user=user, remove=True
         )
-        return self._change("UserService/SetGroupMember", request)
+        return self._change(request)
 
     def groups(self, *, page_size: int = 1000) -> Listing[UserGroup]:
         """Groups in the order of their names."""
         call = PagedCall(
-            self._transport,
-            self._session,
+            self._calls,
             pb.ListGroupsResponse,
-            "UserService/ListGroups",
             lambda: pb.ListGroupsRequest(page_size=page_size),
             lambda answer: (taken(UserGroup, group) for group in answer.groups),
         )
         return Listing(call)
 
-    def _with_new_token(
-        self, method: str, request: pb.AddUserRequest | pb.CreateTokenRequest
-    ) -> NewCredential:
+    def _with_new_token(self, request: pb.AddUserRequest | pb.CreateTokenRequest) -> NewCredential:
         """A token that a node made would be lost with the answer to the first attempt."""
         key = (request.request_id, request.user)
         token = self._tokens_in_doubt.get(key) or new_token()
         request.token.sha256 = token_digest(token)
         try:
-            answer = self._transport.unary(pb.NewCredential, method, request)
+            answer: pb.NewCredential = self._calls.unary(request)
         except OutcomeUnknown:
             self._tokens_in_doubt[key] = token
             raise
         self._tokens_in_doubt.pop(key, None)
         return dataclasses.replace(taken(NewCredential, answer), token=token)
 
-    def _change(self, method: str, request: Message) -> AccessChange:
-        answer = self._transport.unary(access_pb2.AccessChange, method, request)
+    def _change(self, request: Message) -> AccessChange:
+        answer: access_pb2.AccessChange = self._calls.unary(request)
         return taken(AccessChange, answer)
 
 

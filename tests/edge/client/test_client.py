@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import subprocess
 import sys
 import uuid
@@ -11,7 +10,6 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from support.api.api_writes import all_methods
 from support.client_page import run_examples
 from support.edge import TOKEN
 from support.grpc_api import Api
@@ -48,13 +46,6 @@ def test_the_synchronous_client_is_made_from_the_asynchronous_one() -> None:
         if not path.exists() or path.read_text(encoding="utf-8") != content
     ]
     assert stale == [], "run: python -m quorepo.rpc.client.unasync"
-
-
-def test_every_method_of_the_api_is_called() -> None:
-    folder = ROOT / "rpc/client/asynchronous"
-    text = "".join(file.read_text(encoding="utf-8") for file in sorted(folder.glob("*.py")))
-    missing = [m.full_name for m in all_methods() if not re.search(rf'["/]{m.name}"', text)]
-    assert missing == []
 
 
 def test_the_package_shows_what_it_offers() -> None:

@@ -21,7 +21,8 @@ class Answers:
         self.asked: list[common_pb2.Consistency] = []
         self.events: list[event_pb2.Event] = []
 
-    def unary(self, _: Transport, kind: Any, method: str, request: Any, **options: Any) -> Any:
+    def unary(self, _: Transport, method: Any, request: Any, attempts: Any) -> Any:
+        kind = method.response
         self.asked.append(
             common_pb2.Consistency.FromString(request.consistency.SerializeToString())
         )

@@ -143,7 +143,7 @@ def filled(descriptor: Any) -> Any:
 
 # Of the classes with defaults, where a field that the codec forgets is no error.
 CODECS = {
-    "BlobInfo": codecs.blob_info,
+    "BlobInfo": lambda message: taken(types.BlobInfo, message),
     "Commit": codecs.commit,
     "Event": lambda message: codecs.event(b"cursor", message),
     "FileChange": codecs.file_change,

@@ -1,0 +1,197 @@
+"""Makes any call of the API from its request alone: the descriptors tell the rest.
+
+Owns what all calls share: the request id, the consistency of a read, the default timeout, and what
+the session learns from an answer. Must not name any method.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncGenerator, Callable, Iterable
+from typing import Any
+
+from google.protobuf.message import Message
+
+from quorepo.rpc.client import requests
+from quorepo.rpc.client.asynchronous.transport import Transport
+from quorepo.rpc.client.attempts import Attempts, outcome_unknown
+from quorepo.rpc.client.errors import ApiError, InvalidArgument, OutcomeUnknown, Unavailable
+from quorepo.rpc.client.literals import Consistency
+from quorepo.rpc.client.session import Session
+from quorepo.rpc.common.methods import Method
+
+_RESUME_DELAY_S = 0.2
+
+
+class Calls:
+    """`Client.call`, and the calls of the typed methods. All raise `quorepo.errors.ApiError`.
+
+    The caller's request is never changed: a request id that stayed in it would turn its next use
+    into a repeat.
+    """
+
+    def __init__(self, transport: Transport, session: Session) -> None:
+        self._transport = transport
+        self._session = session
+
+    @property
+    def endpoint_count(self) -> int:
+        """How many calls in a row it takes until each endpoint had its turn."""
+        return self._transport.endpoint_count
+
+    def attempts(self, request_id: str, timeout_s: float | None = None) -> Attempts:
+        """Attempts for `unary`. Without a `request_id` they repeat the call as they do a read."""
+        return self._transport.attempts(request_id, timeout_s)
+
+    def call(
+        self,
+        request: Message | Iterable[Message],
+        consistency: Consistency | None,
+        timeout_s: float | None,
+    ) -> Any:
+        """See `Client.call`."""
+        method, messages = requests.checked(request)
+        if timeout_s is not None and timeout_s <= 0:
+            raise InvalidArgument.unsent("timeout_s has to be above 0")
+        if method.endless:
+            return self.follow(messages[0], timeout_s=timeout_s)
+        if method.descriptor.server_streaming:
+            return self.stream(*messages, consistency=consistency, timeout_s=timeout_s)
+        if not method.descriptor.client_streaming:
+            return self.unary(messages[0], consistency=consistency, timeout_s=timeout_s)
+        first = self._prepared(method, messages[0], consistency)
+        return self.upload(first, lambda: (first, *messages[1:]), timeout_s=timeout_s)
+
+    async def unary(
+        self,
+        request: Message,
+        *,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+        attempts: Attempts | None = None,
+    ) -> Any:
+        """A call with one request and one answer. `attempts`: in place of the method's own."""
+        method = requests.method_of(request)
+        request = self._prepared(method, request, consistency)
+        attempts = attempts or self._attempts(method, request, timeout_s)
+        try:
+            answer = await self._transport.unary(method, request, attempts)
+        except OutcomeUnknown as error:
+            requests.name_all_ids(request, error)
+            raise
+        requests.keep_doubts(request, answer, attempts)
+        self._session.learn(method, request, answer)
+        return answer
+
+    async def upload(
+        self,
+        first: Message,
+        messages: Callable[[], Iterable[Message]],
+        *,
+        whole: Message | None = None,
+        timeout_s: float | None = None,
+    ) -> Any:
+        """A call that sends a stream: see `Transport.upload`. `first` has the request id."""
+        method, header = requests.method_of(first), requests.header_of(first)
+        attempts = self._attempts(method, header, timeout_s)
+        answer = await self._transport.upload(method, header, messages, attempts, whole=whole)
+        self._session.learn(method, header, answer)
+        return answer
+
+    async def stream(
+        self,
+        request: Message,
+        *more: Message,
+        consistency: Consistency | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[Any, None]:
+        """A call that a stream answers. `more`: the rest of a stream of requests."""
+        method = requests.method_of(request)
+        first = self._prepared(method, request, consistency)
+        sent = (lambda: iter((first, *more))) if method.descriptor.client_streaming else None
+        exchange = self.exchange(first, sent, timeout_s=timeout_s)
+        try:
+            async with contextlib.aclosing(exchange) as answers:
+                async for answer in answers:
+                    yield answer
+        except ApiError as error:
+            if (error.reason, error.conclusion) != ("TRANSPORT", "unknown"):
+                raise
+            raise outcome_unknown(error, error.request_id, repeatable=method.repeatable) from error
+
+    async def exchange(
+        self,
+        first: Message,
+        messages: Callable[[], Any] | None,
+        *,
+        repeatable: bool = True,
+        timeout_s: float | None = None,
+    ) -> AsyncGenerator[Any, None]:
+        """`stream` for a request that is complete: see `Transport.stream`."""
+        method, header = requests.method_of(first), requests.header_of(first)
+        attempts = self._attempts(method, header, timeout_s)
+        if attempts.changes:  # the stream may break off before it tells the new revision
+            self._session.moved(requests.repository_of(method, header))
+        stream = self._transport.stream(
+            method, header, attempts, messages=messages, repeatable=repeatable, timeout_s=timeout_s
+        )
+        async with contextlib.aclosing(stream) as answers:
+            async for answer in answers:
+                self._session.learn(method, header, answer)
+                yield answer
+
+    async def follow(
+        self, request: Message, *, timeout_s: float | None = None
+    ) -> AsyncGenerator[Any, None]:
+        """An endless stream. After a break it goes on from the last `cursor`, on any node.
+
+        Args:
+            timeout_s: ends the iteration after so long; None: never.
+        """
+        asked = self._prepared(requests.method_of(request), request, None)
+        deadline = None if timeout_s is None else time.monotonic() + timeout_s
+        while True:
+            left_s = None if deadline is None else deadline - time.monotonic()
+            if left_s is not None and left_s <= 0:
+                return
+            try:
+                stream = self.exchange(asked, None, timeout_s=left_s)
+                async with contextlib.aclosing(stream) as answers:
+                    async for answer in answers:
+                        asked.cursor = answer.cursor or asked.cursor
+                        yield answer
+            except ApiError as error:
+                if deadline is not None and error.code == "DEADLINE_EXCEEDED":
+                    return
+                if not asked.cursor or not _will_pass(error):
+                    raise
+            await asyncio.sleep(_RESUME_DELAY_S)
+
+    def _prepared(self, method: Method, request: Message, consistency: Consistency | None) -> Any:
+        """A copy with a request id and a consistency, where the request can have them."""
+        copy = method.request()
+        copy.CopyFrom(request)
+        header = requests.header_of(copy)
+        if method.changes:
+            requests.give_ids(header)
+        elif hasattr(header, "consistency") and not header.consistency.WhichOneof("level"):
+            path = requests.repository_of(method, header)
+            header.consistency.CopyFrom(self._session.wanted(path, consistency))
+        return copy
+
+    def _attempts(self, method: Method, header: Any, timeout_s: float | None) -> Attempts:
+        return self._transport.attempts(
+            requests.id_of(header),
+            timeout_s or method.timeout_s,
+            changes=method.changes and not requests.only_looks(header),
+            repeatable=method.repeatable,
+        )
+
+
+def _will_pass(error: ApiError) -> bool:
+    """Of a stream that had begun; one that can't be begun again has used up its attempts."""
+    if isinstance(error, Unavailable):
+        return bool(error.metadata)  # what a node said: it stops, or nothing was read for long
+    return error.reason == "TRANSPORT"

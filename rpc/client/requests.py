@@ -1,0 +1,110 @@
+"""Reads and fills the fields that the requests of all methods share. Uses no network.
+
+Owns the conventions of the API: a stream begins with a `header`, a change has a `request_id`, a
+batch has `requests` and is answered by `items`. Must not name any method.
+"""
+
+from __future__ import annotations
+
+import uuid
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import grpc
+from google.protobuf.message import Message
+from google.rpc import error_details_pb2
+
+from quorepo.rpc.client import codecs
+from quorepo.rpc.client.attempts import Attempts, check_size
+from quorepo.rpc.client.errors import InvalidArgument, OutcomeUnknown, from_status
+from quorepo.rpc.common.methods import Method, method_taking
+from quorepo.rpc.request_ids import new_request_uuid
+
+_UUID_BYTES = 16
+
+
+def method_of(request: Message) -> Method:
+    """The method that takes the request. Raises InvalidArgument."""
+    method = method_taking(request)
+    if method is None:
+        raise InvalidArgument.unsent(
+            f"a {type(request).__name__} is no request of the API: give a message of quorepo.v1, "
+            "such as ref_pb2.GetRefRequest(...)"
+        )
+    return method
+
+
+def checked(request: Message | Iterable[Message]) -> tuple[Method, Sequence[Message]]:
+    """The method and the messages of one call. Raises InvalidArgument, LimitExceeded."""
+    is_many = isinstance(request, Iterable) and not isinstance(request, str | bytes | dict)
+    messages: Sequence[Any] = tuple(request) if is_many else (request,)  # type: ignore[arg-type]
+    if not messages:
+        raise InvalidArgument.unsent("a call needs at least one message")
+    method = method_of(messages[0])
+    if len(messages) > 1 and not method.descriptor.client_streaming:
+        raise InvalidArgument.unsent(f"{method.name} takes one message, not {len(messages)}")
+    for message in messages[1:]:
+        if type(message) is not method.request:
+            raise InvalidArgument.unsent(f"{method.name} takes no {type(message).__name__}")
+        check_size(message, "")
+    return method, messages
+
+
+def header_of(request: Any) -> Any:
+    """The message that says what is asked: the header of a stream, else the request itself."""
+    return request.header if hasattr(request, "header") and request.HasField("header") else request
+
+
+def repository_of(method: Method, header: Any) -> str:
+    """The path of the one repository whose revision the answer tells; empty: there is none."""
+    if hasattr(header, "repository"):
+        return str(header.repository)
+    if "exists" in method.descriptor.output_type.fields_by_name:  # the path may name nothing
+        return ""
+    is_of_repository = method.changes_repository or hasattr(header, "consistency")
+    return getattr(header, "path", "") if is_of_repository else ""
+
+
+def only_looks(header: Any) -> bool:
+    """Whether this request of a changing method asks for a plan, or for the refs before a push."""
+    return getattr(header, "dry_run", False) or getattr(header, "advertise", False)
+
+
+def give_ids(header: Any) -> None:
+    """Gives a request, or each request of a batch, a request id unless it has one."""
+    for request in getattr(header, "requests", (header,)):
+        if getattr(request, "request_id", None) in ("", b"") and not only_looks(request):
+            made = new_request_uuid()
+            request.request_id = str(made) if isinstance(request.request_id, str) else made.bytes
+
+
+def id_of(header: Any) -> str:
+    """The request id as text; of a batch, the first request's id. Empty: there is none."""
+    request = next(iter(getattr(header, "requests", ())), header)
+    given: str | bytes = getattr(request, "request_id", "")
+    if isinstance(given, str):
+        return given
+    return str(uuid.UUID(bytes=given)) if len(given) == _UUID_BYTES else given.hex()
+
+
+def name_all_ids(request: Any, error: OutcomeUnknown) -> None:
+    """A batch whose outcome is unknown can be repeated only with the ids of all its requests."""
+    if hasattr(request, "requests"):
+        error.metadata["request_ids"] = ",".join(one.request_id for one in request.requests)
+
+
+def keep_doubts(request: Any, answer: Any, attempts: Attempts) -> None:
+    """Changes the refusal of a batch's item to OUTCOME_UNKNOWN if an earlier attempt may have
+    applied the item."""
+    for item in answer.items if hasattr(request, "requests") else ():
+        if not item.HasField("error"):
+            continue
+        refusal = from_status(codecs.status(item.error), item.request_id)
+        error = attempts.of_one(item.request_id, refusal)
+        if error is not refusal:
+            item.error.Clear()
+            item.error.code, item.error.message = grpc.StatusCode.UNKNOWN.value[0], str(error)
+            told = {**error.metadata, "conclusion": error.conclusion}
+            item.error.details.add().Pack(
+                error_details_pb2.ErrorInfo(reason=error.reason, domain="quorepo", metadata=told)
+            )
