@@ -58,7 +58,9 @@ lock:
 	$(COMPILE) build/uv/lowest.in --output-file $(LOWEST_LOCK)
 
 # Three nodes on localhost that can be pushed to. DEMO_ARGS="--ephemeral --base-port 9000" changes them.
+# pip compiles no editable install, and with PYTHONDONTWRITEBYTECODE each process would compile the source anew.
 demo: $(VENV)/.runtime
+	$(BIN)/python -m compileall -q quorepo rpc cluster storage
 	$(BIN)/quorepo demo $(DEMO_ARGS)
 
 # Installs what the tests need and passes enough of them to trust a change; tests/conftest.py has the rule.
