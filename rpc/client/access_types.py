@@ -1,4 +1,4 @@
-"""What `client.users`, `client.access` and `client.rules` return. No `repr` shows a token.
+"""The results of `client.users`, `client.access` and `client.rules`. No `repr` shows a token.
 
 The fields are those of protos/quorepo/v1/user.proto and access.proto, which say more of each.
 """
@@ -60,7 +60,7 @@ class Callback:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Credential:
-    """What the cluster knows of a token or an SSH key."""
+    """The cluster's record of a token or an SSH key."""
 
     id: str
     label: str

@@ -1,4 +1,4 @@
-"""What `client.audit` returns. protos/quorepo/v1/audit.proto describes the fields."""
+"""The results of `client.audit`. protos/quorepo/v1/audit.proto describes the fields."""
 
 from __future__ import annotations
 

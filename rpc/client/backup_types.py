@@ -1,4 +1,4 @@
-"""What `client.backup` returns. protos/quorepo/v1/backup.proto describes the fields."""
+"""The results of `client.backup`. protos/quorepo/v1/backup.proto describes the fields."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What `client.cluster` returns: nodes, groups, and changes of the members.
+"""The results of `client.cluster`: nodes, groups, and changes of the members.
 
 The fields are those of the messages of protos/quorepo/v1/cluster.proto, which says more of each.
 """
@@ -61,7 +61,7 @@ class CatchUp:
 @with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class ServingStatus:
-    """What a node keeps and does for git clients at this moment."""
+    """A node's caches and running work for git clients, at this moment."""
 
     answers_kept: int
     answers_bytes: int
@@ -208,7 +208,7 @@ class QuorumState:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class GroupPlan:
-    """What a change means for one group."""
+    """The effect of a change of the members on one group."""
 
     group: int
     before: QuorumState
@@ -220,7 +220,7 @@ class GroupPlan:
 @with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class MembershipPlan:
-    """What a change would do.
+    """The plan of a change of the members.
 
     Attributes:
         refusals: why it is refused without force; empty: it is safe.
@@ -303,7 +303,7 @@ class ClusterHistory:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LeaderTransfer:
-    """What became of the leadership of one group; `problem` is empty when `to_node` leads now."""
+    """The transfer of one group's leadership; `problem` is empty when `to_node` leads now."""
 
     group: int
     from_node: str

@@ -84,7 +84,7 @@ class Tag:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class SignedBytes:
-    """What gpg, gpgsm or ssh-keygen needs to verify a commit or a tag.
+    """The bytes with which gpg, gpgsm or ssh-keygen verifies a commit or a tag.
 
     Attributes:
         payload: the bytes that were signed: the object without its signature.
@@ -98,7 +98,7 @@ class SignedBytes:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class CommitStats:
-    """What a commit changed against its first parent; lower bounds when `truncated`."""
+    """A commit's changes against its first parent; lower bounds when `truncated`."""
 
     oid: str
     files: int
@@ -117,7 +117,7 @@ class DivergingCounts:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class FoundObject:
-    """What a revision names; `oid` and `type` are empty when it names nothing."""
+    """The object that a revision names; `oid` and `type` are empty if there is none."""
 
     name: bytes
     oid: str
@@ -184,7 +184,7 @@ class Blob:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class LfsPointer:
-    """What a Git LFS pointer file says of the large file."""
+    """The large file that a Git LFS pointer file describes."""
 
     oid_sha256: str
     size: int

@@ -1,4 +1,4 @@
-"""What calls of the client raise: one class per reason of docs/api-errors.md.
+"""The errors of the client: one class per reason of docs/api-errors.md.
 
 Owns the tree and the mapping from a `google.rpc.Status`. Every error says whether anything was
 changed: `conclusion` is "rejected" (nothing was), "applied" or "unknown".
@@ -162,7 +162,7 @@ class Unavailable(ApiError):
 
 
 class OutcomeUnknown(ApiError):
-    """It may have happened, or may happen yet: repeat the call with `request_id` (harmless)."""
+    """The change may have happened, or may yet: repeat the call with `request_id` (harmless)."""
 
 
 class CutStream(ApiError):
@@ -281,7 +281,7 @@ _BY_REASON: dict[str, type[ApiError]] = {
 def from_rpc_error(
     error: grpc.RpcError, endpoint: str, request_id: str = "", *, changes: bool = False
 ) -> ApiError:
-    """What a failed call means.
+    """The client's error for a failed call.
 
     Without an ErrorInfo no node said anything: the connection broke, or a time ran out. Then the
     reason is "TRANSPORT", and the conclusion is "unknown" if the call has a request id or `changes`
@@ -317,7 +317,7 @@ def node_too_old(what: str, conclusion: str, request_id: str = "") -> ApiError:
 
 
 def from_status(status: status_pb2.Status, request_id: str = "") -> ApiError:
-    """What a node said, of a call or of one item of a batch."""
+    """The client's error for the status of a call, or of one item of a batch."""
     info = _detail(status, error_details_pb2.ErrorInfo) or error_details_pb2.ErrorInfo()
     if status.message.startswith(_UNKNOWN_PART):
         return node_too_old("the node does not know an option of this call", "rejected", request_id)

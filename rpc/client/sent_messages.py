@@ -1,4 +1,4 @@
-"""What a client streams to a node, and the error of the caller's own data that ended it.
+"""The messages that a client streams to a node, and an error of the caller's data among them.
 
 Inside gRPC such an error would look like a network error, and the call would be repeated.
 """

@@ -1,4 +1,4 @@
-"""What a client has seen of each repository, so that its reads show at least that.
+"""The newest revision that a client has seen of each repository; its reads show no older one.
 
 A path at which this client made, deleted or moved a repository, or heard of a new repository, is
 read linearizably from then on: revisions of two repositories that had the same path in turn can't

@@ -1,4 +1,4 @@
-"""What calls of the client return: frozen, without protobuf. Names, paths and messages are bytes:
+"""The results of the client: frozen, without protobuf. Names, paths and messages are bytes:
 git does not promise UTF-8. Object ids are lowercase hex. `content_types.py` has what is in a
 repository: commits, trees, blobs, diffs."""
 
@@ -143,7 +143,7 @@ class Repository:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class PackChange:
-    """What became of the packs; `packs_removed` is 0 when there was nothing to do."""
+    """The change of a repository's packs; `packs_removed` is 0 when there was nothing to do."""
 
     revision: Revision
     packs_before: int
@@ -290,7 +290,7 @@ class RefTransaction:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RefTransactionOutcome:
-    """What became of one transaction of `refs.update_many`.
+    """The outcome of one transaction of `refs.update_many`.
 
     Attributes:
         error: what `refs.update` would have raised; None: it was applied, and the rest is set.
@@ -369,7 +369,7 @@ class MergeResult:
 @with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class MergeCheck:
-    """What a merge would meet. If it is not `clean`, it has conflicts or a `refusal`."""
+    """The check of a merge. A merge that is not `clean` has conflicts or a `refusal`."""
 
     clean: bool
     up_to_date: bool

@@ -1,4 +1,4 @@
-"""What the calls return that read the history, go back in it, or erase it."""
+"""The results of the calls that read the history, go back in it, or erase it."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ class RefLogEntry:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class RefRestore:
-    """What a restore did, or would do. `changes` is cut at 3 MiB; `change_count` counts all."""
+    """A restore of refs, or its plan. `changes` is cut at 3 MiB; `change_count` counts all."""
 
     revision: Revision
     changes: tuple[RefChange, ...]
@@ -46,7 +46,7 @@ class SharingFork:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Purge:
-    """What a purge removed, or would remove. `forks` is cut at 1000; `fork_count` counts all."""
+    """A purge, or its plan. `forks` is cut at 1000; `fork_count` counts all."""
 
     repository_id: str
     path: str

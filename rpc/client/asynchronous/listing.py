@@ -1,4 +1,4 @@
-"""What every listing returns: its rows one by one, or its pages with their tokens."""
+"""The result of every listing: its rows one by one, or its pages with their tokens."""
 
 from __future__ import annotations
 

@@ -231,7 +231,7 @@ class Operations:
         allow_unrelated_histories: bool = False,
         consistency: Consistency | None = None,
     ) -> MergeCheck:
-        """What a merge would meet; writes nothing."""
+        """Tells whether a merge would be clean; writes nothing."""
         request = pb.MergeCheckRequest(
             repository=repository,
             target=codecs.to_bytes(target),
@@ -353,7 +353,7 @@ def _whole(
 
 
 def _action(action: FileAction) -> pb.CommitFilesRequest.Action:
-    """With the first chunk of its content."""
+    """An action with the first chunk of its content."""
     return pb.CommitFilesRequest.Action(
         kind=pb.CommitFilesRequest.Kind.Value(f"KIND_{action.kind.upper()}"),
         path=codecs.to_bytes(action.path),

@@ -94,7 +94,7 @@ class Refs:
     async def default_branch(
         self, repository: str, *, consistency: Consistency | None = None
     ) -> DefaultBranch:
-        """What HEAD points to."""
+        """The target of HEAD."""
         request = pb.GetDefaultBranchRequest(repository=repository)
         answer: pb.GetDefaultBranchResponse = await self._calls.unary(
             request, consistency=consistency

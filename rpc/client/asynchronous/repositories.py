@@ -327,7 +327,7 @@ class Repositories:
     async def deleted_below(
         self, path: str, since: datetime
     ) -> dict[str, tuple[DeletedRepository, ...]]:
-        """What was deleted at or below `path` since a time, and can be undeleted, by path.
+        """The repositories deleted at or below `path` since a time that can be undeleted, by path.
 
         A path's repositories are in the order of their deletion, so the first is the original.
         """
@@ -342,7 +342,7 @@ class Repositories:
         return {name: tuple(deleted) for name, deleted in by_path}
 
     async def size(self, path: str, *, consistency: Consistency | None = None) -> RepositorySize:
-        """What a repository takes, as the node that is asked stores it.
+        """The size of a repository, as the node that is asked stores it.
 
         Raises:
             NotFound

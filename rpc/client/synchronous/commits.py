@@ -206,7 +206,7 @@ class Commits:
         *,
         consistency: Consistency | None = None,
     ) -> tuple[FoundObject, ...]:
-        """What each of the revisions names, in their order; no error for what names nothing."""
+        """The object of each revision, in order; a revision that names nothing is no error."""
         request = pb.CheckObjectsExistRequest(
             repository=repository, revisions=[codecs.to_bytes(revision) for revision in revisions]
         )
@@ -242,7 +242,7 @@ class Commits:
         page_size: int = 0,
         consistency: Consistency | None = None,
     ) -> Listing[TreeEntry]:
-        """What is in a folder, or everything below it; page by page.
+        """The entries of a folder, or all entries below it; page by page.
 
         Args:
             with_folders: with `recursive`: folders too, each before what is in it.
@@ -273,7 +273,7 @@ class Commits:
         *,
         consistency: Consistency | None = None,
     ) -> TreeEntry:
-        """What lies at one path of a commit.
+        """The entry at one path of a commit.
 
         Raises:
             NotFound

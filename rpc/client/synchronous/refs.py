@@ -93,7 +93,7 @@ class Refs:
     def default_branch(
         self, repository: str, *, consistency: Consistency | None = None
     ) -> DefaultBranch:
-        """What HEAD points to."""
+        """The target of HEAD."""
         request = pb.GetDefaultBranchRequest(repository=repository)
         answer: pb.GetDefaultBranchResponse = self._calls.unary(request, consistency=consistency)
         return DefaultBranch(answer.name, answer.oid)

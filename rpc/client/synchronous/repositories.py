@@ -320,7 +320,7 @@ class Repositories:
         return Listing(call)
 
     def deleted_below(self, path: str, since: datetime) -> dict[str, tuple[DeletedRepository, ...]]:
-        """What was deleted at or below `path` since a time, and can be undeleted, by path.
+        """The repositories deleted at or below `path` since a time that can be undeleted, by path.
 
         A path's repositories are in the order of their deletion, so the first is the original.
         """
@@ -335,7 +335,7 @@ class Repositories:
         return {name: tuple(deleted) for name, deleted in by_path}
 
     def size(self, path: str, *, consistency: Consistency | None = None) -> RepositorySize:
-        """What a repository takes, as the node that is asked stores it.
+        """The size of a repository, as the node that is asked stores it.
 
         Raises:
             NotFound

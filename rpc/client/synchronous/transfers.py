@@ -30,7 +30,7 @@ class Transfers:
     def upload_pack_refs(
         self, repository: str, *, git_protocol: str = "version=2", timeout_s: float | None = None
     ) -> bytes:
-        """What a fetch begins with: the capabilities of protocol 2, or the refs of 0 and 1.
+        """The start of a fetch: the capabilities of protocol 2, or the refs of 0 and 1.
 
         Raises:
             NotFound, InvalidArgument, Unavailable
@@ -59,7 +59,7 @@ class Transfers:
         yield from self._exchange(pb.UploadPackRequest, header, body, timeout_s)
 
     def receive_pack_refs(self, repository: str, *, timeout_s: float | None = None) -> bytes:
-        """What a push begins with: the refs and what the server can do.
+        """The start of a push: the refs and the server's capabilities.
 
         Raises:
             NotFound, PermissionDenied, Unavailable
