@@ -14,13 +14,13 @@ import random
 import secrets
 import signal
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Coroutine, Sequence
+from typing import Any
 
 import uvloop
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.apply import ApplyThread
-from quorepo.cluster.background import Background
 from quorepo.cluster.backup.archive.core_feed import ArchiveFeed
 from quorepo.cluster.backup.site.fence import Fence
 from quorepo.cluster.backup.site.standing import Standing
@@ -75,6 +75,36 @@ GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 _LOCK_WAIT_S = 5.0  # a starting node waits this long for the previous process
 _STOP_GRACE_S = 1.0
 _REGISTER_TIMEOUT_S = 10.0
+
+
+class Background:
+    """The tasks of one event loop. A task that fails ends the process. So does a task that is
+    cancelled through something it awaited, because its work would silently stop."""
+
+    def __init__(self, end_process: Callable[[BaseException], None]) -> None:
+        self._end_process = end_process
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Runs `work` until it returns, or until `cancel`."""
+        task = asyncio.create_task(work, name=name)
+        self._tasks.append(task)
+        task.add_done_callback(self._ended)
+
+    async def cancel(self) -> None:
+        """Returns once all have ended."""
+        for task in self._tasks:
+            task.remove_done_callback(self._ended)
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def _ended(self, task: asyncio.Task[None]) -> None:
+        if task.cancelled():
+            self._end_process(
+                RuntimeError(f"{task.get_name()!r} was cancelled by what it waited for")
+            )
+        elif (error := task.exception()) is not None:
+            self._end_process(error)
 
 
 def run(settings: CoreSettings) -> int:

@@ -10,20 +10,20 @@ finds the old configuration or the new one and goes on from there.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 import hashlib
 import logging
 import secrets
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Protocol
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.members.formation import remove_node
-from quorepo.cluster.members.learner_rounds import Rounds
 from quorepo.cluster.members.membership_steps import Step, expects, is_done, next_step, replica_of
 from quorepo.cluster.proposals import ProposalDriver
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.raft.interface import Outcome
+from quorepo.cluster.raft.interface import GroupStatus, Outcome
 from quorepo.cluster.state.commands import COMMAND_VERSION, DIRECTORY_GROUP
 from quorepo.cluster.state.levels import LEVEL_MIN
 from quorepo.cluster.state.member_levels import Levels
@@ -42,6 +42,53 @@ _PROPOSE_TIMEOUT_S = 10.0
 _TRANSFER_INTERVAL_S = 2.0  # between two attempts at one group: writes wait during each
 
 _NOTHING = Intentions(None, frozenset(), frozenset())
+
+# What a learner takes in so little time it will not hold up a majority with.
+ROUND_S_MAX = 2.0
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Round:
+    target_index: int
+    began: float
+
+
+class Rounds:
+    """Decides by rounds which learners have caught up, as in Ongaro's dissertation (4.2.1).
+
+    The number of entries that a learner lacks says nothing of their packs: one entry may stand for
+    gigabytes. A round is the log as it was when the round began, and a learner has caught up once
+    it completes a round quickly.
+    """
+
+    def __init__(self, monotonic: Callable[[], float]) -> None:
+        self._monotonic = monotonic
+        self._rounds: dict[tuple[int, str], _Round] = {}
+
+    def caught_up(self, status: GroupStatus) -> frozenset[str]:
+        """The learners that ended a round in time; the others are given another round."""
+        now = self._monotonic()
+        ready = []
+        seen = {r.replica_id: r for r in status.replicas if not r.votes}
+        for group, replica_id in list(self._rounds):
+            if group == status.group and (status.role != "leader" or replica_id not in seen):
+                del self._rounds[group, replica_id]
+        if status.role != "leader":
+            return frozenset()
+        for replica_id, replica in seen.items():
+            key = (status.group, replica_id)
+            begins = _Round(status.last_index, now)
+            if not replica.connected or not replica.match_index or replica.installs_snapshot:
+                self._rounds.pop(key, None)
+                continue
+            current = self._rounds.setdefault(key, begins)
+            if replica.match_index < current.target_index:
+                continue
+            if now - current.began <= ROUND_S_MAX:
+                ready.append(replica_id)
+            else:
+                self._rounds[key] = begins
+        return frozenset(ready)
 
 
 class Members(Protocol):

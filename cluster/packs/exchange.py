@@ -10,20 +10,20 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import errno
 import functools
 import logging
 import random
 import time
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
 import grpc
 from grpc import aio
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.packs.arrival import Arrival
 from quorepo.cluster.packs.derived_files import IncomingDerived, derived_chunks
-from quorepo.cluster.packs.file_work import FileWork
 from quorepo.cluster.packs.held import HeldPacks, PackLost
 from quorepo.cluster.packs.pack_files import (
     PackReader,
@@ -35,11 +35,14 @@ from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_erro
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import (
+    NO_ROOM,
     CorruptPack,
+    DamagedPack,
     FatalError,
     InvalidArgument,
     NotFound,
     QuorepoError,
+    StorageFull,
     Unavailable,
 )
 from quorepo.storage.logs import Work, fields, work_for
@@ -101,7 +104,7 @@ class PackExchange:
         self._layouts = dict(layouts)
         self._held = held
         self._metrics = metrics
-        self._files = FileWork((limits or PackLimits()).threads, on_fatal)
+        self._files = _FileThreads((limits or PackLimits()).threads, on_fatal)
         self._limits = limits or PackLimits()
         self._pace = pace
         self._rng = rng or random.Random()  # noqa: S311 - jitter, not a secret
@@ -109,7 +112,7 @@ class PackExchange:
         self._check_space = check_space  # raises StorageFull when so many bytes may not come in
         self.lacks_room: set[int] = set()  # groups whose last pack had no room on this disk
         self._arrivals: dict[tuple[int, bytes], asyncio.Future[None]] = {}
-        self._coming: set[Arrival] = set()
+        self._coming: set[_IncomingPack] = set()
 
     async def close(self) -> None:
         """Waits for file work under way; cancel the callers first."""
@@ -141,9 +144,9 @@ class PackExchange:
         layout = self._layout(header.group)
         async with self._arriving(header):
             if not await self._has(layout, header):
-                async with self._arrival(layout, header, "keep") as arrival:
-                    await arrival.feed(data)
-                    await arrival.finish()
+                async with self._incoming_pack(layout, header, "keep") as incoming:
+                    await incoming.feed(data)
+                    await incoming.finish()
 
     # ---- sending
 
@@ -288,13 +291,13 @@ class PackExchange:
         async with self._arriving(header):
             if await self._has(layout, header):
                 return True
-            async with self._arrival(layout, header, "stage_in") as arrival:
-                await self._fill(arrival, header, requests)
+            async with self._incoming_pack(layout, header, "stage_in") as incoming:
+                await self._fill(incoming, header, requests)
         return False
 
     async def _fill(
         self,
-        arrival: Arrival,
+        incoming: _IncomingPack,
         header: peer_pb2.PackHeader,
         messages: AsyncIterable[peer_pb2.StagePackRequest | peer_pb2.FetchPackResponse],
         pace: Pace | None = None,
@@ -307,8 +310,8 @@ class PackExchange:
                 continue
             if pace is not None:
                 await pace(len(message.chunk))
-            await arrival.feed(message.chunk)
-        await arrival.finish()
+            await incoming.feed(message.chunk)
+        await incoming.finish()
         if derived:
             await self._files.write(derived.stage, self._layout(header.group), header.digest)
 
@@ -355,14 +358,14 @@ class PackExchange:
             if self._held.has(header.group, header.digest):
                 return
             with self._observe("fetch_in"):
-                async with self._arrival(layout, header, "fetch_in") as arrival:
-                    await self._fetch_from_any(peers, header, arrival, pace)
+                async with self._incoming_pack(layout, header, "fetch_in") as incoming:
+                    await self._fetch_from_any(peers, header, incoming, pace)
 
     async def _fetch_from_any(
         self,
         peers: Sequence[PeerAddress],
         header: peer_pb2.PackHeader,
-        arrival: Arrival,
+        incoming: _IncomingPack,
         pace: Pace | None,
     ) -> None:
         problem = "no peer is known to have it"
@@ -372,9 +375,9 @@ class PackExchange:
                 delay_s = self._limits.retry_interval_s * 2**round_number
                 await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
             for peer in peers:
-                whole = not arrival.received_bytes
+                whole = not incoming.received_bytes
                 try:
-                    await self._fetch_from(peer, header, arrival, pace)
+                    await self._fetch_from(peer, header, incoming, pace)
                     return
                 except aio.AioRpcError as error:
                     problem = str(from_rpc_error(peer, error))
@@ -386,7 +389,7 @@ class PackExchange:
                     log.warning(
                         "fetched pack is damaged", extra=fields(peer=peer.node, error=problem)
                     )
-                    await arrival.restart()
+                    await incoming.restart()
         told = f"pack {header.digest.hex()} could not be fetched: {problem}"
         nowhere = all(v in (*_LACKS_IT, grpc.StatusCode.UNAVAILABLE) for v in verdicts.values())
         if nowhere and peers and verdicts[peers[0]] in _LACKS_IT:
@@ -397,15 +400,15 @@ class PackExchange:
         self,
         peer: PeerAddress,
         header: peer_pb2.PackHeader,
-        arrival: Arrival,
+        incoming: _IncomingPack,
         pace: Pace | None,
     ) -> None:
         call: Any = self._clients.stub(peer).FetchPack(
-            peer_pb2.FetchPackRequest(pack=header, offset=arrival.received_bytes),
+            peer_pb2.FetchPackRequest(pack=header, offset=incoming.received_bytes),
             timeout=self._timeout_s(header) if pace is None else _PACED_TIMEOUT_S,
         )
         try:
-            await self._fill(arrival, header, call, pace)
+            await self._fill(incoming, header, call, pace)
         finally:
             call.cancel()
 
@@ -424,23 +427,25 @@ class PackExchange:
             done.set_result(None)
 
     @contextlib.asynccontextmanager
-    async def _arrival(
+    async def _incoming_pack(
         self, layout: GroupLayout, header: peer_pb2.PackHeader, action: str
-    ) -> AsyncIterator[Arrival]:
+    ) -> AsyncIterator[_IncomingPack]:
         size = header.pack_bytes + header.index_bytes
         check_room = functools.partial(self._check_room, header.group)
         # What was promised room before has to fit as well, or both would end half way.
-        check_room(size + sum(arrival.missing_bytes for arrival in self._coming))
+        check_room(size + sum(incoming.missing_bytes for incoming in self._coming))
         writer = PackWriter(layout, header)
-        arrival = Arrival(writer, self._files.write, self._limits.batch_bytes, size, check_room)
-        self._coming.add(arrival)
+        incoming = _IncomingPack(
+            writer, self._files.write, self._limits.batch_bytes, size, check_room
+        )
+        self._coming.add(incoming)
         try:
-            yield arrival
+            yield incoming
             self._held.add(header.group, header.digest)
             self._metrics.pack_bytes.labels(action).inc(size)
         finally:
-            self._coming.discard(arrival)
-            arrival.abandon()
+            self._coming.discard(incoming)
+            incoming.abandon()
             self._files.soon(writer.discard)  # harmless after `finish`
 
     def _check_room(self, group: int, size_bytes: int) -> None:
@@ -480,3 +485,116 @@ class PackExchange:
 @dataclasses.dataclass(slots=True)
 class _Outcome:
     word: str = "ok"
+
+
+class _IncomingPack:
+    """Collects a pack's chunks into batches; a thread writes one while the next comes in."""
+
+    def __init__(
+        self,
+        writer: PackWriter,
+        run: Callable[..., Awaitable[None]],
+        batch_bytes: int,
+        size_bytes: int,
+        check_space: Callable[[int], None],
+    ) -> None:
+        """`check_space` raises StorageFull when so many bytes may not be written any more."""
+        self._writer = writer
+        self._run = run
+        self._batch_bytes = batch_bytes
+        self._size_bytes = size_bytes
+        self._check_space = check_space
+        self._batch: list[bytes] = []
+        self._batch_size = 0
+        self._writing: asyncio.Future[None] | None = None
+        self.received_bytes = 0
+
+    @property
+    def missing_bytes(self) -> int:
+        """What is still to come."""
+        return self._size_bytes - self.received_bytes
+
+    async def feed(self, chunk: bytes) -> None:
+        """Raises StorageFull when the disk has filled since the pack began to come."""
+        self._batch.append(chunk)
+        self._batch_size += len(chunk)
+        self.received_bytes += len(chunk)
+        if self._batch_size >= self._batch_bytes:
+            await self._settle()
+            self._check_space(self._batch_size)
+            self._writing = asyncio.ensure_future(self._run(self._writer.write, self._batch))
+            self._batch, self._batch_size = [], 0
+
+    async def finish(self) -> None:
+        """A small pack comes here in one batch: one hop writes, checks and syncs it."""
+        await self._settle()
+        await self._run(self._writer.finish, self._batch)
+
+    async def restart(self) -> None:
+        with contextlib.suppress(QuorepoError):
+            await self._settle()
+        self._batch, self._batch_size, self.received_bytes = [], 0, 0
+        await self._run(self._writer.restart)
+
+    def abandon(self) -> None:
+        """The transfer ended; whatever a write under way still says is of no interest."""
+        if self._writing is not None:
+            self._writing.add_done_callback(lambda task: task.cancelled() or task.exception())
+
+    async def _settle(self) -> None:
+        writing, self._writing = self._writing, None
+        if writing is not None:
+            await writing
+
+
+class _FileThreads:
+    """Runs file work in threads, and turns its failures into our errors. For the event loop."""
+
+    def __init__(self, threads: int, on_fatal: Callable[[FatalError], None]) -> None:
+        """`on_fatal` is called for a disk error after which this process must not go on."""
+        self._executor = ThreadPoolExecutor(threads, thread_name_prefix="packs")
+        self._on_fatal = on_fatal
+
+    async def close(self) -> None:
+        """Waits for what is under way; later calls raise Unavailable."""
+        await asyncio.get_running_loop().run_in_executor(None, self._executor.shutdown)
+
+    async def read(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Reading; a failure fails this call only, since another node has the pack as well."""
+        try:
+            return await self._run(function, *arguments)
+        except OSError as error:
+            log.error("pack not readable", extra=fields(error=str(error)))
+            kind = DamagedPack if error.errno == errno.EIO else Unavailable
+            raise kind(f"the pack cannot be read here: {error}") from error
+
+    async def write(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Writing; a full disk is survived, any other disk error ends the process (`on_fatal`)."""
+        try:
+            return await self._run(function, *arguments)
+        except OSError as error:
+            if error.errno in NO_ROOM:
+                raise StorageFull(f"no room for the pack: {error.strerror}") from error
+            if error.errno in (errno.EMFILE, errno.ENFILE):
+                raise Unavailable(f"no file can be opened now: {error.strerror}") from error
+            fatal = FatalError(
+                f"writing a pack failed: {error}; check the disk below data_dir",
+                exit_code=FatalError.EXIT_IO_ERROR,
+            )
+            self._on_fatal(fatal)
+            raise fatal from error
+
+    def soon(self, function: Callable[[], None]) -> None:
+        """Closes files, not awaited: the caller may be in the middle of a cancellation."""
+        try:
+            self._executor.submit(function)
+        except RuntimeError:  # closed meanwhile
+            function()
+
+    async def _run(self, function: Callable[..., T], *arguments: Any) -> T:
+        loop = asyncio.get_running_loop()
+        try:
+            future = loop.run_in_executor(self._executor, function, *arguments)
+        except RuntimeError as error:
+            raise Unavailable("this node is shutting down") from error
+        return await future

@@ -1,4 +1,4 @@
-"""What a server says first: the ref advertisement of v0 and v1, the capabilities of v2.
+"""The ref advertisement of v0 and v1, and the capabilities that this server offers.
 
 Pure: a `RefsView` goes in, bytes come out. The `# service=` preamble of smart HTTP,
 authentication and the choice of what a client may see belong to the edge; only refs in the view
@@ -13,13 +13,46 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Literal
 
-from quorepo.storage.git import capabilities
+from quorepo.storage.git import advertise as capabilities
 from quorepo.storage.git.pktline import FLUSH, encode
 from quorepo.storage.git.ref_table import Form, RefTable
 from quorepo.storage.objectformat import ObjectFormat
+from quorepo.version import __version__
 
 # "git": 2.41 or newer, "old git": 2.28 to 2.40. go-git refuses a capability that is given twice.
 PushClient = Literal["any", "git", "old git"]
+
+AGENT = b"quorepo/" + __version__.encode("ascii")
+
+_UPLOAD_PACK = (
+    b"multi_ack",
+    b"thin-pack",
+    b"side-band",
+    b"side-band-64k",
+    b"ofs-delta",
+    b"shallow",
+    b"deepen-since",
+    b"deepen-not",
+    b"deepen-relative",
+    b"no-progress",
+    b"include-tag",
+    b"multi_ack_detailed",
+    b"no-done",
+    # Safe to offer: `reachability.py` proves that a visible tip reaches such a want.
+    b"allow-reachable-sha1-in-want",
+    b"filter",
+)
+
+_RECEIVE_PACK = (
+    b"report-status",
+    b"report-status-v2",
+    b"delete-refs",
+    b"side-band-64k",
+    b"quiet",
+    b"atomic",
+    b"ofs-delta",
+    b"push-options",
+)
 
 
 @dataclass(frozen=True)
@@ -111,3 +144,40 @@ def _advertisement(
         first = _ref_line(bytes(view.object_format.hash_bytes), b"capabilities^{}")
     packets = [encode(b"version 1\n")] if version == 1 else []
     return b"".join([*packets, encode(first + b"\0" + words + b"\n"), *lines, FLUSH])
+
+
+def object_format_capability(object_format: ObjectFormat) -> bytes:
+    """`object-format=sha1` or `object-format=sha256`."""
+    return b"object-format=" + object_format.name_bytes
+
+
+def upload_pack_capabilities(object_format: ObjectFormat, head: bytes | None) -> bytes:
+    """The space-separated list of a v0 or v1 advertisement; `head` is what HEAD points to."""
+    words = [*_UPLOAD_PACK]
+    if head is not None:
+        words.append(b"symref=HEAD:" + head)
+    words += [object_format_capability(object_format), b"agent=" + AGENT]
+    return b" ".join(words)
+
+
+def receive_pack_capabilities(*object_formats: ObjectFormat) -> bytes:
+    """The space-separated list of receive-pack's advertisement. Of several formats the first is
+    that of the advertised ids, and the client names the one that it takes."""
+    formats = map(object_format_capability, object_formats)
+    return b" ".join([*_RECEIVE_PACK, *formats, b"agent=" + AGENT])
+
+
+def capabilities_v2(object_format: ObjectFormat, *, bundle_uri: bool = False) -> tuple[bytes, ...]:
+    """The lines of a protocol v2 capability advertisement, after `version 2`."""
+    return (
+        b"agent=" + AGENT,
+        b"ls-refs=unborn",
+        # No ref-in-want, though it is answered: it makes git's client (2.39 to 2.56) ask for a
+        # ref by name, then check the answer against the id that it was told of before. A shallow
+        # clone beside a push fails by that. git's own server does not offer it by default.
+        b"fetch=shallow wait-for-done filter sideband-all",
+        b"server-option",
+        object_format_capability(object_format),
+        b"object-info=size",
+        *((b"bundle-uri",) if bundle_uri else ()),
+    )

@@ -8,6 +8,10 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import os
+import pwd
+import re
+import tempfile
 import threading
 import time
 import uuid
@@ -32,8 +36,6 @@ from quorepo.cluster.backup.archive.faults import (
     ArchiveUnavailable,
     ArchiveUnusable,
 )
-from quorepo.cluster.backup.archive.shared_folder import SharedFolder
-from quorepo.cluster.backup.archive.store_errors import store_error
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.storage.disk.layout import fsync_dir, fsync_file
 from quorepo.storage.failpoints import failpoint
@@ -43,6 +45,72 @@ _PROBE = "conditional-write"
 _LARGE_BYTES, _LARGEST_BYTES = 256 * 1024, 8 * 1024**2
 _LARGE_AT_ONCE = 32  # about the most large objects that one process moves at a time
 _SLOW_LINK_TIMEOUTS = 5  # then a piece of 8 MiB needs 112 kbit/s
+
+_CREDENTIALS = (
+    "correct the credentials in the environment (a node reads them when it starts); for an AWS "
+    "profile or SSO: aws configure export-credentials --format env"
+)
+# The first pattern that matches gives the cause and the next step.
+_REFUSALS = (
+    (
+        r"/latest/api/token|/latest/meta-data/|/computeMetadata/|/metadata/identity/",
+        "the environment has no credentials, and the machine has no role",
+        _CREDENTIALS,
+    ),
+    (
+        r"InvalidAccessKeyId|SignatureDoesNotMatch|ExpiredToken|InvalidToken|AuthenticationFailed"
+        r"|401 Unauthorized|Missing (AccessKeyId|SecretAccessKey)",
+        "the credentials are wrong or have expired",
+        _CREDENTIALS,
+    ),
+    (
+        r"Unable to (open|decode) service account file",
+        "the file of Google's credentials is of no use",
+        "name the key of a service account in GOOGLE_APPLICATION_CREDENTIALS",
+    ),
+    (
+        r"NoSuchBucket|ContainerNotFound|InvalidBucketName",
+        "the bucket does not exist",
+        "correct the bucket and the endpoint in the URL, or create the bucket",
+    ),
+    (
+        r"redirect without LOCATION|AuthorizationHeaderMalformed",
+        "the bucket is in another region",
+        "give the bucket's region in the URL: ?region=REGION",
+    ),
+    (
+        r"InvalidObjectState|BlobArchived",
+        "an object is in cold storage",
+        "bring the objects back to a class that can be read at once, and remove the lifecycle rule",
+    ),
+    (r"RequestTimeTooSkewed", "this machine's clock differs from the store's", "set the clock"),
+    (
+        r"403 Forbidden|AccessDenied",
+        "the store denies access: the credentials are wrong or lack this right",
+        "check the credentials in the environment, and the bucket's policy",
+    ),
+    (
+        r"(?i)x-amz-checksum",
+        "the store wants another checksum, or none",
+        "set checksum_algorithm in the URL to sha256, crc64nvme or none",
+    ),
+    (
+        r"\[Errno (2|20)\]",
+        "the folder does not exist",
+        "correct the path, or mount the folder",
+    ),
+    (
+        r"(os error |\[Errno )(13|30)\b",
+        "this user has no access to the folder or to a file in it",
+        "check that the folder is mounted and all its files belong to the nodes' user, and run "
+        "commands as that user",
+    ),
+    (
+        r"Unable to copy file.*os error (1|95)\)",
+        "the folder's file system has no hard links",
+        "use another file system, or a bucket",
+    ),
+)
 
 
 class Listed(NamedTuple):
@@ -251,3 +319,66 @@ def _unless_absent() -> Iterator[None]:
     except FileNotFoundError as error:
         if "NoSuchBucket" in str(error) or "ContainerNotFound" in str(error):
             raise
+
+
+class SharedFolder:
+    """Checks a folder before a write, against the mount that the folder was opened on."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, real = root, root.resolve(strict=True)
+        self._mount = next(filter(os.path.ismount, (real, *real.parents)))
+
+    def check_writer(self) -> None:
+        """Raises ArchiveRefused or OSError if the nodes would not find or read a new file."""
+        attempt = f"cannot write to {self.root.as_uri()}"
+        if not os.path.ismount(self._mount):
+            raise ArchiveRefused(attempt, "the folder is no longer mounted", "mount it again")
+        # obstore would create a root that has vanished, open to all users and on the wrong disk.
+        self.root.stat()
+        try:
+            owner = (self.root / "timelines").stat().st_uid
+        except FileNotFoundError:
+            return  # a new archive
+        if owner != os.geteuid() and owner != self._owner_of_new_files():
+            name = _user_name(owner)
+            raise ArchiveRefused(
+                attempt,
+                f"the archive belongs to the user {name}, who could not read this user's files",
+                f"run commands with sudo -u {name}, and give all nodes the same uid",
+            )
+
+    def _owner_of_new_files(self) -> int | None:
+        """A file server may map all users to one."""
+        try:
+            with tempfile.TemporaryFile(dir=self.root) as file:
+                return os.fstat(file.fileno()).st_uid
+        except PermissionError:
+            return None
+
+
+def _user_name(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return f"'#{uid}'"  # as sudo takes it
+
+
+def store_error(attempt: str, error: Exception) -> ArchiveUnavailable:
+    """Tells a refusal from an outage. `attempt` is a text such as "cannot read NAME from URL".
+
+    obstore gives only text, so the codes that S3, Google and Azure document tell the cause.
+    """
+    words = _words(error)
+    for pattern, cause, step in _REFUSALS:
+        if re.search(pattern, words):
+            return ArchiveRefused(attempt, cause, step, words)
+    if "TimedOut" in str(error):
+        words = f"no answer in time, so the store hangs or the link is too slow ({words})"
+    return ArchiveUnavailable(f"{attempt}: {words}")
+
+
+def _words(error: Exception) -> str:
+    """Keeps only code and message of a store's XML, because the rest may quote a session token."""
+    text = " ".join(str(error).partition("\n\nDebug source")[0].split())
+    start, *answer = re.split(r"<\?xml|<Error>", text, maxsplit=1)
+    return start + ": ".join(re.findall(r"<(?:Code|Message|Header)>([^<]*)", "".join(answer)))

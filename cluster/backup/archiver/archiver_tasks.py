@@ -12,7 +12,7 @@ import logging
 import math
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NoReturn
 
 from quorepo.cluster.backup.archive.faults import (
@@ -21,8 +21,9 @@ from quorepo.cluster.backup.archive.faults import (
     ArchiveUnavailable,
     ArchiveUnusable,
 )
+from quorepo.cluster.backup.archive.replay import oldest_moment
+from quorepo.cluster.backup.archive.upkeep.trial_report import last_verification
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.backup.archiver.archive_survey import Surveyor
 from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
@@ -37,6 +38,11 @@ log = logging.getLogger(__name__)
 _TICK_S_MIN, _TICK_S_MAX = 0.05, 1.0
 _RETRY_S_MIN, _RETRY_S_MAX = 0.25, 30.0
 _SHARING_INTERVAL_S = 300.0
+
+_INTERVAL_S = 60.0
+_LISTING_INTERVAL_S = 3600.0
+_PAUSE_PER_OBJECT_S = 0.01  # between two listings, so that a large archive is listed rarely
+_FEW_OBJECTS = 1000  # one request lists them
 
 
 class Archiver:
@@ -247,3 +253,32 @@ def _problem_of(error: Exception, url: str) -> archiver_pb2.ArchiverProblem:
         what, step = "the archiver fails", f"look at the node's disk and log; {look}"
     detail = str(error).removesuffix(f"; {step}")
     return archiver_pb2.ArchiverProblem(what=what, detail=detail[:1000], next_step=step)
+
+
+class Surveyor:
+    """Reads the archive's size, oldest moment and last verification. For one thread."""
+
+    def __init__(self, archive: Archive) -> None:
+        self._archive = archive
+        self._survey = archiver_pb2.ArchiveSurvey()
+        self._looked_at = self._listed_at = -math.inf
+        self._pause_s = 0.0
+
+    def look(self, wishes: Sequence[archiver_pb2.BackupWish]) -> archiver_pb2.ArchiveSurvey:
+        """Asks the store only for a new wish, or when the last answer is old."""
+        now, last = time.monotonic(), self._survey
+        is_asked = not {wish.id for wish in wishes}.issubset(last.granted)
+        if not is_asked and now - self._looked_at < _INTERVAL_S:
+            return last
+        survey = archiver_pb2.ArchiveSurvey(
+            size_bytes=last.size_bytes, oldest_ms=last.oldest_ms, granted=[w.id for w in wishes]
+        )
+        survey.verified_ms, survey.verification_passed = last_verification(self._archive)
+        if is_asked or not last.oldest_ms or now - self._listed_at >= _LISTING_INTERVAL_S:
+            survey.oldest_ms = (oldest_moment(self._archive) or (0, 0))[1]
+            if now - self._listed_at >= self._pause_s:
+                sizes = [one.size_bytes for one in self._archive.objects()]
+                survey.size_bytes, self._listed_at = sum(sizes), now
+                self._pause_s = (len(sizes) - _FEW_OBJECTS) * _PAUSE_PER_OBJECT_S
+        self._survey, self._looked_at = survey, now
+        return survey

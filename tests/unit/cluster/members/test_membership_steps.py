@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 
 from quorepo.cluster.members.formation import voter
-from quorepo.cluster.members.learner_rounds import Rounds
+from quorepo.cluster.members.membership import Rounds
 from quorepo.cluster.members.membership_steps import Step, expects, is_done, next_step, without
 from quorepo.cluster.raft.configuration import describe_change
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus

@@ -12,9 +12,8 @@ from support.backup.archived_cluster import DAY_MS, now_ms
 from support.backup.s3_servers import fake_s3, use_keys
 from support.cli import runner
 
-from quorepo.cluster.backup.archive.bucket import Bucket
+from quorepo.cluster.backup.archive.bucket import Bucket, store_error
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
-from quorepo.cluster.backup.archive.store_errors import store_error
 from quorepo.cluster.backup.archive.upkeep.archive_expiry import expire, plan_expiry
 from quorepo.cluster.backup.archive.vault import Archive, side_by_side
 from quorepo.cluster.backup.archiver.archiver_tasks import _problem_of

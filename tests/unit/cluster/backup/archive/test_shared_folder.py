@@ -9,7 +9,7 @@ from quorepo.cluster.backup.archive.bucket import Bucket
 from quorepo.cluster.backup.archive.faults import ArchiveRefused
 from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.archive.upkeep.overview import overview
-from quorepo.cluster.backup.archiver.archive_survey import Surveyor
+from quorepo.cluster.backup.archiver.archiver_tasks import Surveyor
 from quorepo.cluster.backup.site.inquiry import Inquiry
 from quorepo.cluster.backup.site.standing import Standing
 from quorepo.internal.v1.archive_pb2 import Timeline
