@@ -19,8 +19,8 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from quorepo.cluster.asked import request_in
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.client_request import request_in
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
@@ -118,8 +118,8 @@ class DiskActions:
         self._on_placed(digest)
 
     def _came_meanwhile(self, repository_id: str, digest: bytes) -> bool:
-        """Looks again for a missing pack, after it was removed from `HeldPacks`. This finds a pack
-        that was fetched in between; a later fetch adds the pack to `HeldPacks` itself.
+        """Looks again for a missing pack, after it was removed from `DurablePacks`. This finds a
+        pack that was fetched in between; a later fetch adds the pack to `DurablePacks` itself.
 
         Returns False if the entry has to be applied without the pack. The gate let the entry pass,
         so this disk had the pack, and lost it or cannot copy it. The entry is committed, and
@@ -223,7 +223,7 @@ class ApplyThread:
         layouts: Mapping[int, GroupLayout],
         on_fatal: Callable[[BaseException], None],
         observer: ApplyObserver,
-        held: HeldPacks,
+        held: DurablePacks,
     ) -> None:
         self._stores = stores  # a group is paused while its store is exchanged
         self._held = held

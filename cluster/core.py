@@ -23,11 +23,11 @@ from prometheus_client import CollectorRegistry
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.backup.archive.core_feed import ArchiveFeed
 from quorepo.cluster.backup.site.fence import Fence
-from quorepo.cluster.backup.site.standing import Standing
+from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.core_service import CoreService, serve_edge
 from quorepo.cluster.core_settings import CoreSettings
-from quorepo.cluster.disk.contact import Contact
+from quorepo.cluster.disk.disk_handshake import DiskHandshake
 from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.divergence import watch_divergence
 from quorepo.cluster.disk.identity import NodeIdentity
@@ -39,12 +39,13 @@ from quorepo.cluster.members.addresses import (
     move_replica,
 )
 from quorepo.cluster.members.admission import Admission
+from quorepo.cluster.members.committed_members import CommittedMembers
 from quorepo.cluster.members.formation import Formation, voter
-from quorepo.cluster.members.intentions import CommittedMembers
 from quorepo.cluster.members.lost_majority import refuse_unfinished
 from quorepo.cluster.members.member_calls import MemberCalls
 from quorepo.cluster.members.membership import Membership
 from quorepo.cluster.members.registration import form_before, registration
+from quorepo.cluster.node_report import NodeReport
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import StagedPackGate
 from quorepo.cluster.packs.replacements import ReplacementChecks
@@ -58,7 +59,6 @@ from quorepo.cluster.raft.durable import DirectoryLock
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.cluster.replica_upkeep import ReplicaUpkeep
-from quorepo.cluster.self_view import SelfView
 from quorepo.cluster.state.member_levels import Levels, refuse_older_program
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
@@ -154,7 +154,7 @@ class _Core:
             settings.data_dir, settings.reserve_bytes, settings.reserve_inodes
         )
         self._probe = DiskProbe(settings.data_dir)
-        self._view = SelfView(
+        self._view = NodeReport(
             groups=GROUPS,
             version=settings.version,
             ssh_address=settings.ssh_address,
@@ -170,7 +170,7 @@ class _Core:
         self._service = CoreService(self._view.describe, self._view.metrics_text, self._members)
         self._service.is_disk_full = self._space.full
         self._membership: Membership | None = None
-        self._contact: Contact | None = None
+        self._handshake: DiskHandshake | None = None
         self._admission: Admission | None = None
         self._host: RaftHost | None = None
         self._transport: PeerTransport | None = None
@@ -201,9 +201,13 @@ class _Core:
                 await stopping.wait()
             elif await form_before(self._formation.run(), stopping):
                 cluster_id = self._formation.identity.cluster_id
-                standing = await asyncio.to_thread(Standing.read, settings.data_dir, cluster_id)
+                fence_record = await asyncio.to_thread(
+                    FenceRecord.read, settings.data_dir, cluster_id
+                )
                 await self._start_groups(stack, peers)
-                self._raise_fence(standing)  # no await in between, or a write could slip through
+                self._raise_fence(
+                    fence_record
+                )  # no await in between, or a write could slip through
                 stack.push_async_callback(self._background.cancel)
                 await stopping.wait()
                 # Hand over the leadership before stopping, so that no write waits for an election.
@@ -216,9 +220,9 @@ class _Core:
         disk = await open_disk(settings.data_dir, GROUPS, self._space, self._metrics, stack)
         refuse_older_program(disk.stores, self._levels.own)
         roster = Roster(self._configurations)
-        contact = Contact(settings.data_dir, identity, GROUPS, self._clients, _end_process)
-        self._contact = contact
-        transport = self._transport = self._make_transport(contact, roster)
+        handshake = DiskHandshake(settings.data_dir, identity, GROUPS, self._clients, _end_process)
+        self._handshake = handshake
+        transport = self._transport = self._make_transport(handshake, roster)
         checks = ReplacementChecks(disk.layouts, disk.held, settings.limits, self._metrics)
         stack.push_async_callback(checks.close)
         packs = PackExchange(
@@ -231,7 +235,7 @@ class _Core:
             check_space=disk.space.check_taken_over,
         )
         apply = ApplyThread(disk.stores, disk.layouts, _end_process, self._metrics, disk.held)
-        contact.on_change = apply.on_change = settings.on_change
+        handshake.on_change = apply.on_change = settings.on_change
         upkeep = ReplicaUpkeep(
             replica_id=identity.replica_id,
             founding=founding,
@@ -264,7 +268,7 @@ class _Core:
         self._members.verify_here = upkeep.verify
         self._open_admission(stack, disk, driver)
         self._open_membership(stack, host, disk, driver)
-        boot = contact.begin(host)
+        boot = handshake.begin(host)
         transport.start(host, boot)
         apply.start(host.applied)
         host.start()
@@ -280,16 +284,20 @@ class _Core:
         stack.push_async_callback(upkeep.close)
 
         self._background.spawn(self._register(driver), "register")
-        self._begin_work(contact, upkeep, host, boot)
+        self._begin_work(handshake, upkeep, host, boot)
 
-    def _raise_fence(self, standing: Standing) -> None:
-        fence = Fence(self._settings.data_dir, standing, self._settings.fence)
+    def _raise_fence(self, fence_record: FenceRecord) -> None:
+        fence = Fence(self._settings.data_dir, fence_record, self._settings.fence)
         self._service.fence = self._view.fence = fence
         request = core_pb2.CoreStatusRequest()
         self._background.spawn(fence.run(lambda: self._members.ask_peers(request)), "fence")
 
     def _begin_work(
-        self, contact: Contact, upkeep: ReplicaUpkeep, host: RaftHost, boot: peer_pb2.BootRecord
+        self,
+        handshake: DiskHandshake,
+        upkeep: ReplicaUpkeep,
+        host: RaftHost,
+        boot: peer_pb2.BootRecord,
     ) -> None:
         """Starts the tasks that run as long as the node does."""
         settings, identity = self._settings, self._formation.identity
@@ -302,13 +310,13 @@ class _Core:
         self._background.spawn(
             find_moved(self._transport, self._clients, places), "find moved members"
         )
-        self._background.spawn(contact.disks.keep(), "known disks")
+        self._background.spawn(handshake.disks.keep(), "known disks")
         self._background.spawn(
             watch_divergence(
                 self._members.own_divergence,
                 upkeep.compare_now,
                 settings.retention.scrub_interval_s,
-                contact.diverged,
+                handshake.diverged,
             ),
             "compare states",
         )
@@ -357,7 +365,7 @@ class _Core:
         stack.callback(self._admission.close)
         self._service.admission = self._admission
 
-    def _make_transport(self, contact: Contact, roster: Roster) -> PeerTransport:
+    def _make_transport(self, handshake: DiskHandshake, roster: Roster) -> PeerTransport:
         settings, identity = self._settings, self._formation.identity
         transport = PeerTransport(
             replica_id=identity.replica_id,
@@ -367,8 +375,8 @@ class _Core:
             credentials=settings.credentials,
             roster=roster,
             metrics=self._metrics,
-            disks=contact.disks,
-            on_wrong_disk=contact.refused,
+            disks=handshake.disks,
+            on_wrong_disk=handshake.refused,
             on_connected=self._clients.revive,
         )
         transport.listen(*settings.raft_listen)
@@ -450,8 +458,8 @@ class _Core:
         if self._membership is None:
             return peer_pb2.RejoinResponse(reason="this node does not belong to a cluster yet")
         assert self._host is not None
-        assert self._contact is not None
-        if not self._contact.disks.is_last_start(request.replica_id, request.boot):
+        assert self._handshake is not None
+        if not self._handshake.disks.is_last_start(request.replica_id, request.boot):
             reason = "another start of this replica was heard; its streams are told why"
             return peer_pb2.RejoinResponse(reason=reason)
         self._members.called(request.node, request.peer_address)

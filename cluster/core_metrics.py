@@ -1,4 +1,4 @@
-"""What the core process counts, in the terms of docs/words.md.
+"""The metrics of the core process, in the terms of docs/words.md.
 
 One class owns every metric, built on a registry that is passed in, so that two nodes in one test
 process do not collide. The parts feed it; it asks nothing of them. Labels are bounded: groups, node
@@ -8,6 +8,7 @@ names of the configuration, and fixed words. Names end in their unit.
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Sequence
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
@@ -18,6 +19,8 @@ _LATENCY_BUCKETS_S = (
     0.0005, 0.001, 0.002, 0.004, 0.008, 0.016, 0.032, 0.064,
     0.128, 0.256, 0.512, 1.0, 2.5, 5.0, 10.0,
 )  # fmt: skip
+_PACK_BUCKETS_S = (*_LATENCY_BUCKETS_S, 30.0, 120.0, 600.0)
+_SNAPSHOT_BUCKETS_S = (0.01, 0.1, 1.0, 10.0, 60.0, 600.0, 3600.0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -33,228 +36,174 @@ class PeerCounters:
     direct: Gauge
 
 
+class _Declarations:
+    """Declares metrics in one registry, with the prefix `quorepo_`."""
+
+    def __init__(self, registry: CollectorRegistry) -> None:
+        self._registry = registry
+
+    def gauge(self, name: str, text: str, *labels: str) -> Gauge:
+        return Gauge(name, text, labels, "quorepo", registry=self._registry)
+
+    def counter(self, name: str, text: str, *labels: str) -> Counter:
+        return Counter(name, text, labels, "quorepo", registry=self._registry)
+
+    def histogram(
+        self, name: str, text: str, *labels: str, buckets: Sequence[float] = _LATENCY_BUCKETS_S
+    ) -> Histogram:
+        return Histogram(name, text, labels, "quorepo", registry=self._registry, buckets=buckets)
+
+
 class ClusterMetrics:
     """All metrics of the core. Safe to use from every thread."""
 
     def __init__(self, registry: CollectorRegistry) -> None:
         self.registry = registry
         self._lagging: dict[int, set[str]] = {}
-        self._declare_raft(registry)
-        self._declare_peers(registry)
-        self._declare_packs(registry)
-        self._declare_snapshots(registry)
-        self._declare_disk(registry)
-        self._declare_members(registry)
+        new = _Declarations(registry)
+        self._declare_raft(new)
+        self._declare_log(new)
+        self._declare_peers(new)
+        self._declare_packs(new)
+        self._declare_members(new)
+        self._declare_disk(new)
 
-    def _declare_raft(self, registry: CollectorRegistry) -> None:
-        def gauge(name: str, text: str, *labels: str) -> Gauge:
-            return Gauge(f"quorepo_{name}", text, ["group", *labels], registry=registry)
-
-        def seconds(name: str, text: str, *labels: str) -> Histogram:
-            return Histogram(
-                f"quorepo_{name}", text, labels, registry=registry, buckets=_LATENCY_BUCKETS_S
-            )
-
-        self.raft_role = gauge("raft_role", "1 for the role this replica has.", "role")
-        self.raft_has_leader = gauge("raft_has_leader", "1 while a leader is known.")
-        self.raft_term = gauge("raft_term", "Current Raft term.")
-        self.raft_last_index = gauge("raft_last_index", "Last index of the local log.")
-        self.raft_commit_index = gauge("raft_commit_index", "Commit index known to this replica.")
-        self.raft_applied_index = gauge("raft_applied_index", "Last index applied to the state.")
-        self.raft_replica_lag = gauge(
-            "raft_replica_lag_entries",
-            "Entries a replica lacks; on the leader only.",
-            "replica_node",
-        )
-        self.proposals = Counter(
-            "quorepo_proposals_total", "Requests to change state, by outcome.",
-            ["group", "outcome"], registry=registry,
-        )  # fmt: skip
-        self.proposal_seconds = seconds(
-            "proposal_seconds", "From a request to its verdict, all attempts together.", "group"
-        )
-        self.apply_seconds = seconds("apply_seconds", "One batch applied to the state.", "group")
-        self.applied_entries = Counter(
-            "quorepo_applied_entries_total", "Log entries applied to the state.",
-            ["group"], registry=registry,
-        )  # fmt: skip
-        self.state_differences = Counter(
-            "quorepo_state_differences_total",
+    # fmt: off
+    def _declare_raft(self, new: _Declarations) -> None:
+        self.raft_role = new.gauge("raft_role", "1 for the role this replica has.", "group", "role")
+        self.raft_has_leader = new.gauge("raft_has_leader", "1 while a leader is known.", "group")
+        self.raft_term = new.gauge("raft_term", "Current Raft term.", "group")
+        self.raft_last_index = new.gauge("raft_last_index", "Last index of the local log.", "group")
+        self.raft_commit_index = new.gauge(
+            "raft_commit_index", "Commit index known to this replica.", "group")
+        self.raft_applied_index = new.gauge(
+            "raft_applied_index", "Last index applied to the state.", "group")
+        self.raft_replica_lag = new.gauge(
+            "raft_replica_lag_entries", "Entries a replica lacks; on the leader only.",
+            "group", "replica_node")
+        self.proposals = new.counter(
+            "proposals_total", "Requests to change state, by outcome.", "group", "outcome")
+        self.proposal_seconds = new.histogram(
+            "proposal_seconds", "From a request to its verdict, all attempts together.", "group")
+        self.apply_seconds = new.histogram(
+            "apply_seconds", "One batch applied to the state.", "group")
+        self.applied_entries = new.counter(
+            "applied_entries_total", "Log entries applied to the state.", "group")
+        self.state_differences = new.counter(
+            "state_differences_total",
             "Changes of a repository whose checksum here was not that of the proposer's node.",
-            ["group"], registry=registry,
-        )  # fmt: skip
-        self.journal_fsync_seconds = seconds(
-            "journal_fsync_seconds", "One sync of the journal, all groups together."
-        )
-        self.request_errors = Counter(
-            "quorepo_request_errors_total", "Requests that failed, by the error's reason.",
-            ["kind"], registry=registry,
-        )  # fmt: skip
+            "group")
+        self.journal_fsync_seconds = new.histogram(
+            "journal_fsync_seconds", "One sync of the journal, all groups together.")
+        self.request_errors = new.counter(
+            "request_errors_total", "Requests that failed, by the error's reason.", "kind")
 
-    def _declare_peers(self, registry: CollectorRegistry) -> None:
-        def counter(name: str, text: str, *labels: str) -> Counter:
-            return Counter(f"quorepo_peer_{name}_total", text, ["peer", *labels], registry=registry)
-
-        self.peer_messages = counter("messages", "Raft messages exchanged.", "direction")
-        self.peer_bytes = counter("bytes", "Bytes of Raft messages exchanged.", "direction")
-        self.peer_dropped = counter("dropped_messages", "Raft messages given up with a connection.")
-        self.peer_disconnects = counter("disconnects", "Connections lost or refused.", "cause")
-        self.peer_certificate_expiry = Gauge(
-            "quorepo_peer_certificate_expiry_seconds",
-            "Seconds until the certificate of this node, or its CA, expires.",
-            registry=registry,
-        )
-        self.join_tokens = Counter(
-            "quorepo_join_tokens_total", "Join tokens: created, used, refused.",
-            ["outcome"], registry=registry,
-        )  # fmt: skip
-        # Create the series now: an alert cannot see a new series increase.
-        self.join_tokens.labels("refused")
-        self.wrong_disks_refused = Counter(
-            "quorepo_wrong_disk_refusals_total",
-            "Streams refused because the caller's disk is an old or a second copy.",
-            ["peer"], registry=registry,
-        )  # fmt: skip
-        self.wrong_disk = Gauge(
-            "quorepo_wrong_disk", "1 while this node is out of service: its disk is the wrong one.",
-            registry=registry,
-        )  # fmt: skip
-        self.peer_connected = Gauge(
-            "quorepo_peer_connected", "1 while Raft messages flow both ways.",
-            ["peer"], registry=registry,
-        )  # fmt: skip
-        self.peer_direct = Gauge(
-            "quorepo_peer_direct", "1 while Raft messages go to the peer's listen.raft.",
-            ["peer"], registry=registry,
-        )  # fmt: skip
-
-    def _declare_packs(self, registry: CollectorRegistry) -> None:
-        self.replacement_checks = Counter(
-            "quorepo_replacement_checks_total",
-            "Checks of packs that are to replace others, by outcome.",
-            ["outcome"], registry=registry,
-        )  # fmt: skip
-        self.replacement_check_seconds = Counter(
-            "quorepo_replacement_check_seconds_total", "Time that those checks took.",
-            registry=registry,
-        )  # fmt: skip
-        labels = ["action"]  # stage_out, stage_in, fetch_out, fetch_in
-        self.packs = Counter(
-            "quorepo_packs_total", "Packs copied between nodes, by outcome.",
-            [*labels, "outcome"], registry=registry,
-        )  # fmt: skip
-        self.pack_bytes = Counter(
-            "quorepo_pack_bytes_total", "Bytes of packs and indexes copied between nodes.",
-            labels, registry=registry,
-        )  # fmt: skip
-        self.pack_seconds = Histogram(
-            "quorepo_pack_seconds", "One pack copied, until it is durable.",
-            labels, registry=registry, buckets=(*_LATENCY_BUCKETS_S, 30.0, 120.0, 600.0),
-        )  # fmt: skip
-
-    def _declare_snapshots(self, registry: CollectorRegistry) -> None:
-        def gauge(name: str, text: str, *labels: str) -> Gauge:
-            return Gauge(f"quorepo_{name}", text, labels, registry=registry)
-
-        def counter(name: str, text: str, *labels: str) -> Counter:
-            return Counter(f"quorepo_{name}_total", text, labels, registry=registry)
-
-        self.raft_first_index = gauge("raft_first_index", "Where the local log begins.", "group")
-        self.raft_log_bytes = gauge("raft_log_bytes", "The group's log in the journal.", "group")
-        self.journal_bytes = gauge("journal_bytes", "All segments of the journal.")
-        self.journal_segments = gauge("journal_segments", "Files of the journal.")
-        self.compactions = counter("raft_compactions", "Cuts of the local log.", "group")
-        self.snapshots = counter(
-            "snapshots", "Snapshots made and received, by outcome.", "group", "action", "outcome"
-        )
-        self.snapshot_bytes = counter(
-            "snapshot_bytes", "Bytes of states made, sent and received.", "group", "action"
-        )
-        self.snapshot_seconds = Histogram(
-            "quorepo_snapshot_seconds", "One snapshot made, or received and installed.",
-            ["action"], registry=registry, buckets=(0.01, 0.1, 1.0, 10.0, 60.0, 600.0, 3600.0),
-        )  # fmt: skip
-        self.snapshot_installing = gauge(
+    def _declare_log(self, new: _Declarations) -> None:
+        self.raft_first_index = new.gauge(
+            "raft_first_index", "Where the local log begins.", "group")
+        self.raft_log_bytes = new.gauge(
+            "raft_log_bytes", "The group's log in the journal.", "group")
+        self.journal_bytes = new.gauge("journal_bytes", "All segments of the journal.")
+        self.journal_segments = new.gauge("journal_segments", "Files of the journal.")
+        self.compactions = new.counter("raft_compactions_total", "Cuts of the local log.", "group")
+        self.snapshots = new.counter(
+            "snapshots_total", "Snapshots made and received, by outcome.",
+            "group", "action", "outcome")
+        self.snapshot_bytes = new.counter(
+            "snapshot_bytes_total", "Bytes of states made, sent and received.", "group", "action")
+        self.snapshot_seconds = new.histogram(
+            "snapshot_seconds", "One snapshot made, or received and installed.",
+            "action", buckets=_SNAPSHOT_BUCKETS_S)
+        self.snapshot_installing = new.gauge(
             "snapshot_installing", "1 while a replica lacks more than the log has; on the leader.",
-            "group", "replica_node",
-        )  # fmt: skip
+            "group", "replica_node")
 
-    def _declare_members(self, registry: CollectorRegistry) -> None:
-        self.membership_steps = Counter(
-            "quorepo_membership_steps_total",
-            "Configurations that this node proposed as a leader, by what they change.",
-            ["group", "step", "outcome"], registry=registry,
-        )  # fmt: skip
-        self.membership_change_running = Gauge(
-            "quorepo_membership_change_running", "1 while a change of the members is under way.",
-            registry=registry,
-        )  # fmt: skip
-        self.level_known = Gauge(
-            "quorepo_level_known", "Level of the log's commands that this node's program knows.",
-            registry=registry,
-        )  # fmt: skip
-        self.level_cluster = Gauge(
-            "quorepo_level_cluster", "Level that every member has, as this node knows it.",
-            registry=registry,
-        )  # fmt: skip
-        self.node_draining = Gauge(
-            "quorepo_node_draining", "1 while this node is to lead nothing and takes no pushes.",
-            registry=registry,
-        )  # fmt: skip
-        self.replicas = Gauge(
-            "quorepo_raft_replicas", "Replicas of the group by role, as this node knows it.",
-            ["group", "role"], registry=registry,
-        )  # fmt: skip
-        self.packs_missing = Gauge(
-            "quorepo_packs_missing", "Packs that this node should hold and does not.",
-            ["group"], registry=registry,
-        )  # fmt: skip
-        self.scrubbed_bytes = Counter(
-            "quorepo_scrub_bytes_total", "Bytes of packs re-read against their digests.",
-            registry=registry,
-        )  # fmt: skip
-        self.scrub_faults = Counter(
-            "quorepo_scrub_faults_total", "Packs found damaged or missing by a scrub.",
-            ["group", "kind"], registry=registry,
-        )  # fmt: skip
-        self.scrub_faults_left = Gauge(
-            "quorepo_scrub_faults_left", "Packs that the last scrub found and could not heal.",
-            registry=registry,
-        )  # fmt: skip
-        self.scrub_finished = Gauge(
-            "quorepo_scrub_finished_timestamp_seconds", "When the last scrub ended; 0: none did.",
-            registry=registry,
-        )  # fmt: skip
-        self.packs_repaired = Counter(
-            "quorepo_packs_repaired_total", "Missing packs looked for on other nodes, by outcome.",
-            ["group", "outcome"], registry=registry,
-        )  # fmt: skip
+    def _declare_peers(self, new: _Declarations) -> None:
+        self.peer_messages = new.counter(
+            "peer_messages_total", "Raft messages exchanged.", "peer", "direction")
+        self.peer_bytes = new.counter(
+            "peer_bytes_total", "Bytes of Raft messages exchanged.", "peer", "direction")
+        self.peer_dropped = new.counter(
+            "peer_dropped_messages_total", "Raft messages given up with a connection.", "peer")
+        self.peer_disconnects = new.counter(
+            "peer_disconnects_total", "Connections lost or refused.", "peer", "cause")
+        self.peer_certificate_expiry = new.gauge(
+            "peer_certificate_expiry_seconds",
+            "Seconds until the certificate of this node, or its CA, expires.")
+        self.join_tokens = new.counter(
+            "join_tokens_total", "Join tokens: created, used, refused.", "outcome")
+        self.join_tokens.labels("refused")  # an alert cannot see a new series increase
+        self.wrong_disks_refused = new.counter(
+            "wrong_disk_refusals_total",
+            "Streams refused because the caller's disk is an old or a second copy.", "peer")
+        self.wrong_disk = new.gauge(
+            "wrong_disk", "1 while this node is out of service: its disk is the wrong one.")
+        self.peer_connected = new.gauge(
+            "peer_connected", "1 while Raft messages flow both ways.", "peer")
+        self.peer_direct = new.gauge(
+            "peer_direct", "1 while Raft messages go to the peer's listen.raft.", "peer")
 
-    def _declare_disk(self, registry: CollectorRegistry) -> None:
-        def gauge(name: str, text: str) -> Gauge:
-            return Gauge(f"quorepo_{name}", text, registry=registry)
+    def _declare_packs(self, new: _Declarations) -> None:
+        self.replacement_checks = new.counter(
+            "replacement_checks_total", "Checks of packs that are to replace others, by outcome.",
+            "outcome")
+        self.replacement_check_seconds = new.counter(
+            "replacement_check_seconds_total", "Time that those checks took.")
+        # An action is stage_out, stage_in, fetch_out, fetch_in or log.
+        self.packs = new.counter(
+            "packs_total", "Packs copied between nodes, by outcome.", "action", "outcome")
+        self.pack_bytes = new.counter(
+            "pack_bytes_total", "Bytes of packs and indexes copied between nodes.", "action")
+        self.pack_seconds = new.histogram(
+            "pack_seconds", "One pack copied, until it is durable.",
+            "action", buckets=_PACK_BUCKETS_S)
+        self.packs_missing = new.gauge(
+            "packs_missing", "Packs that this node should hold and does not.", "group")
+        self.scrubbed_bytes = new.counter(
+            "scrub_bytes_total", "Bytes of packs re-read against their digests.")
+        self.scrub_faults = new.counter(
+            "scrub_faults_total", "Packs found damaged or missing by a scrub.", "group", "kind")
+        self.scrub_faults_left = new.gauge(
+            "scrub_faults_left", "Packs that the last scrub found and could not heal.")
+        self.scrub_finished = new.gauge(
+            "scrub_finished_timestamp_seconds", "When the last scrub ended; 0: none did.")
+        self.packs_repaired = new.counter(
+            "packs_repaired_total", "Missing packs looked for on other nodes, by outcome.",
+            "group", "outcome")
 
-        self.swept_files = Counter(
-            "quorepo_swept_files_total", "Files removed after their retention, by what they were.",
-            ["kind"], registry=registry,
-        )  # fmt: skip
-        self.repositories = gauge("repositories", "Repositories that are not deleted.")
-        self.stored_pack_bytes = gauge(
-            "stored_pack_bytes", "Packs of all repositories, and their indexes."
-        )
-        self.state_bytes = Gauge(
-            "quorepo_state_bytes", "The files of a group's state: refs, history, names of packs.",
-            ["group"], registry=registry,
-        )  # fmt: skip
-        self.disk_free_bytes = gauge("disk_free_bytes", "Free below the data directory.")
-        self.disk_free_inodes = gauge(
-            "disk_free_inodes", "Files that may still be made there, where their number is fixed."
-        )
-        self.disk_stalled = gauge(
-            "disk_stalled_seconds", "How long a write has waited for the disk; 0: none is overdue."
-        )
-        self.disk_low = gauge("disk_low", "1 below the reserve: nothing new is begun here.")
-        self.disk_full = gauge("disk_full", "1 below half of it: nothing is taken over either.")
+    def _declare_members(self, new: _Declarations) -> None:
+        self.membership_steps = new.counter(
+            "membership_steps_total",
+            "Configurations that this node proposed as a leader, by what they change.", "group",
+            "step", "outcome")
+        self.membership_change_running = new.gauge(
+            "membership_change_running", "1 while a change of the members is under way.")
+        self.level_known = new.gauge(
+            "level_known", "Level of the log's commands that this node's program knows.")
+        self.level_cluster = new.gauge(
+            "level_cluster", "Level that every member has, as this node knows it.")
+        self.node_draining = new.gauge(
+            "node_draining", "1 while this node is to lead nothing and takes no pushes.")
+        self.replicas = new.gauge(
+            "raft_replicas", "Replicas of the group by role, as this node knows it.",
+            "group", "role")
+
+    def _declare_disk(self, new: _Declarations) -> None:
+        self.swept_files = new.counter(
+            "swept_files_total", "Files removed after their retention, by what they were.", "kind")
+        self.repositories = new.gauge("repositories", "Repositories that are not deleted.")
+        self.stored_pack_bytes = new.gauge(
+            "stored_pack_bytes", "Packs of all repositories, and their indexes.")
+        self.state_bytes = new.gauge(
+            "state_bytes", "The files of a group's state: refs, history, names of packs.", "group")
+        self.disk_free_bytes = new.gauge("disk_free_bytes", "Free below the data directory.")
+        self.disk_free_inodes = new.gauge(
+            "disk_free_inodes", "Files that may still be made there, where their number is fixed.")
+        self.disk_stalled = new.gauge(
+            "disk_stalled_seconds", "How long a write has waited for the disk; 0: none is overdue.")
+        self.disk_low = new.gauge("disk_low", "1 below the reserve: nothing new is begun here.")
+        self.disk_full = new.gauge("disk_full", "1 below half of it: nothing is taken over either.")
+    # fmt: on
 
     def snapshot_made(self, group: int, size_bytes: int, seconds: float) -> None:
         """Counts a snapshot that this node made for a peer."""

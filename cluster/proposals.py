@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from quorepo.cluster.asked import asked_as
+from quorepo.cluster.client_request import asked_as
 from quorepo.cluster.packs.gate import pack_header, pack_needs, packs_inside
 from quorepo.cluster.packs.inline_packs import without_bytes
 from quorepo.cluster.peer.clients import PeerAddress

@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import FatalError, Unavailable
 
 FILE_NAME = "wrong-disk"
@@ -24,7 +24,7 @@ FILE_NAME = "wrong-disk"
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class WrongDisk:
-    """What was found. `reason` is one of a few words (`peer/known.py`); `told_by` a node."""
+    """What was found. `reason` is one of a few words (`peer/known_disks.py`); `told_by` a node."""
 
     reason: str
     detail: str

@@ -1,8 +1,8 @@
 """How often a disk was started: `boots.json`, one random nonce for each start.
 
 Each start adds a nonce, durably, before the node says anything. Peers remember the last start that
-they heard of (`peer/known.py`): a disk that was restored from a copy, or runs twice, has another
-history, or an older history. Owns the file; must not know how records are compared.
+they heard of (`peer/known_disks.py`): a disk that was restored from a copy, or runs twice, has
+another history, or an older history. Owns the file; must not know how records are compared.
 
 The file is separate from `node.json`, so older programs leave it alone. A downgrade followed by an
 upgrade therefore does not look like a wrong disk.
@@ -17,7 +17,7 @@ from pathlib import Path
 
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 

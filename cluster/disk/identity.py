@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from quorepo.cluster.disk.boots import Boot, begin_boot
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import FatalError
 
 # Increased when a data directory written by this version can't be read by the previous version.

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.identity import NodeIdentity
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.inline_packs import restore_packs
 from quorepo.cluster.packs.pack_files import sweep_temporary
 from quorepo.cluster.packs.sweep import sweep_uploads
@@ -40,7 +40,7 @@ class NodeDisk:
 
     layouts: dict[int, GroupLayout]
     stores: dict[int, StateStore]
-    held: HeldPacks
+    held: DurablePacks
     journal: Journal
     votes_dir: Path
     space: DiskReserve
@@ -77,7 +77,7 @@ async def open_disk(
         group: await loop.run_in_executor(None, restore_packs, layout, stores[group], journal)
         for group, layout in layouts.items()
     }
-    held = await loop.run_in_executor(None, HeldPacks.scan, layouts)
+    held = await loop.run_in_executor(None, DurablePacks.scan, layouts)
     for group, digests in coming.items():
         for digest in digests:
             held.expect(group, digest)

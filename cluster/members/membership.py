@@ -92,7 +92,7 @@ class Rounds:
 
 
 class Members(Protocol):
-    """What cluster/members/intentions.py reads."""
+    """What cluster/members/committed_members.py reads."""
 
     async def intentions(self) -> Intentions: ...
 

@@ -24,7 +24,7 @@ from grpc import aio
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.packs.derived_files import IncomingDerived, derived_chunks
-from quorepo.cluster.packs.held import HeldPacks, PackLost
+from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
 from quorepo.cluster.packs.pack_files import (
     PackReader,
     PackWriter,
@@ -51,7 +51,7 @@ from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
-Pace = Callable[[int], Awaitable[None]]
+RateLimit = Callable[[int], Awaitable[None]]
 
 # What a peer answers that does not have the pack, or not as it should be.
 _LACKS_IT = (grpc.StatusCode.NOT_FOUND, grpc.StatusCode.DATA_LOSS)
@@ -84,11 +84,11 @@ class PackExchange:
         *,
         clients: PeerClients,
         layouts: Mapping[int, GroupLayout],
-        held: HeldPacks,
+        held: DurablePacks,
         metrics: ClusterMetrics,
         on_fatal: Callable[[FatalError], None],
         limits: PackLimits | None = None,
-        pace: Pace | None = None,
+        pace: RateLimit | None = None,
         rng: random.Random | None = None,
         check_replacement: Callable[[peer_pb2.PackHeader], Awaitable[None]] | None = None,
         check_space: Callable[[int], None] = lambda size_bytes: None,
@@ -300,7 +300,7 @@ class PackExchange:
         incoming: _IncomingPack,
         header: peer_pb2.PackHeader,
         messages: AsyncIterable[peer_pb2.StagePackRequest | peer_pb2.FetchPackResponse],
-        pace: Pace | None = None,
+        pace: RateLimit | None = None,
     ) -> None:
         """Takes in the rest of a pack, and its derived files before apply can move the pack."""
         derived = IncomingDerived()
@@ -343,7 +343,7 @@ class PackExchange:
         peers: Sequence[PeerAddress],
         header: peer_pb2.PackHeader,
         *,
-        pace: Pace | None = None,
+        pace: RateLimit | None = None,
     ) -> None:
         """Brings a pack into this node's quarantine from the first of `peers` that gives it; the
         first of them should have it.
@@ -366,7 +366,7 @@ class PackExchange:
         peers: Sequence[PeerAddress],
         header: peer_pb2.PackHeader,
         incoming: _IncomingPack,
-        pace: Pace | None,
+        pace: RateLimit | None,
     ) -> None:
         problem = "no peer is known to have it"
         verdicts: dict[PeerAddress, grpc.StatusCode | None] = {}
@@ -401,7 +401,7 @@ class PackExchange:
         peer: PeerAddress,
         header: peer_pb2.PackHeader,
         incoming: _IncomingPack,
-        pace: Pace | None,
+        pace: RateLimit | None,
     ) -> None:
         call: Any = self._clients.stub(peer).FetchPack(
             peer_pb2.FetchPackRequest(pack=header, offset=incoming.received_bytes),

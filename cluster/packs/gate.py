@@ -8,8 +8,8 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
-from quorepo.cluster.asked import asked_as
-from quorepo.cluster.packs.held import HeldPacks, PackLost
+from quorepo.cluster.client_request import asked_as
+from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
 from quorepo.cluster.packs.replacements import Replacement, ReplacementChecks, replacement_of
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import PackNeed
@@ -94,7 +94,7 @@ class StagedPackGate:
 
     def __init__(
         self,
-        held: HeldPacks,
+        held: DurablePacks,
         fetcher: PackFetcher,
         loop: asyncio.AbstractEventLoop,
         sources: Callable[[int, str], Sequence[PeerAddress]],

@@ -210,9 +210,9 @@ class PackReader:
 
 
 def is_on_disk(layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
-    """Whether both files of a pack that this node holds are where they should be: `HeldPacks` does
-    not see what a disk loses. False also for a pack that apply is moving, which is then received
-    again.
+    """Whether both files of a pack that this node holds are where they should be: `DurablePacks`
+    does not see what a disk loses. False also for a pack that apply is moving, which is then
+    received again.
     """
     digest = header.digest
     places = [layout.quarantine_paths(digest), layout.retired_pack_paths(digest)]

@@ -18,17 +18,17 @@ from collections.abc import Callable, Container, Mapping, Sequence
 from typing import Any
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
-from quorepo.cluster.packs.held import HeldPacks
-from quorepo.cluster.packs.pace import Pace
+from quorepo.cluster.packs.rate_limit import RateLimit
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.pack_table import PackPlace, count_live_packs, live_packs
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack, retire_packs
 from quorepo.storage.disk.links import CopyFailed
-from quorepo.storage.disk.suspects import suspect
+from quorepo.storage.disk.unreadable_packs import note_unreadable
 from quorepo.storage.errors import NO_ROOM, QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
@@ -53,7 +53,7 @@ class PackRepair:
         self,
         *,
         layouts: Mapping[int, GroupLayout],
-        held: HeldPacks,
+        held: DurablePacks,
         packs: PackExchange,
         sources: Callable[[int, str], Sequence[PeerAddress]],
         bytes_per_s: int,
@@ -66,7 +66,7 @@ class PackRepair:
         self._held = held
         self._packs = packs
         self._sources = sources
-        self._pace = Pace(bytes_per_s)
+        self._pace = RateLimit(bytes_per_s)
         self._interval_s = interval_s
         self._metrics = metrics
         self._known: dict[int, _Known] = {}
@@ -184,7 +184,7 @@ class PackRepair:
         except CopyFailed as error:
             if error.errno in NO_ROOM:
                 raise
-            suspect(layout, place.digest)
+            note_unreadable(layout, place.digest)
             return False
         self._held.add(group, place.digest)
         return True

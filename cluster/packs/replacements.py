@@ -24,7 +24,7 @@ import time
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Protocol
 
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.state.commands import check_command
 from quorepo.cluster.state.effects import object_format_of
 from quorepo.cluster.state.reader import StateReader
@@ -87,7 +87,7 @@ class ReplacementChecks:
     def __init__(
         self,
         layouts: Mapping[int, GroupLayout],
-        held: HeldPacks,
+        held: DurablePacks,
         limits: StorageLimits,
         observer: CheckObserver,
     ) -> None:

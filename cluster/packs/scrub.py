@@ -24,11 +24,11 @@ from pathlib import Path
 from typing import Any
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
-from quorepo.cluster.packs.held import HeldPacks
-from quorepo.cluster.packs.pace import Pace
 from quorepo.cluster.packs.pack_repair import PackRepair
+from quorepo.cluster.packs.rate_limit import RateLimit
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.state.pack_table import PackPlace, live_packs
@@ -36,7 +36,7 @@ from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
 from quorepo.storage.disk.links import CopyFailed, share
-from quorepo.storage.disk.suspects import take_suspects
+from quorepo.storage.disk.unreadable_packs import take_unreadable
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
@@ -60,7 +60,7 @@ class Scrubber:
         node: str,
         host: RaftHost,
         layouts: Mapping[int, GroupLayout],
-        held: HeldPacks,
+        held: DurablePacks,
         packs: PackExchange,
         repair: PackRepair,
         sources: Callable[[int, str], Sequence[PeerAddress]],
@@ -78,7 +78,7 @@ class Scrubber:
         self._repair = repair
         self._sources = sources
         self._interval_s = interval_s
-        self._pace = Pace(bytes_per_s)
+        self._pace = RateLimit(bytes_per_s)
         self._metrics = metrics
         for group, kind in itertools.product(layouts, ("missing", "damaged")):
             metrics.scrub_faults.labels(group, kind)  # an alert sees no increase from nothing
@@ -171,7 +171,7 @@ class Scrubber:
         self._suspects_looked_s = now_s
         last_s = self._suspected_s
         for group, layout in self._layouts.items():
-            taken = await self._in_thread(take_suspects, layout)
+            taken = await self._in_thread(take_unreadable, layout)
             due = {one for one in taken if now_s > last_s.get(one, -math.inf) + _SUSPECT_AGAIN_S}
             if not due:
                 continue

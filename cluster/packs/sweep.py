@@ -9,7 +9,7 @@
 It never removes a pack that the pack table names, that an entry in this node's journal names
 (replaying or sending it needs the pack: cluster/DESIGN.md, invariant 2), or that a snapshot on its
 way waits for. What the journal names is read from the journal, in pieces, on the Raft thread; the
-last check and the removal from `HeldPacks` are one task there, so that no entry comes between. A
+last check and the removal from `DurablePacks` are one task there, so that no entry comes between. A
 file that is staged again meanwhile is another file, and stays.
 
 A purged repository has no retention. The sweep first has the log cut up to the purge, because the
@@ -31,8 +31,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import pack_needs, packs_inside
-from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
@@ -91,7 +91,7 @@ class Sweeper:
         layouts: Mapping[int, GroupLayout],
         stores: Mapping[int, StateStore],
         locks: Mapping[int, asyncio.Lock],
-        held: HeldPacks,
+        held: DurablePacks,
         wanted: Callable[[int], frozenset[bytes]],
         retention: Retention,
         metrics: ClusterMetrics,
@@ -217,8 +217,8 @@ class Sweeper:
     def _let_go(
         self, raft: RaftGroup, found: list[_Found], elsewhere: set[bytes], scanned: int
     ) -> list[_Found]:
-        """Checks the log a last time and drops the packs from `HeldPacks`, in one task, so that no
-        entry that names such a pack comes between."""
+        """Checks the log a last time and drops the packs from `DurablePacks`, in one task, so that
+        no entry that names such a pack comes between."""
         records = _read_log(raft, scanned, _READ_BYTES)
         if records and records[-1][1] < raft.log.last_index:
             return []  # too much is new; the next sweep tries again

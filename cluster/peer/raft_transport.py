@@ -27,7 +27,7 @@ from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.peer.direct import DirectConnections
 from quorepo.cluster.peer.incoming import Context, Incoming, RaftInbox
-from quorepo.cluster.peer.known import KnownDisks, Verdict
+from quorepo.cluster.peer.known_disks import KnownDisks, Verdict
 from quorepo.cluster.peer.link import WRONG_DISK_KEY, PeerLink, TransportLimits
 from quorepo.cluster.peer.roster import Roster, node_of_replica
 from quorepo.internal.v1 import log_pb2, peer_pb2

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 
 
 def node_of_replica(replica_id: str) -> str:

@@ -22,7 +22,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from quorepo.storage.disk.disk_space import make_room
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import NO_ROOM, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 

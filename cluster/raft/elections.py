@@ -15,7 +15,7 @@ import math
 from typing import Literal
 
 from quorepo.cluster.raft.engine import FOLLOWER, Engine, Node
-from quorepo.cluster.raft.heard import Promises
+from quorepo.cluster.raft.promises import Promises
 from quorepo.cluster.raft.wire import Message
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.failpoints import failpoint

@@ -27,7 +27,7 @@ from quorepo.cluster.raft.interface import DiskSpace, GroupStart, PackGate, Raft
 from quorepo.cluster.raft.pin import Node as PysyncobjNode
 from quorepo.cluster.raft.pin import SyncObj, SyncObjConf, Transport
 from quorepo.cluster.raft.wire import Message
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import FatalError
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2  # pysyncobj's _RAFT_STATE

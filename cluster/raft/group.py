@@ -44,7 +44,6 @@ from quorepo.cluster.raft.elections import Elections
 from quorepo.cluster.raft.engine import CANDIDATE, LEADER, Engine, Hooks, Node
 from quorepo.cluster.raft.entries import NO_OP, encode_entry
 from quorepo.cluster.raft.group_log import GroupLog
-from quorepo.cluster.raft.heard import Heard, Promises
 from quorepo.cluster.raft.interface import (
     ApplySink,
     DiskSpace,
@@ -57,6 +56,7 @@ from quorepo.cluster.raft.interface import (
     SnapshotClient,
 )
 from quorepo.cluster.raft.log_time import LogTime
+from quorepo.cluster.raft.promises import Promised, Promises
 from quorepo.cluster.raft.proposing import Commands
 from quorepo.cluster.raft.read_index import ReadIndex
 from quorepo.cluster.raft.reconfiguration import Membership
@@ -404,9 +404,9 @@ class RaftGroup:
 
     # ---- status
 
-    def promises_of(self, replica_id: str) -> Heard:
+    def promises_of(self, replica_id: str) -> Promised:
         """The least that the disk of that replica must still hold."""
-        return self.promises.heard_of(Node(replica_id), leading=self.engine.is_leader)
+        return self.promises.promised_by(Node(replica_id), leading=self.engine.is_leader)
 
     def role(self) -> Role:
         if self.engine.state == LEADER:

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from quorepo.cluster.raft.journal import Journal, LogEntry
 from quorepo.cluster.raft.votes import VoteFile
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import FatalError
 
 # What pysyncobj puts into an empty log: its NO_OP command, at index 1, of term 0.

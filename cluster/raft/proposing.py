@@ -23,7 +23,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from quorepo.cluster.asked import request_in
+from quorepo.cluster.client_request import request_in
 from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.entries import (

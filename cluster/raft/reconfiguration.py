@@ -16,7 +16,7 @@ from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.entries import decode_configuration, is_configuration
 from quorepo.cluster.raft.replication import Replication
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import FatalError
 
 _SCAN_BYTES = 1024 * 1024  # of the log read at a time when a group starts

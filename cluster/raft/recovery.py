@@ -41,7 +41,7 @@ from quorepo.cluster.raft.segment import (
     segment_name,
     segment_number,
 )
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import FatalError
 
 # Failpoint prefixes of the files that are written here.

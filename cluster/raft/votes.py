@@ -20,7 +20,7 @@ from quorepo.cluster.raft.durable import (
     replace_durably,
     sync_directory,
 )
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import FatalError
 
 FORMAT_VERSION = 1

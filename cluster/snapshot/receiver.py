@@ -29,11 +29,11 @@ from grpc import aio
 
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
 from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
-from quorepo.cluster.packs.held import HeldPacks, PackLost
-from quorepo.cluster.packs.pace import Pace
 from quorepo.cluster.packs.pack_files import is_on_disk
+from quorepo.cluster.packs.rate_limit import RateLimit
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
 from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
@@ -75,7 +75,7 @@ class SnapshotReceiver:
         locks: Mapping[int, asyncio.Lock],
         apply: ApplyThread,
         packs: PackExchange,
-        held: HeldPacks,
+        held: DurablePacks,
         clients: PeerClients,
         space: DiskReserve,
         config: RaftConfig,
@@ -179,7 +179,7 @@ class SnapshotReceiver:
             bytes_total=manifest.database_bytes + manifest.pack_bytes,
             packs_total=manifest.pack_count,
         )
-        pace = Pace(self._config.snapshot_bytes_per_s)
+        pace = RateLimit(self._config.snapshot_bytes_per_s)
         self._space.check_new(manifest.database_bytes - staged.received_bytes)
         if not staged.complete:
             await self._read(sources[0], staged, pace)
@@ -224,7 +224,7 @@ class SnapshotReceiver:
             raise InvalidArgument(f"{source} offers a snapshot that nobody asked for")
         return manifest
 
-    async def _read(self, source: PeerAddress, staged: StagedSnapshot, pace: Pace) -> None:
+    async def _read(self, source: PeerAddress, staged: StagedSnapshot, pace: RateLimit) -> None:
         manifest = staged.manifest
         request = peer_pb2.ReadSnapshotRequest(
             group=manifest.group,
@@ -250,7 +250,7 @@ class SnapshotReceiver:
         finally:
             call.cancel()
 
-    async def _write(self, staged: StagedSnapshot, batch: Sequence[bytes], pace: Pace) -> None:
+    async def _write(self, staged: StagedSnapshot, batch: Sequence[bytes], pace: RateLimit) -> None:
         size = sum(map(len, batch))
         await pace(size)
         self._space.check_new(size)
@@ -262,7 +262,11 @@ class SnapshotReceiver:
     # ---- the packs
 
     async def _fetch_packs(
-        self, group: int, sources: Sequence[PeerAddress], packs: Sequence[PackPlace], pace: Pace
+        self,
+        group: int,
+        sources: Sequence[PeerAddress],
+        packs: Sequence[PackPlace],
+        pace: RateLimit,
     ) -> frozenset[bytes]:
         """Returns the digests of the packs that no node has. Waiting for them would bring none
         back, and the cluster would take in no replica any more."""
@@ -367,7 +371,7 @@ class SnapshotReceiver:
         return begun
 
     async def _check_packs(self, host: RaftHost, group: int, packs: Sequence[PackPlace]) -> None:
-        """A last look at the disk: `HeldPacks` does not see what that loses, and a switch that
+        """A last look at the disk: `DurablePacks` does not see what that loses, and a switch that
         lacks a pack can't go back. Raises Unavailable when one is gone; the next offer fetches it.
         """
         layout, held = self._layouts[group], self._held

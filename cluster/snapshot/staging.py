@@ -43,7 +43,7 @@ from quorepo.storage.disk.layout import (
     promote_packs,
     write_durably,
 )
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import CorruptPack, FatalError, InvalidArgument
 from quorepo.storage.failpoints import failpoint
 

@@ -24,7 +24,7 @@ from quorepo.cluster.state.database import (
     fatal_from_sqlite,
 )
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file, write_durably
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 

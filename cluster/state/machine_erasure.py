@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
@@ -64,14 +66,8 @@ def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
 
 
 def _cut_access(context: Context, before_ms: int, rows_max: int) -> int:
-    execute = context.connection.execute
-    oldest = execute(
-        "SELECT log_index, time_ms, request_id FROM access_history ORDER BY log_index LIMIT ?",
-        (rows_max,),
-    )
-    rows = [row for row in oldest if row[1] < before_ms]
+    rows = _delete_oldest(context, "access_history", "request_id", before_ms, rows_max)
     for index, time_ms, request_id in rows:
-        execute("DELETE FROM access_history WHERE log_index = ?", (index,))
         _note_cut(context, index, time_ms, request_id)
     return len(rows)
 
@@ -80,17 +76,26 @@ def _cut_path_changes(context: Context, before_ms: int, rows_max: int) -> int:
     """The old paths stay: they are no history, and clones use them for years."""
     if not has_path_tables(context.connection):
         return 0
+    rows = _delete_oldest(context, "path_changes", "new_path", before_ms, rows_max)
+    for index, _, new_path in rows:
+        if new_path:
+            context.connection.execute("INSERT OR REPLACE INTO renames_cut VALUES (1, ?)", (index,))
+    return len(rows)
+
+
+def _delete_oldest(
+    context: Context, table: str, column: str, before_ms: int, rows_max: int
+) -> list[tuple[int, int, Any]]:
+    """Returns the log index, the time and `column` of each deleted row, in log order."""
     execute = context.connection.execute
     oldest = execute(
-        "SELECT log_index, time_ms, new_path FROM path_changes ORDER BY log_index LIMIT ?",
+        f"SELECT log_index, time_ms, {column} FROM {table} ORDER BY log_index LIMIT ?",  # noqa: S608
         (rows_max,),
     )
     rows = [row for row in oldest if row[1] < before_ms]
-    for index, _, new_path in rows:
-        execute("DELETE FROM path_changes WHERE log_index = ?", (index,))
-        if new_path:
-            execute("INSERT OR REPLACE INTO renames_cut VALUES (1, ?)", (index,))
-    return len(rows)
+    for index, _, _ in rows:
+        execute(f"DELETE FROM {table} WHERE log_index = ?", (index,))  # noqa: S608
+    return rows
 
 
 def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:

@@ -17,7 +17,7 @@ from quorepo.storage.errors import FatalError
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Held:
+class LevelWait:
     """Why a command must not be proposed now."""
 
     reason: str
@@ -52,7 +52,7 @@ class Levels:
         common = min(self.own, *self._told.values())
         return common if common > self.cluster else 0
 
-    def held_back(self, command: log_pb2.Command) -> Held | None:
+    def held_back(self, command: log_pb2.Command) -> LevelWait | None:
         """Why the members' levels hold a command back; None when it may be proposed now."""
         needed = level_of(command)
         if needed <= self.cluster:
@@ -60,18 +60,18 @@ class Levels:
         older = sorted(n for n, level in self._told.items() if level < needed)
         if older:
             names = ", ".join(f"{name} ({told(self._versions[name])[0]})" for name in older)
-            return Held(
+            return LevelWait(
                 f"this needs level {needed} of every member, and {names} run an older quorepo",
                 passes=False,
             )
         if not self._told or self._silent:
             who = ", ".join(self._silent) or "the members"
-            return Held(
+            return LevelWait(
                 f"this needs level {needed} of every member, and {who} did not tell yet "
                 "which quorepo they run",
                 passes=True,
             )
-        return Held("the cluster's level is about to rise", passes=True)
+        return LevelWait("the cluster's level is about to rise", passes=True)
 
 
 def refuse_older_program(stores: Mapping[int, StateStore], own: int) -> None:

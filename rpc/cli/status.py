@@ -23,7 +23,7 @@ from quorepo.rpc.cli.common.output import (
     visible,
 )
 from quorepo.rpc.cli.common.unit_options import Duration
-from quorepo.storage.emptying import EXPORT_THEN_EMPTY
+from quorepo.storage.empty_disk_advice import EXPORT_THEN_EMPTY
 
 _WIDE = "wide"  # the table, with addresses
 _COLUMNS = 80  # of the narrowest terminal that people have

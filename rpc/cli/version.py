@@ -42,7 +42,7 @@ def _formats() -> dict[str, int]:
     from quorepo.cluster.backup.archive.sealing import FORMAT_VERSION as ARCHIVE
     from quorepo.cluster.disk.boots import FORMAT_VERSION as BOOTS
     from quorepo.cluster.disk.identity import FORMAT_VERSION as IDENTITY
-    from quorepo.cluster.peer.known import FORMAT_VERSION as PEERS
+    from quorepo.cluster.peer.known_disks import FORMAT_VERSION as PEERS
     from quorepo.cluster.raft.segment import FORMAT_VERSION as JOURNAL
     from quorepo.cluster.raft.votes import FORMAT_VERSION as VOTES
     from quorepo.cluster.snapshot.staging import FORMAT_VERSION as SNAPSHOT

@@ -15,7 +15,7 @@ from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
 def retired_packs(layout: GroupLayout) -> set[bytes]:
     """Digests of the packs in retired/packs, for the sweeper: it may unlink one (both files, the
     index first) once retention is over for every row of `removed_packs` that names it, and neither
-    the pack table nor the journal does; take it out of HeldPacks before.
+    the pack table nor the journal does; take it out of DurablePacks before.
     """
     if not layout.retired_pack_folder.is_dir():
         return set()

@@ -12,7 +12,7 @@
       retired/packs/pack-<sha256>.pack, .idx   packs that consolidation or a prune removed
       copies/pack-<sha256>.pack, .idx          of files that have no free links (links.py)
       damaged/                                 what the disk made of packs (cluster/packs/scrub.py)
-      damaged/suspects/<sha256>                packs that could not be read (suspects.py)
+      damaged/suspects/<sha256>                packs that could not be read (unreadable_packs.py)
 
 Owns where a file lies and that a move is durable when the call returns. Must not know what a pack
 holds, nor why it moves. Every function is idempotent: apply repeats them after a crash.

@@ -36,7 +36,7 @@ from quorepo.storage.git.entry_types import entry_types
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, PackFile
-from quorepo.storage.packs.patience import give_up
+from quorepo.storage.packs.read_budget import give_up
 
 log = logging.getLogger(__name__)
 

@@ -30,7 +30,7 @@ from quorepo.storage.git.derived import read_derived, remove_derived
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
-from quorepo.storage.packs.patience import give_up
+from quorepo.storage.packs.read_budget import give_up
 
 log = logging.getLogger(__name__)
 

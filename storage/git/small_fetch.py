@@ -2,7 +2,7 @@
 
 Most fetches bring a commit or two. Their pack takes a millisecond to build, and a round trip to a
 worker takes two. This module gives up when a pack is not open or the fetch turns out larger
-(`storage/packs/patience.py`). It selects and writes objects with the same code as a worker.
+(`storage/packs/read_budget.py`). It selects and writes objects with the same code as a worker.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from quorepo.storage.git.pack_writer import write_pack
 from quorepo.storage.git.selection import select_objects
 from quorepo.storage.packs.open_packs import may_open, open_newest, open_packs
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.patience import charge, give_up
+from quorepo.storage.packs.read_budget import charge, give_up
 
 _SELECTED_MAX = 60  # commits, and objects; above that a worker is worth its turns
 

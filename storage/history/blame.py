@@ -19,7 +19,7 @@ from quorepo.storage.history.history_source import History, Hunk, mode_number
 from quorepo.storage.history.renames import RenameOptions, find_source
 from quorepo.storage.history.versions import Versions
 from quorepo.storage.history.wanted_lines import WantedLines, add_lines
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 
 @dataclass(frozen=True, slots=True)

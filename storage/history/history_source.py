@@ -16,7 +16,7 @@ from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.history.ancestors import Ancestors
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE, TYPE_NAMES
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 # (first line in the old file, lines of it, first line in the new file, lines of it), from 1; with
 # no lines, the line before.

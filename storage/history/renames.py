@@ -1,7 +1,7 @@
 """Which added files are renames or copies of others.
 
 Owns git's method (diffcore-rename.c): equal content first, then files whose name is unique on both
-sides, then the most similar pairs. `storage/history/likeness.py` scores the pairs.
+sides, then the most similar pairs. `storage/history/similarity.py` scores the pairs.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import TypeVar
 
 from quorepo.storage.history.changed_paths import Change, Side
 from quorepo.storage.history.history_source import History
-from quorepo.storage.history.likeness import SCORE_MAX, Likeness
+from quorepo.storage.history.similarity import SCORE_MAX, Similarity
 
 _T = TypeVar("_T")
 
@@ -60,7 +60,7 @@ def find_source(
 class _Finder:
     def __init__(self, history: History, changes: list[Change], options: RenameOptions) -> None:
         self.gave_up = False
-        self._likeness = Likeness(history, options.blob_bytes_max)
+        self._similarity = Similarity(history, options.blob_bytes_max)
         self._changes = changes
         self._options = options
         self._min_score = options.similarity * SCORE_MAX // 100
@@ -140,7 +140,7 @@ class _Finder:
             target = targets.get(name)
             if target is None or target.path in self._found:
                 continue
-            score = self._likeness.score(source.side, target, min_score)
+            score = self._similarity.score(source.side, target, min_score)
             if score >= min_score:
                 self._record(target, source, score)
 
@@ -154,7 +154,7 @@ class _Finder:
         for target in targets:
             best = []
             for source in sources:
-                score = self._likeness.score(source.side, target, self._min_score)
+                score = self._similarity.score(source.side, target, self._min_score)
                 if score >= self._min_score:
                     same_name = _same_name(source.side.path, target.path)
                     best.append((-score, -same_name, target, source))

@@ -27,7 +27,7 @@ from quorepo.storage.history.questions import (
     Comparison,
     DiffTotals,
 )
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.jobs import Job, JobContext, decode, encode
 
 CHUNK_BYTES = 256 * 1024

@@ -14,12 +14,12 @@ from dataclasses import dataclass
 
 from quorepo.storage.history.changed_paths import Change, Side
 from quorepo.storage.history.history_source import History, is_folder
-from quorepo.storage.history.likeness import SCORE_MAX, Likeness
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.history.similarity import SCORE_MAX, Similarity
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 _ALIKE = SCORE_MAX // 2
 _ALIKE_BY_NAME = SCORE_MAX * 3 // 4
-_INACCURACY = SCORE_MAX // 100  # of git's scores, see likeness.py
+_INACCURACY = SCORE_MAX // 100  # of git's scores, see similarity.py
 _EQUAL_TRIED_MAX = 100  # git looks no further among equal files
 _CANDIDATES_PER_FILE = 4  # old ones that git remembers for a new one
 _BLOB_BYTES_MAX = 16 * 1024 * 1024  # larger files have moved only where they are equal
@@ -81,7 +81,7 @@ class _Search:
         self._tree = tree
         self._others = others
         self._effort = effort
-        self._likeness = Likeness(history, _BLOB_BYTES_MAX)
+        self._similarity = Similarity(history, _BLOB_BYTES_MAX)
         self._contested: set[bytes] = set()  # targets that an equal file may have gone to
         self._claimed: set[tuple[bytes, bytes]] = set()  # pairs that git may find by name
 
@@ -201,7 +201,7 @@ class _Search:
         moved = {old.path for _, old, _ in self._alike(gone, new_here)}
         for old in gone:
             if old.path not in moved:  # nor to a file that is too large to be compared with
-                large = tuple(n for n in new_here if self._likeness.may_be_alike(old, n))
+                large = tuple(n for n in new_here if self._similarity.may_be_alike(old, n))
                 self.moves[old.path] = Move(large, is_certain=False)
         pairs = self._alike(self._wanted(sources), targets)
         reached = {new.path: new for _, _, new in pairs}
@@ -225,9 +225,9 @@ class _Search:
 
     def _score(self, old: Side, new: Side, least: int) -> int:
         """Raises TooMuchWork."""
-        before = self._likeness.compared_bytes
-        score = self._likeness.score(old, new, least)
-        self._effort.spend(self._likeness.compared_bytes - before + _PAIR_BYTES)
+        before = self._similarity.compared_bytes
+        score = self._similarity.score(old, new, least)
+        self._effort.spend(self._similarity.compared_bytes - before + _PAIR_BYTES)
         return score
 
     def _choose(self, pairs: list[_Pair], rivals: list[_Pair]) -> None:

@@ -14,7 +14,7 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES
-from quorepo.storage.packs.patience import charge, is_limited
+from quorepo.storage.packs.read_budget import charge, is_limited
 
 _FOLDER = 0o040000
 _BUDGET_AT_ONCE = 150  # on the event loop, as for questions

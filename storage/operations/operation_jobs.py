@@ -23,7 +23,7 @@ from quorepo.storage.operations.merging import (
 )
 from quorepo.storage.operations.new_objects import NewObjects
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress, ingest_bytes
 from quorepo.storage.verify.ingest_job import Ingest

@@ -22,7 +22,7 @@ from dulwich.pack import apply_delta
 from msgspec import Struct
 
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.disk.suspects import suspect
+from quorepo.storage.disk.unreadable_packs import note_unreadable
 from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.object_cache import CACHE_BYTES_MAX, ObjectCache
@@ -31,7 +31,7 @@ from quorepo.storage.packs.packfile import (
     EntryHeader,
     PackFile,
 )
-from quorepo.storage.packs.patience import charge, is_limited
+from quorepo.storage.packs.read_budget import charge, is_limited
 
 OPEN_PACKS_MAX = 512
 
@@ -301,7 +301,7 @@ class PackCache:
                     elsewhere = functools.partial(
                         layout.pack_paths_elsewhere, repository_id, digest
                     )
-                    on_damage = functools.partial(suspect, layout, digest)
+                    on_damage = functools.partial(note_unreadable, layout, digest)
                     pack = PackFile(path, index_path, digest, object_format, elsewhere, on_damage)
                     self._living[key] = pack
                 self._recent[key] = pack

@@ -24,7 +24,7 @@ from typing import Final, NamedTuple
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.index_tables import Contents, PackIndex
-from quorepo.storage.packs.patience import give_up
+from quorepo.storage.packs.read_budget import give_up
 
 COMMIT: Final = 1
 TREE: Final = 2

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
 from quorepo.cluster.apply import ApplyThread, DiskActions
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.inline_packs import restore_packs, sync_packs_now
 from quorepo.cluster.packs.pack_files import sweep_temporary
 from quorepo.cluster.state.store import StateStore
@@ -77,7 +77,7 @@ class PackFiles:
         self._contents = node.world.packs
         self.layouts = {group: _VirtualLayout(node.disk, group) for group in node.states}
         self.stores = {group: state.store for group, state in node.states.items()}
-        self.held = HeldPacks()
+        self.held = DurablePacks()
         self._apply: ApplyThread | None = None
 
     def restore(self) -> None:
@@ -86,7 +86,7 @@ class PackFiles:
         for group, layout in self.layouts.items():
             sweep_temporary(layout)
             coming[group] = restore_packs(layout, self.stores[group], self._node.journal)
-        self.held = HeldPacks.scan(self.layouts)
+        self.held = DurablePacks.scan(self.layouts)
         for group, digests in coming.items():
             for digest in digests:
                 self.held.expect(group, digest)

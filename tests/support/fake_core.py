@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Literal
 
 from quorepo.cluster.apply import DiskActions
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
@@ -23,7 +23,7 @@ from quorepo.storage.errors import CorruptPack, OutcomeUnknown, Rejected, Unavai
 from quorepo.storage.limits import StorageLimits
 
 
-class _OnDisk(HeldPacks):
+class _OnDisk(DurablePacks):
     """Looks at the folders each time: nobody tells this core of packs."""
 
     def __init__(self, layouts: Mapping[int, GroupLayout]) -> None:

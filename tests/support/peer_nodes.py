@@ -15,8 +15,8 @@ from grpc._cython import cygrpc  # type: ignore[attr-defined]
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.exchange import PackExchange, PackLimits
-from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.peer.certificates import Credentials
 from quorepo.cluster.peer.clients import Keepalive, PeerAddress, PeerClients
 from quorepo.cluster.peer.link import TransportLimits
@@ -156,7 +156,7 @@ class Node:
         self.metrics = ClusterMetrics(CollectorRegistry())
         self.layout = GroupLayout(data_dir / name / disk, GROUP)
         self.layout.create()
-        self.held = HeldPacks.scan({GROUP: self.layout})
+        self.held = DurablePacks.scan({GROUP: self.layout})
         self.fatal: list[FatalError] = []
         self.clients = PeerClients(self.credentials, KEEPALIVE)
         self.packs = PackExchange(

@@ -19,7 +19,7 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.timelines import claim, read_timeline
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import OutcomeUnknown
 from quorepo.storage.failpoints import failpoint
 

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.backup.archive.upkeep.stretches import logs_of
+from quorepo.cluster.backup.archive.upkeep.base_intervals import logs_of
 from quorepo.cluster.backup.archive.upkeep.trial_report import verification_times
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.storage.errors import Unavailable

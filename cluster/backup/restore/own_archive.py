@@ -18,7 +18,7 @@ from quorepo.cluster.backup.archive.timelines import (
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore.restore_plan import CAUSE, Plan
 from quorepo.internal.v1 import archive_pb2
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import Rejected
 
 

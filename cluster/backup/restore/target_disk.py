@@ -24,7 +24,7 @@ from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import fsync_dir, write_durably
-from quorepo.storage.emptying import EXPORT_THEN_EMPTY, emptying
+from quorepo.storage.empty_disk_advice import EXPORT_THEN_EMPTY, emptying
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.failpoints import failpoint
 

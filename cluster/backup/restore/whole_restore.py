@@ -23,10 +23,10 @@ from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.backup.archive.replay import LATEST, Moment, time_text
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths
 from quorepo.cluster.backup.archive.vault import side_by_side
-from quorepo.cluster.backup.restore.crowded import merge_crowded
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.own_archive import OwnArchive
 from quorepo.cluster.backup.restore.restore_plan import Plan, Wanted, planned
+from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
 from quorepo.cluster.backup.restore.target_disk import Attempt, TargetDisk
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, OutcomeUnknown, QuorepoError, Rejected
@@ -185,7 +185,7 @@ class _Run:
         founding = disk.found(cluster_id)
         for group, rebuilt in plan.groups.items():
             plan.draft.configure(group, founding)
-            merge_crowded(rebuilt.state, self._scratch(group), self._order.limits, self.lost)
+            merge_smallest_packs(rebuilt.state, self._scratch(group), self._order.limits, self.lost)
             install_packs(disk.data_dir, rebuilt, self._scratch(group).quarantine, self.lost)
             install_state(disk.data_dir, rebuilt)
 

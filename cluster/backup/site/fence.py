@@ -16,7 +16,7 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 
-from quorepo.cluster.backup.site.standing import SUPERSEDED_STEP, Standing, superseded_text
+from quorepo.cluster.backup.site.fence_record import SUPERSEDED_STEP, FenceRecord, superseded_text
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.logs import fields
@@ -39,7 +39,7 @@ def _boot_time_s() -> float:
 class FenceSettings:
     """`ask` is an `Inquiry`, or None without an archive."""
 
-    ask: Callable[[Standing], Standing] | None = None
+    ask: Callable[[FenceRecord], FenceRecord] | None = None
     lease_s: float = 0.0
 
 
@@ -49,13 +49,13 @@ class Fence:
     def __init__(
         self,
         data_dir: Path,
-        standing: Standing,
+        fence_record: FenceRecord,
         settings: FenceSettings,
         clock: Callable[[], float] = _boot_time_s,
     ) -> None:
         self._data_dir, self._ask, self._clock = data_dir, settings.ask, clock
         self._lease_s = settings.lease_s if settings.ask else 0.0
-        self._standing = self._saved = standing
+        self._fence_record = self._saved = fence_record
         self._learning = threading.Lock()
         self._started = clock()
         self._confirmed = -math.inf  # when the last answered question began
@@ -65,7 +65,7 @@ class Fence:
     @property
     def superseded_by(self) -> int:
         """The later timeline; 0 if none is known."""
-        return self._standing.superseded_by
+        return self._fence_record.superseded_by
 
     def lease_problem(self) -> str:
         """Why the node lacks the lease that it needs; empty if it does not."""
@@ -134,9 +134,9 @@ class Fence:
         assert self._ask is not None
         asked = self._clock()
         try:
-            found = self._ask(self._standing)
+            found = self._ask(self._fence_record)
         except QuorepoError as error:
-            if not self._failure and self._standing.timeline:
+            if not self._failure and self._fence_record.timeline:
                 log.warning("the fence cannot ask the archive", extra=fields(error=str(error)))
             self._failure = error.message
             return
@@ -145,21 +145,21 @@ class Fence:
 
     def hear(self, peers: Sequence[core_pb2.CoreStatus]) -> None:
         """Takes a peer's word that the cluster was superseded. Blocks."""
-        own = self._standing
+        own = self._fence_record
         told = (one.condition.superseded_by for one in peers if one.cluster_id == own.cluster_id)
         if later := max([own.superseded_by, *told]):
             self._learn(dataclasses.replace(own, superseded_by=later))
         self._has_asked_peers = True
 
-    def _learn(self, found: Standing) -> None:
+    def _learn(self, found: FenceRecord) -> None:
         with self._learning:
             if not self.superseded_by:
-                self._standing = found
+                self._fence_record = found
                 if found.superseded_by:
                     log.critical("superseded", extra=fields(timeline=found.superseded_by))
-            if self._standing != self._saved:
+            if self._fence_record != self._saved:
                 try:
-                    self._standing.save(self._data_dir)
-                    self._saved = self._standing
+                    self._fence_record.save(self._data_dir)
+                    self._saved = self._fence_record
                 except OSError as error:  # it holds in memory, and the next round saves it
                     log.error("cannot record the archive's answer", extra=fields(error=str(error)))

@@ -21,13 +21,13 @@ from quorepo.cluster.backup.archive.timelines import (
     timeline_numbers,
 )
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.backup.site.standing import Standing
+from quorepo.cluster.backup.site.fence_record import FenceRecord
 
 _TIMEOUT_S = 3.0
 _LISTING_INTERVAL_S = 60.0
 
 
-def ask_standing(archive: Archive, known: Standing) -> Standing:
+def renewed_fence_record(archive: Archive, known: FenceRecord) -> FenceRecord:
     """Raises ArchiveUnavailable also for an empty folder and for another cluster's archive."""
     location, numbers = archive.bucket.url.location, timeline_numbers(archive)
     for number in reversed(numbers):
@@ -35,7 +35,7 @@ def ask_standing(archive: Archive, known: Standing) -> Standing:
         was_seen = (known.location, known.timeline) == (location, number)
         if owner == known.cluster_id or (owner is None and was_seen):
             later = numbers[-1] if numbers[-1] > number else 0
-            return Standing(known.cluster_id, location, number, later or known.superseded_by)
+            return FenceRecord(known.cluster_id, location, number, later or known.superseded_by)
     if known.location == location and numbers and 0 < known.timeline < numbers[0]:
         # The archive was emptied, and a successor has filled it again.
         return dataclasses.replace(known, superseded_by=numbers[-1])
@@ -52,7 +52,7 @@ class Inquiry:
     _archive: Archive | None = None
     _listed_at: float = -math.inf
 
-    def __call__(self, known: Standing) -> Standing:
+    def __call__(self, known: FenceRecord) -> FenceRecord:
         if self._archive is None:
             keys = read_keys(self.key_file) if self.key_file else ()
             self._archive = Archive(Bucket(self.url, timeout_s=_TIMEOUT_S), Sealer(keys))
@@ -61,14 +61,14 @@ class Inquiry:
             return self._ask_cheaply(archive, known)
         # The answer counts for a lease only if the announcement existed before the question.
         if archive.bucket.exists(lease_name(known.timeline, lease_ms)):
-            return ask_standing(archive, known)
-        found = ask_standing(archive, known)
+            return renewed_fence_record(archive, known)
+        found = renewed_fence_record(archive, known)
         if found.superseded_by:
             return found
         archive.create(lease_name(found.timeline, lease_ms))
-        return ask_standing(archive, found)
+        return renewed_fence_record(archive, found)
 
-    def _ask_cheaply(self, archive: Archive, known: Standing) -> Standing:
+    def _ask_cheaply(self, archive: Archive, known: FenceRecord) -> FenceRecord:
         """Stores charge ten times more for a listing, which only a skipped number needs."""
         if (
             time.monotonic() < self._listed_at + _LISTING_INTERVAL_S
@@ -76,6 +76,6 @@ class Inquiry:
             and not archive.bucket.exists_by_now(timeline_name(known.timeline + 1))
         ):
             return known
-        found = ask_standing(archive, known)
+        found = renewed_fence_record(archive, known)
         self._listed_at = time.monotonic()
         return found

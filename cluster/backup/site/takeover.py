@@ -22,13 +22,13 @@ from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnu
 from quorepo.cluster.backup.archive.succession import longest_lease_s, supersede
 from quorepo.cluster.backup.archive.timelines import owner_of
 from quorepo.cluster.backup.archive.vault import Archive
-from quorepo.cluster.backup.restore.crowded import merge_crowded
 from quorepo.cluster.backup.restore.cut_operations import mend_cut_operations
 from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
-from quorepo.cluster.backup.site.inquiry import ask_standing
+from quorepo.cluster.backup.restore.smallest_packs import merge_smallest_packs
+from quorepo.cluster.backup.site.fence_record import FenceRecord
+from quorepo.cluster.backup.site.inquiry import renewed_fence_record
 from quorepo.cluster.backup.site.longest_log import Gain, LongestLog, ScratchState
-from quorepo.cluster.backup.site.standing import Standing
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_states
@@ -40,7 +40,7 @@ from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout, write_durably
 from quorepo.storage.disk.syncing import sync_file_system
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import Rejected
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.limits import StorageLimits
@@ -89,12 +89,12 @@ class Takeover:
 
     def _find_timeline(self) -> None:
         settings, record = self._settings, self._record
-        standing = Standing.read(self._data_dir, record.former)
+        fence_record = FenceRecord.read(self._data_dir, record.former)
         if settings.url and not settings.without_archive:
             archive = self._archive = Archive.open(settings.url, settings.key_file)
-            standing = ask_standing(archive, standing)
-            self.logs = {g: ArchivedLog(archive, standing.timeline, g) for g in self._groups}
-        if settings.url and (later := standing.superseded_by):
+            fence_record = renewed_fence_record(archive, fence_record)
+            self.logs = {g: ArchivedLog(archive, fence_record.timeline, g) for g in self._groups}
+        if settings.url and (later := fence_record.superseded_by):
             owner = owner_of(self._archive, later) if self._archive else None
             if owner != record.cluster_id:
                 raise Rejected(
@@ -104,7 +104,7 @@ class Takeover:
                     "cluster is lost too: quorepo restore --from URL; to make this disk a separate "
                     "cluster, run this without backup.url",
                 )
-        following = max(standing.timeline, self._survivor.timeline) + 1
+        following = max(fence_record.timeline, self._survivor.timeline) + 1
         record.timeline = max(record.timeline, following)
 
     def preview(self, committed: Committed) -> Report:
@@ -220,7 +220,7 @@ class Takeover:
                 scratch.quarantine.mkdir(mode=0o700, parents=True, exist_ok=True)
                 held = packs_anywhere(GroupLayout(self._data_dir, group))
                 lost = log.gather_packs(held, scratch.quarantine)
-                merge_crowded(log.state, scratch, self._settings.limits, lost | held)
+                merge_smallest_packs(log.state, scratch, self._settings.limits, lost | held)
                 install_packs(self._data_dir, log, scratch.quarantine, lost)
                 damaged.update(p.repository_id for p in live_packs(log.state) if p.digest in lost)
             paths = (min(paths_of(draft.directory, key), default=key) for key in damaged)

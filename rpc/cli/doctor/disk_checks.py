@@ -19,7 +19,7 @@ from quorepo.cluster.disk.identity import FORMAT_VERSION
 from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.rpc.node.fitness import file_system, unfitness
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 
 _SYNCS = 20
 _SYNC_BYTES = 4096

@@ -87,7 +87,7 @@ from quorepo.storage.git.upload_pack import (
     resolve_wanted_refs,
 )
 from quorepo.storage.logs import fields
-from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
 from quorepo.storage.workers.jobs import Job
 
 log = logging.getLogger(__name__)

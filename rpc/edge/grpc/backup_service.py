@@ -9,7 +9,7 @@ import secrets
 import time
 from collections.abc import Callable
 
-from quorepo.cluster.backup.archiver.backup_picture import backup_reports, backup_status
+from quorepo.cluster.backup.archiver.backup_status import backup_reports, backup_status
 from quorepo.internal.v1 import archiver_pb2, core_pb2
 from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s

@@ -42,7 +42,7 @@ from quorepo.storage.history.questions import Page
 from quorepo.storage.history.search import Match
 from quorepo.storage.history.trees import Listed
 from quorepo.storage.packs.packfile import BLOB, TAG, TREE, TYPE_NAMES
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.v1 import commit_pb2, commit_pb2_grpc, diff_pb2
 
 _PAGE_SIZE, _FILES_PAGE_SIZE = 100, 1000

@@ -16,7 +16,7 @@ import time
 from typing import TYPE_CHECKING
 
 from quorepo import __version__
-from quorepo.cluster.backup.archiver.backup_picture import backup_status
+from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.disk.identity import WAITS_FOR_ADD, restored_voters
 from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
 from quorepo.cluster.state.members import configurations, intentions

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal
 
-from quorepo.cluster.backup.site.standing import superseded_text
+from quorepo.cluster.backup.site.fence_record import superseded_text
 from quorepo.cluster.disk.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE
 from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.common.loopback import stays_here
@@ -21,7 +21,7 @@ from quorepo.rpc.edge.health.procedures import (
     go_on_alone,
     leave_old_cluster,
 )
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.v1 import cluster_pb2
 
 Verdict = Literal["healthy", "degraded", "unavailable"]
@@ -281,7 +281,7 @@ def _of_fences(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
 
 
 def _of_backup(status: cluster_pb2.GetStatusResponse) -> Iterator[Problem]:
-    """cluster/backup/archiver/backup_picture.py has these rules, because they need the node's
+    """cluster/backup/archiver/backup_status.py has these rules, because they need the node's
     configuration."""
     for one in status.backup.problems:
         severity: Severity = "info" if one.severity == "info" else "warning"

@@ -8,7 +8,7 @@ actions. Must not know when a step is due.
 from __future__ import annotations
 
 from quorepo.cluster.disk.identity import WAITS_FOR_ADD
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.v1.cluster_pb2 import GetStatusResponse, NodeStatus
 
 

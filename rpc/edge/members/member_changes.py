@@ -45,7 +45,7 @@ from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected, Unavailable
 from quorepo.v1 import cluster_pb2
 

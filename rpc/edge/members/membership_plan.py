@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 
 from quorepo.internal.v1 import core_pb2
-from quorepo.storage.emptying import emptying
+from quorepo.storage.empty_disk_advice import emptying
 from quorepo.v1 import cluster_pb2
 
 # A replica whose log is this close to the committed one counts as a full copy.

@@ -16,7 +16,7 @@ from quorepo.storage.history import streams
 from quorepo.storage.history.archive_files import Export, may_substitute
 from quorepo.storage.history.commit_names import Refs
 from quorepo.storage.history.history_source import History
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 _FEW_REFS = 1000
 _LOOKED_AT_TREES_MAX = 5000

@@ -15,9 +15,9 @@ from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
 from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
 
-from quorepo.cluster.state.glance import Glance, Moment
 from quorepo.cluster.state.levels import cluster_level
 from quorepo.cluster.state.lookups import path_in
+from quorepo.cluster.state.nonblocking_reader import Glance, Moment
 from quorepo.cluster.state.path_lookups import renamed_from
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import uses_access

@@ -20,7 +20,7 @@ from quorepo.storage.git.commit_graph import is_at_hand
 from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.fork_reach import FindReached, Reach, RefValues
 from quorepo.storage.packs.packfile import BLOB, TREE
-from quorepo.storage.packs.patience import (
+from quorepo.storage.packs.read_budget import (
     Patience,
     TooMuchWork,
     at_once,

@@ -43,7 +43,7 @@ from quorepo.storage.history.streams import (
     decode_part,
 )
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
 from quorepo.storage.workers.jobs import Job
 
 # Commits and trees looked at on the event loop, before a reader thread is asked.

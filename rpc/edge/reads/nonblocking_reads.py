@@ -2,8 +2,8 @@
 
 Most reads ask for a repository that did not change since the last one. Whether that is so is a
 question of microseconds (`cluster/state/changes.py`, and where something did change
-`cluster/state/glance.py`), where a transaction in a thread costs a fifth of a whole call. Must not
-know what is read of a repository.
+`cluster/state/nonblocking_reader.py`), where a transaction in a thread costs a fifth of a whole
+call. Must not know what is read of a repository.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from quorepo.cluster.state.changes import Changes
-from quorepo.cluster.state.glance import Glance, Moment
+from quorepo.cluster.state.nonblocking_reader import Glance, Moment
 from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import log_pb2
 

@@ -1,7 +1,7 @@
 """Tells whether the event loop can read a repository's objects without waiting.
 
 Owns the opening of packs ahead of the next request. What is small enough to be answered at once is
-`storage/packs/patience.py`'s matter.
+`storage/packs/read_budget.py`'s matter.
 """
 
 from __future__ import annotations

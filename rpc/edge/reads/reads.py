@@ -15,7 +15,7 @@ from typing import Literal, TypeVar
 
 from quorepo.cluster.core_calls import NO_MAJORITY_STEP
 from quorepo.cluster.state.changes import Changes
-from quorepo.cluster.state.glance import Glance
+from quorepo.cluster.state.nonblocking_reader import Glance
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import log_pb2
@@ -31,7 +31,7 @@ from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import NotFound, RepositoryNotFound, Unavailable
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 GROUP_DIRECTORY = 0
 GROUP_STORAGE = 1

@@ -30,7 +30,7 @@ from quorepo.storage.packs.pack_set import (
     healed_ns,
 )
 from quorepo.storage.packs.packfile import PackFile
-from quorepo.storage.packs.patience import give_up
+from quorepo.storage.packs.read_budget import give_up
 
 
 class RepositoryView:

@@ -42,7 +42,7 @@ from quorepo.storage.operations.operation_jobs import (
     Refused,
     make_small,
 )
-from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
 
 _TIME_LEFT_S_MIN = 0.01  # with less no attempt is worth its work
 _REPLICATE_TIMEOUT_S = 10.0

@@ -53,7 +53,9 @@ def test_a_busy_state_file_does_not_pass_for_a_directory_without_rules(api):
 def test_an_idle_edge_reads_no_state_on_its_event_loop(tmp_path, monkeypatch):
     """A disk that hangs would stop the loop, and health would call the node silent."""
     looks = []
-    monkeypatch.setattr("quorepo.cluster.state.glance.Glance.moment", lambda _: looks.append(1))
+    monkeypatch.setattr(
+        "quorepo.cluster.state.nonblocking_reader.Glance.moment", lambda _: looks.append(1)
+    )
     with running_edge(edge_config(tmp_path / "data")) as server:
         server.do(propose(server.edge, new_key(replace=False), Origin.new("test")))
         eventually((tmp_path / "data" / "directory-seen").exists, what="the watch has made a turn")

@@ -17,7 +17,7 @@ from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.fetch_request import FetchRequest
 from quorepo.storage.git.small_fetch import small_pack
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 from quorepo.storage.workers.jobs import Job
 
 

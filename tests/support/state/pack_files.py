@@ -21,8 +21,8 @@ from simulation.state import scratch_folder
 
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.packs import inline_packs
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import pack_needs, packs_inside
-from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.packs.pack_files import sweep_temporary
 from quorepo.cluster.raft.entries import COMMAND
 from quorepo.cluster.state.pack_table import live_packs
@@ -64,7 +64,7 @@ class _Replica(SweptReplica):
         self._note_synced()
         sweep_temporary(self.layout)
         coming = inline_packs.restore_packs(self.layout, self.store, self.journal)
-        self.held = HeldPacks.scan({GROUP: self.layout})
+        self.held = DurablePacks.scan({GROUP: self.layout})
         for digest in coming:
             self.held.expect(GROUP, digest)
         thread = ApplyThread(

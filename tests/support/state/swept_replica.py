@@ -14,7 +14,7 @@ from prometheus_client import CollectorRegistry
 from simulation.state import WatchedStore
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.sweep import Retention, Sweeper
 from quorepo.cluster.raft.entries import encode_entry
 from quorepo.cluster.raft.group_log import GroupLog
@@ -63,7 +63,7 @@ class SweptReplica:
         votes = VoteFile(self.folder / "vote")
         self.replica_log = GroupLog(self.journal, GROUP, votes)
         self.store = cast(WatchedStore, WatchedStore.open(self.layout))
-        self.held = HeldPacks()
+        self.held = DurablePacks()
 
     def close(self) -> None:
         self.store.close()

@@ -20,7 +20,7 @@ from support.raft.raft_cluster import Cluster, voter
 import quorepo.cluster.raft.journal
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.compaction import Compactor
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.interface import Entry, GroupStart, LogExtent, Outcome, RaftConfig
 from quorepo.cluster.raft.journal import Journal
@@ -388,7 +388,7 @@ async def test_snapshot_fetches_max_is_how_many_packs_are_pulled_at_once(
     space: Any = SimpleNamespace(check_new=lambda size=0: None)
     receiver = SnapshotReceiver(
         replica_id="n2@d2", layouts={GROUP: GroupLayout(tmp_path, GROUP)}, stores={}, locks={},
-        apply=nothing, packs=packs, held=HeldPacks(), clients=nothing, space=space,
+        apply=nothing, packs=packs, held=DurablePacks(), clients=nothing, space=space,
         config=configured(snapshot_fetches_max=at_once),
         metrics=ClusterMetrics(CollectorRegistry()), on_fatal=lambda error: None,
     )  # fmt: skip

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from quorepo.cluster.node_report import NodeReport
 from quorepo.cluster.raft.interface import GroupStatus
-from quorepo.cluster.self_view import SelfView
 from quorepo.internal.v1 import log_pb2
 
 ME = "n1@1"
@@ -29,7 +29,7 @@ def group(number, **changes):
 
 def says(allowed=True, wrong_disk=None, installs=False, formed=True, **changes):
     groups = {0: group(0), 1: group(1, **changes)}
-    view = SelfView(
+    view = NodeReport(
         groups=(0, 1), version="", ssh_address="", registry=None, metrics=None, levels=None,
         formation=SimpleNamespace(identity=SimpleNamespace(node="n1", replica_id=ME)),
         space=None, probe=None, serve_without_majority=allowed, wrong_disk=wrong_disk,

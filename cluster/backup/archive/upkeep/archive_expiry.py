@@ -18,8 +18,8 @@ from quorepo.cluster.backup.archive.bucket import INCOMING, Listed
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.replay import EMPTY, Moment, fetch_base, starts, timeline_at
+from quorepo.cluster.backup.archive.upkeep.base_intervals import all_logs, segments_between
 from quorepo.cluster.backup.archive.upkeep.marked_objects import COPY, delete_pieces, listed_copies
-from quorepo.cluster.backup.archive.upkeep.stretches import all_logs, segments_between
 from quorepo.cluster.backup.archive.upkeep.trial_report import verification_times
 from quorepo.cluster.backup.archive.vault import MARKS, Archive, side_by_side
 from quorepo.cluster.state.database import connect_writer

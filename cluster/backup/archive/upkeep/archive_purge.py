@@ -15,9 +15,9 @@ from quorepo.cluster.backup.archive.blob_copies import PACKS
 from quorepo.cluster.backup.archive.bucket import Listed
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.replay import rebuild, starts, timeline_at
+from quorepo.cluster.backup.archive.upkeep.base_intervals import all_logs
 from quorepo.cluster.backup.archive.upkeep.marked_objects import delete_pieces, listed_copies
 from quorepo.cluster.backup.archive.upkeep.read_once import ReadOnce, read_once
-from quorepo.cluster.backup.archive.upkeep.stretches import all_logs
 from quorepo.cluster.backup.archive.vault import Archive, side_by_side
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected

@@ -21,7 +21,7 @@ from quorepo.cluster.backup.archive.replay import (
     timeline_at,
 )
 from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
-from quorepo.cluster.backup.archive.upkeep.stretches import logs_of, segments_between
+from quorepo.cluster.backup.archive.upkeep.base_intervals import logs_of, segments_between
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
 from quorepo.internal.v1 import archive_pb2
@@ -29,7 +29,7 @@ from quorepo.internal.v1 import archive_pb2
 Span = tuple[int, int]  # the first and the last log time
 
 _OPEN = 1 << 62
-# A longer stretch between two bases is read only if it has a gap or a mark.
+# A longer interval between two bases is read only if it has a gap or a mark.
 _READ_SEGMENTS_MAX = 500
 _GAP_BYTES_MAX = 128  # a sealed segment without entries is smaller
 

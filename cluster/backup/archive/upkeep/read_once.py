@@ -12,7 +12,7 @@ from typing import IO
 
 from quorepo.cluster.backup.archive.archived_log import Stamp
 from quorepo.cluster.backup.archive.replay import EMPTY, starts
-from quorepo.cluster.backup.archive.upkeep.stretches import all_logs, stretches
+from quorepo.cluster.backup.archive.upkeep.base_intervals import all_logs, base_intervals
 from quorepo.cluster.backup.archive.vault import Archive, M
 from quorepo.internal.v1 import archive_pb2
 
@@ -55,12 +55,12 @@ class ReadOnce(Archive):
         """
         for log in all_logs(self):
             due = [one for one in starts(log) if one >= self._resume_at.get(log.folder, EMPTY)]
-            for stretch in stretches(log, due, self._scratch, compare_rows=False):
-                self._held |= stretch.held
-                if stretch.base_fault:
-                    self._base_faults[stretch.base_fault] = None
+            for interval in base_intervals(log, due, self._scratch, compare_rows=False):
+                self._held |= interval.held
+                if interval.base_fault:
+                    self._base_faults[interval.base_fault] = None
                 else:
-                    self._resume_at[log.folder] = stretch.start
+                    self._resume_at[log.folder] = interval.start
         return set(self._held), list(self._base_faults)
 
 

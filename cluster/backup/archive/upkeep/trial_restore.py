@@ -20,12 +20,12 @@ from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, starts, timeline_at
 from quorepo.cluster.backup.archive.timelines import timeline_name, timeline_numbers
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
-from quorepo.cluster.backup.archive.upkeep.stretches import (
+from quorepo.cluster.backup.archive.upkeep.base_intervals import (
+    BaseInterval,
     Room,
-    Stretch,
     all_logs,
+    base_intervals,
     logs_of,
-    stretches,
 )
 from quorepo.cluster.backup.archive.upkeep.trial_report import VERIFICATIONS, Finding, Report
 from quorepo.cluster.backup.archive.vault import MARKS, Archive, side_by_side
@@ -184,10 +184,12 @@ class _Trial:
                 text = f"{log.base_name(floor)} is missing"
                 until_ms = known[0].time_ms if known else None
                 self._add(Finding(text, everything, log.timeline, floor.time_ms, until_ms))
-        for stretch in stretches(log, known[0 if everything else -2 :], self._scratch, self._room):
-            self._check_stretch(log, stretch)
+        for interval in base_intervals(
+            log, known[0 if everything else -2 :], self._scratch, self._room
+        ):
+            self._check_interval(log, interval)
             if everything:
-                self._check_uses(log, stretch)
+                self._check_uses(log, interval)
 
     def _check_beginning(self, log: ArchivedLog, known: list[Stamp]) -> None:
         """`starts` passes over a lost first segment."""
@@ -197,35 +199,37 @@ class _Trial:
             self._add(Finding(fault, True, log.timeline, 0, known[0].time_ms if known else None))
             self.report.damaged.add(name)
 
-    def _check_stretch(self, log: ArchivedLog, stretch: Stretch) -> None:
-        start, fails = stretch.start, self._scope.everything
-        until_ms = stretch.end.time_ms if stretch.end else None
-        if stretch.base_fault:
-            from_ms = None if stretch.is_bridged else start.time_ms
-            self._add(Finding(stretch.base_fault, fails, log.timeline, from_ms, until_ms))
+    def _check_interval(self, log: ArchivedLog, interval: BaseInterval) -> None:
+        start, fails = interval.start, self._scope.everything
+        until_ms = interval.end.time_ms if interval.end else None
+        if interval.base_fault:
+            from_ms = None if interval.is_bridged else start.time_ms
+            self._add(Finding(interval.base_fault, fails, log.timeline, from_ms, until_ms))
             self._note_base_files(log, start)
-        for hole in stretch.holes:
+        for hole in interval.holes:
             is_damage = fails and bool(hole.segment)
-            self._add(Finding(hole.why, is_damage, log.timeline, stretch.reached_ms, until_ms))
+            self._add(Finding(hole.why, is_damage, log.timeline, interval.reached_ms, until_ms))
             if hole.segment:
                 self.report.damaged.add(log.segment_name(hole.segment))
         differences: list[tuple[str, set[str]]] = []
-        if stretch.rows_differ:
+        if interval.rows_differ:
             differences.append((f"{log.base_name(start)} has other rows than its log gives", set()))
-        if names := self._names(stretch.differing):
+        if names := self._names(interval.differing):
             differences.append((f"{log.folder} gives other checksums than the cluster had", names))
         for text, names in differences:
             self._add(Finding(text, True, log.timeline, start.time_ms, until_ms, names))
-            if log.timeline == self.report.timeline and not stretch.end:
+            if log.timeline == self.report.timeline and not interval.end:
                 self.report.present_is_sound = False
 
-    def _check_uses(self, log: ArchivedLog, stretch: Stretch) -> None:
-        uses = [use for use in stretch.uses.values() if use.repository_ids.difference(self._purged)]
+    def _check_uses(self, log: ArchivedLog, interval: BaseInterval) -> None:
+        uses = [
+            use for use in interval.uses.values() if use.repository_ids.difference(self._purged)
+        ]
         new = [use.source for use in uses if _key(log, use.source) not in self._faults]
         for batch in _batches(new):
             with self._folder() as folder:
                 self._fetch(log, batch, folder)
-        until_ms = stretch.end.time_ms if stretch.end else None
+        until_ms = interval.end.time_ms if interval.end else None
         for use in uses:
             if fault := self._faults[_key(log, use.source)]:
                 names = self._names(use.repository_ids)

@@ -9,7 +9,7 @@ import pytest
 from support.edge import edge_config
 
 from quorepo.cluster.backup.archive.core_feed import ArchiveFeed, FeedSettings
-from quorepo.cluster.backup.archiver.backup_picture import backup_status
+from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.raft.interface import LogExtent

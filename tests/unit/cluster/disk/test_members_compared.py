@@ -18,7 +18,7 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.divergence import Doubts, Place, fingerprints, watch_divergence
 from quorepo.cluster.members import member_calls
 from quorepo.cluster.members.member_calls import MemberCalls
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.sweep import Retention
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import RaftConfig
@@ -213,7 +213,7 @@ async def test_a_node_tells_of_a_page_and_compares_what_differed_when_it_applied
     apply, nothing = SimpleNamespace(), cast("Any", None)
     node = Node(tmp_path / "n1")
     disk: Any = SimpleNamespace(
-        layouts={GROUP: node.layout}, stores={}, held=HeldPacks(), space=nothing
+        layouts={GROUP: node.layout}, stores={}, held=DurablePacks(), space=nothing
     )
     upkeep = ReplicaUpkeep(
         replica_id="n1@d1", founding=log_pb2.Configuration(), disk=disk,

@@ -17,10 +17,10 @@ from support.state.state_log import Log, transaction, update
 from support.waiting import PATIENCE_S
 
 from quorepo.cluster.apply import ApplyThread, DiskActions
-from quorepo.cluster.packs import held as held_module
+from quorepo.cluster.packs import durable_packs as held_module
 from quorepo.cluster.packs import inline_packs
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import StagedPackGate, pack_needs
-from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.packs.inline_packs import restore_packs, sync_packs_now, without_bytes
 from quorepo.cluster.packs.replacements import ReplacementChecks
 from quorepo.cluster.proposals import ProposalDriver
@@ -277,7 +277,7 @@ def test_files_are_durable_before_the_log_goes_for_a_snapshot(disk: Disk) -> Non
     nobody: Any = None
     observer: Any = type("Observer", (), {"pack_stored": lambda *_: None})()
     stores, layouts = {GROUP: disk.store}, {GROUP: disk.layout}
-    apply = ApplyThread(stores, layouts, nobody, observer, HeldPacks())
+    apply = ApplyThread(stores, layouts, nobody, observer, DurablePacks())
     apply.resume(GROUP)
     (last,) = disk.log.entries[-1:]
     disk.store.apply_batch([last], apply._actions[GROUP])
@@ -291,7 +291,7 @@ def test_a_change_is_counted_before_the_engine_hears_of_it(disk: Disk) -> None:
     nobody: Any = None
     told = {"applied": lambda *_: None, "pack_stored": lambda *_: None}
     observer: Any = type("Observer", (), told)()
-    apply = ApplyThread({GROUP: disk.store}, {GROUP: disk.layout}, nobody, observer, HeldPacks())
+    apply = ApplyThread({GROUP: disk.store}, {GROUP: disk.layout}, nobody, observer, DurablePacks())
     happened: queue.Queue[str] = queue.Queue()
     apply.on_change = lambda: happened.put("changed")
     apply.start(lambda *_: happened.put("applied"))
@@ -355,7 +355,7 @@ def test_a_link_gets_its_name_only_once_its_bytes_are_durable(
 async def test_the_gate_lets_it_pass_and_a_replacement_waits_until_it_is_applied(
     disk: Disk,
 ) -> None:
-    held = HeldPacks()
+    held = DurablePacks()
     fetcher: Any = None
     gate = StagedPackGate(held, fetcher, asyncio.get_running_loop(), lambda *_: [])
     assert gate.missing(GROUP, command(push(3)).SerializeToString()) == []
@@ -453,7 +453,7 @@ def test_packs_of_refused_entries_are_not_expected_for_ever(
 ) -> None:
     """Nobody tells of them; each refused commit of the API left its digest in memory."""
     monkeypatch.setattr(held_module, "_COMING_MAX", 2)
-    held = HeldPacks()
+    held = DurablePacks()
     for number in (1, 2, 1, 3):
         held.expect(GROUP, inline(number).digest)
     expected = [held.is_expected(GROUP, inline(number).digest) for number in (1, 2, 3)]

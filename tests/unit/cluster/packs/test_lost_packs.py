@@ -15,7 +15,7 @@ from support.state.state_log import REPOSITORY, Body, Log, pack, transaction, up
 
 from quorepo.cluster.apply import ApplyThread
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2, peer_pb2
@@ -63,7 +63,7 @@ class Node:
 
     def start(self, *, repairs: bool = True) -> None:
         self.store = StateStore.open(self.layout)
-        self.held = HeldPacks.scan({GROUP: self.layout})
+        self.held = DurablePacks.scan({GROUP: self.layout})
         self.repair = self._repair() if repairs else None
         observer: Any = type("Observer", (), {"applied": lambda *_: None})()
         self._apply = ApplyThread(

@@ -14,8 +14,8 @@ from support.repositories.packing import PackStore, PackWriter, commit, object_i
 from support.state.state_log import Log, transaction
 
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import StagedPackGate, pack_needs
-from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2, peer_pb2
@@ -61,7 +61,7 @@ class Setup:
             self.heads.append(object_id(COMMIT, head))
         self.layout = self.packs.layout
         self.digests = list(self.packs.digests)
-        self.held = HeldPacks.scan({GROUP: self.layout})
+        self.held = DurablePacks.scan({GROUP: self.layout})
         self.observed = Observed()
         self.checks = ReplacementChecks(
             {GROUP: self.layout}, self.held, StorageLimits(), self.observed

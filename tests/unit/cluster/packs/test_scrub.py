@@ -22,8 +22,8 @@ from quorepo.cluster import core
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.core_settings import CoreSettings
-from quorepo.cluster.packs import pace, scrub
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs import rate_limit, scrub
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.packs.scrub import Scrubber
 from quorepo.cluster.raft.interface import RaftConfig
@@ -34,7 +34,7 @@ from quorepo.rpc.config import node_config
 from quorepo.rpc.node import core_main
 from quorepo.storage import garbage, logs
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, retire_repository
-from quorepo.storage.disk.suspects import take_suspects
+from quorepo.storage.disk.unreadable_packs import take_unreadable
 from quorepo.storage.errors import DamagedPack, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackCache
@@ -52,7 +52,7 @@ def index_of(content: bytes) -> bytes:
 class Others:
     """PackExchange as far as it is used here: every other node has `copies`."""
 
-    def __init__(self, layout: GroupLayout, held: HeldPacks) -> None:
+    def __init__(self, layout: GroupLayout, held: DurablePacks) -> None:
         self._layout, self._held = layout, held
         self.copies: dict[bytes, tuple[bytes, bytes]] = {}
         self.fetched: list[bytes] = []
@@ -88,7 +88,7 @@ class Node:
         self.layout = GroupLayout(folder, GROUP)
         self.layout.create()
         self.registry = CollectorRegistry()
-        self.held = HeldPacks()
+        self.held = DurablePacks()
         self.others = Others(self.layout, self.held)
         self.digests = [self._store(content) for content in CONTENTS]
         log = Log()
@@ -241,7 +241,7 @@ def test_every_byte_that_is_read_passes_the_throttle(
         async def __call__(self, size_bytes: int) -> None:
             used.append(size_bytes)
 
-    monkeypatch.setattr(scrub, "Pace", Counting)
+    monkeypatch.setattr(scrub, "RateLimit", Counting)
     asyncio.run(one_pass(node.another_start(ClusterMetrics(CollectorRegistry()), 12345)))
     assert made == [12345]
     assert sum(used) == 2 * sum(map(len, CONTENTS))
@@ -285,9 +285,11 @@ async def test_scrub_bytes_per_s_is_how_fast_a_pass_reads(
         nonlocal clock
         clock += delay_s
 
-    monkeypatch.setattr(pace, "asyncio", SimpleNamespace(sleep=sleep))
+    monkeypatch.setattr(rate_limit, "asyncio", SimpleNamespace(sleep=sleep))
     monkeypatch.setattr(
-        scrub, "Pace", lambda bytes_per_s: pace.Pace(bytes_per_s, monotonic=lambda: clock)
+        scrub,
+        "RateLimit",
+        lambda bytes_per_s: rate_limit.RateLimit(bytes_per_s, monotonic=lambda: clock),
     )
     report = await one_pass(configured(node, scrub_bytes_per_s=bytes_per_s))
     assert report.packs_checked == 2
@@ -349,7 +351,7 @@ async def test_what_a_reader_found_damaged_is_healed_without_a_pass(node: Node) 
     assert [(f.digest, f.kind, f.healed) for f in report.faults] == [(damaged, "damaged", True)]
     assert (report.passes, report.running) == (0, False)
     assert node.others.fetched == [damaged]
-    assert good not in take_suspects(node.layout)
+    assert good not in take_unreadable(node.layout)
 
 
 def test_a_start_after_a_good_pass_does_not_begin_another(node: Node) -> None:

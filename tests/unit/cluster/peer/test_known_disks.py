@@ -13,9 +13,9 @@ import pytest
 from support.peer_nodes import wait_until
 
 from quorepo.cluster.disk.boots import FORMER_MAX, Boot, begin_boot
-from quorepo.cluster.peer import known
-from quorepo.cluster.peer.known import KnownDisks
-from quorepo.cluster.raft.heard import Heard
+from quorepo.cluster.peer import known_disks as known
+from quorepo.cluster.peer.known_disks import KnownDisks
+from quorepo.cluster.raft.promises import Promised
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import FatalError
@@ -28,10 +28,10 @@ ADDRESS = "127.0.0.1:1"
 class Surroundings:
     """What the engine heard, and who answers where."""
 
-    heard: dict[int, Heard] = dataclasses.field(default_factory=dict)
+    heard: dict[int, Promised] = dataclasses.field(default_factory=dict)
     answers: dict[str, bytes] = dataclasses.field(default_factory=dict)
 
-    async def promises(self, replica_id: str) -> Mapping[int, Heard]:
+    async def promises(self, replica_id: str) -> Mapping[int, Promised]:
         return self.heard
 
     async def answers_as(self, replica_id: str, address: str) -> bytes:
@@ -140,7 +140,7 @@ async def test_restart_before_the_old_stream_is_given_up_waits_and_is_let_in(
 
 async def test_disk_that_lost_what_it_acknowledged_is_refused(peer: Peer, tmp_path: Path) -> None:
     await peer.hear(start(tmp_path / "disk"))
-    peer.around.heard = {1: Heard(term=4, acked=(4, 100), committed=90)}
+    peer.around.heard = {1: Promised(term=4, acked=(4, 100), committed=90)}
     await peer.disks.save_promises()
     peer.restart()
     boot = start(tmp_path / "disk")
@@ -180,7 +180,7 @@ async def test_promises_that_a_full_disk_did_not_take_are_saved_later(
     peer: Peer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     await peer.hear(start(tmp_path / "disk"))
-    peer.around.heard = {1: Heard(term=4, acked=(4, 100), committed=90)}
+    peer.around.heard = {1: Promised(term=4, acked=(4, 100), committed=90)}
     monkeypatch.setattr(known, "_SAVE_INTERVAL_S", 0.001)
     saves = 0
 

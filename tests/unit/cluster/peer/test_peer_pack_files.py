@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from quorepo.cluster.packs import held as held_module
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs import durable_packs as held_module
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.pack_files import PackReader, PackWriter, sweep_temporary
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.inventory import held_packs
@@ -126,10 +126,10 @@ def test_kill_leaves_a_whole_pack_or_sweepable_rests(
     assert ended.returncode == -signal.SIGKILL, ended.stderr
     sweep_temporary(layout)
     assert not list(layout.quarantine.glob("*.tmp"))
-    assert HeldPacks.scan({1: layout}).has(1, header.digest) is held
+    assert DurablePacks.scan({1: layout}).has(1, header.digest) is held
     writer = PackWriter(layout, header)  # a later copy of the same pack is fine in any case
     writer.finish([b"packindex"])
-    assert HeldPacks.scan({1: layout}).digests(1) == {header.digest}
+    assert DurablePacks.scan({1: layout}).digests(1) == {header.digest}
 
 
 def test_held_packs_know_quarantine_and_repositories(layout: GroupLayout) -> None:
@@ -140,7 +140,7 @@ def test_held_packs_know_quarantine_and_repositories(layout: GroupLayout) -> Non
     ensure_repository(layout, "r1", ObjectFormat.SHA1)
     promote_pack(layout, "r1", hashlib.sha256(b"\0").digest())
     layout.quarantine_paths(hashlib.sha256(b"\1").digest())[1].unlink()  # half a pack
-    held = HeldPacks.scan({1: layout})
+    held = DurablePacks.scan({1: layout})
     wanted = {hashlib.sha256(pack).digest() for pack in (b"\0", b"\2")}
     assert held.digests(1) == wanted
     assert not held.has(2, next(iter(wanted)))
@@ -166,7 +166,7 @@ def test_removed_pack_is_still_given_to_whoever_catches_up(layout: GroupLayout) 
     reader.open()
     assert reader.read(100) == b"PACKindex"
     reader.close()
-    assert HeldPacks.scan({1: layout}).has(1, header.digest)
+    assert DurablePacks.scan({1: layout}).has(1, header.digest)
 
 
 def test_quarantine_is_made_durable_before_its_packs_count_as_held(
@@ -186,5 +186,5 @@ def test_quarantine_is_made_durable_before_its_packs_count_as_held(
 
     monkeypatch.setattr(held_module, "fsync_dir", synced)
     monkeypatch.setattr(held_module, "held_packs", read)
-    HeldPacks.scan({1: layout})
+    DurablePacks.scan({1: layout})
     assert did == [layout.quarantine, "read"]

@@ -15,8 +15,8 @@ import pytest_asyncio
 from support.peer_nodes import Lab, Node, Pack, make_pack, wait_until
 
 from quorepo.cluster.packs import derived_files
+from quorepo.cluster.packs.durable_packs import PackLost
 from quorepo.cluster.packs.exchange import PackLimits
-from quorepo.cluster.packs.held import PackLost
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage import failpoints

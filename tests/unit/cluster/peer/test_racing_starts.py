@@ -15,10 +15,10 @@ from support.peer_nodes import CLUSTER, Inbox, message
 
 from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.disk.boots import begin_boot
-from quorepo.cluster.peer.known import KnownDisks
+from quorepo.cluster.peer.known_disks import KnownDisks
 from quorepo.cluster.peer.raft_transport import PeerTransport
 from quorepo.cluster.peer.roster import Roster
-from quorepo.cluster.raft.heard import Heard
+from quorepo.cluster.raft.promises import Promised
 from quorepo.internal.v1 import peer_pb2
 
 REPLICA = "n2@d1"
@@ -47,7 +47,7 @@ class Stream:
         raise Refused(f"{code.name}: {words}")
 
 
-async def promised_nothing(_: str) -> Mapping[int, Heard]:
+async def promised_nothing(_: str) -> Mapping[int, Promised]:
     return {}
 
 

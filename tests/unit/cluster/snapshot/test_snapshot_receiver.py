@@ -14,7 +14,7 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from quorepo.cluster.core_metrics import ClusterMetrics
-from quorepo.cluster.packs.held import HeldPacks
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.interface import RaftConfig
 from quorepo.cluster.snapshot import receiver as module
 from quorepo.cluster.snapshot.receiver import SnapshotReceiver
@@ -101,7 +101,7 @@ async def test_packs_that_the_disk_lost_are_noticed_before_the_switch(tmp_path: 
     layout = GroupLayout(tmp_path, GROUP)
     layout.create()
     place = PackPlace("r" * 32, ObjectFormat.SHA1, b"d" * 32, b"i" * 32, 500, 100)
-    held = HeldPacks()
+    held = DurablePacks()
     held.add(GROUP, place.digest)
     fatal: list[BaseException] = []
     nothing: Any = None

@@ -22,8 +22,8 @@ from support.state.state_log import (
 )
 
 from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.gate import pack_needs
-from quorepo.cluster.packs.held import HeldPacks
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
@@ -377,7 +377,7 @@ def test_a_pack_that_a_power_cut_left_in_two_folders_counts_as_held_once_applied
     folder = layout.pack_paths(REPOSITORY, digest)[0].parent
     folder.mkdir(parents=True)
     layout.quarantine_paths(digest)[0].rename(layout.pack_paths(REPOSITORY, digest)[0])
-    held = HeldPacks.scan({1: layout})
+    held = DurablePacks.scan({1: layout})
     assert not held.has(1, digest)
     log = Log()
     log.command(transaction(update(MAIN, 1), packs=[pack(1)]))
@@ -395,7 +395,7 @@ def test_a_removed_pack_that_a_power_cut_left_in_two_folders_counts_as_held_once
     log.command(transaction(update(MAIN, 1), packs=[pack(1)]))
     store.apply_batch(log.entries, DiskActions(layout))
     layout.pack_paths(REPOSITORY, digest)[1].rename(layout.retired_pack_paths(digest)[1])
-    held = HeldPacks.scan({1: layout})
+    held = DurablePacks.scan({1: layout})
     assert not held.has(1, digest)
     actions = DiskActions(layout, on_placed=lambda new: held.add(1, new))
     actions.retire_packs([(REPOSITORY, digest)])

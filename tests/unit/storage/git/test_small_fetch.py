@@ -11,7 +11,7 @@ from support.git_http import StoredRepository
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.small_fetch import open_graph, small_pack
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
 
 
 def packed(

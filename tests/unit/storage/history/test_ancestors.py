@@ -6,7 +6,7 @@ import pytest
 
 from quorepo.storage.git.commit_graph import Commit
 from quorepo.storage.history.ancestors import Ancestors
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 LINE = [bytes([number]) * 20 for number in range(50)]
 COMMITS = {

@@ -17,7 +17,7 @@ from quorepo.storage.history.commit_names import Refs
 from quorepo.storage.history.conversion import Conversion
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.wildmatch import compile_wildcards
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 BOM = b"\xef\xbb\xbf"
 FOLDERS = ["", "a/", "b/", "a/b/", "a/b/a/", "x y/", "a.c/"]

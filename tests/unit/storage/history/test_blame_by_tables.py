@@ -17,7 +17,7 @@ from quorepo.storage.git import pack_changes
 from quorepo.storage.git.pack_changes_build import write_pack_changes
 from quorepo.storage.history.blame import BlamedLines, BlameInterrupted, blame, count_lines
 from quorepo.storage.history.history_source import History
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 FEW = settings(max_examples=8, deadline=None, suppress_health_check=list(HealthCheck))
 

@@ -17,7 +17,7 @@ from quorepo.storage.history.history_source import History
 from quorepo.storage.history.log_walk import LogQuery, commits_of, count_commits, count_diverging
 from quorepo.storage.history.merge_base import containing, is_ancestor, merge_bases
 from quorepo.storage.history.revisions import AmbiguousObject, resolve
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 FEW = settings(max_examples=6, deadline=None, suppress_health_check=list(HealthCheck))
 

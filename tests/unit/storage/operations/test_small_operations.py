@@ -13,7 +13,7 @@ from quorepo.storage.errors import CorruptPack
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations import operation_jobs as jobs
 from quorepo.storage.packs.open_packs import open_packs
-from quorepo.storage.packs.patience import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 PERSON = b"A <a@example.com> 1700000000 +0000"

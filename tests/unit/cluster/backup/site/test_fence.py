@@ -10,8 +10,8 @@ from support.state.state_log import START_MS, command, transaction, update
 from quorepo.cluster.backup.archive import succession
 from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.site.fence import Fence, FenceSettings
+from quorepo.cluster.backup.site.fence_record import FenceRecord
 from quorepo.cluster.backup.site.inquiry import Inquiry
-from quorepo.cluster.backup.site.standing import Standing
 from quorepo.cluster.core_service import CoreService
 from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
@@ -48,7 +48,7 @@ def start(archive, root, tmp_path, clock):
             meanwhile()
             return found
 
-        standing = Standing.read(tmp_path, cluster)
+        standing = FenceRecord.read(tmp_path, cluster)
         return Fence(tmp_path, standing, FenceSettings(ask, lease_s), clock.monotonic)
 
     return start
@@ -160,7 +160,7 @@ async def test_a_write_that_outlasts_the_lease_is_unknown(start, clock):
 def test_a_repeated_question_is_cheap_and_still_sees_a_successor(archive, root, monkeypatch):
     claim(archive, Timeline(number=1, cluster_id="old"))
     ask = Inquiry(root.as_uri(), None, 0)
-    known = ask(Standing("old"))
+    known = ask(FenceRecord("old"))
     with monkeypatch.context() as patch:
         patch.delattr(type(archive.bucket), "listing")
         assert ask(known) == known

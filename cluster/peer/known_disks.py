@@ -4,7 +4,7 @@ A replica is a disk. Its peers count on what it acknowledged and on the votes it
 was restored from a copy has forgotten both, and two copies of a disk would vote twice. So every
 stream begins with a boot record (`cluster/disk/boots.py`), and this node remembers, durably and
 before the stream is accepted, the last record of every replica, with what the replica promised in
-Raft (`raft/heard.py`). A caller is the wrong disk when
+Raft (`raft/promises.py`). A caller is the wrong disk when
 
     older-start      its start is not after the last one known here, and is another one
     other-history    it was started more often, but the start known here is not among its own
@@ -36,7 +36,7 @@ from pathlib import Path
 from typing import Any
 
 from quorepo.cluster.peer.roster import node_of_replica
-from quorepo.cluster.raft.heard import Heard
+from quorepo.cluster.raft.promises import Promised
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.disk_space import make_room
 from quorepo.storage.disk.layout import write_durably
@@ -66,11 +66,11 @@ class _Disk:
     counter: int
     nonce: bytes
     address: str
-    heard: Mapping[int, Heard]  # by group; of that start and those before it
+    heard: Mapping[int, Promised]  # by group; of that start and those before it
 
-    def and_also(self, heard: Mapping[int, Heard]) -> _Disk:
+    def and_also(self, heard: Mapping[int, Promised]) -> _Disk:
         merged = {
-            group: self.heard.get(group, Heard()).and_also(heard.get(group, Heard()))
+            group: self.heard.get(group, Promised()).and_also(heard.get(group, Promised()))
             for group in self.heard.keys() | heard.keys()
         }
         return dataclasses.replace(self, heard=merged)
@@ -82,7 +82,7 @@ class KnownDisks:
     def __init__(
         self,
         path: Path,
-        promises: Callable[[str], Awaitable[Mapping[int, Heard]]],
+        promises: Callable[[str], Awaitable[Mapping[int, Promised]]],
         answers_as: Callable[[str, str], Awaitable[bytes]],
     ) -> None:
         """
@@ -267,7 +267,7 @@ def _read(path: Path) -> dict[str, _Disk]:
                 bytes.fromhex(disk["nonce"]),
                 str(disk["address"]),
                 {
-                    int(group): Heard(int(term), (int(in_term), int(index)), int(committed))
+                    int(group): Promised(int(term), (int(in_term), int(index)), int(committed))
                     for group, (term, in_term, index, committed) in disk["promised"].items()
                 },
             )

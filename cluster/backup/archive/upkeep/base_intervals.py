@@ -1,4 +1,4 @@
-"""Replays an archived log from each base to the next, and tells what those moments need."""
+"""Replays an archived log from each base to the next, and lists the packs of each interval."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Use(NamedTuple):
 
 
 @dataclasses.dataclass(slots=True)
-class Stretch:
+class BaseInterval:
     """The moments from one start of a replay to the next."""
 
     start: Stamp
@@ -83,26 +83,26 @@ def segments_between(
         yield Hole(first, f"{log.folder} lacks the entries {first} to {goal}", first)
 
 
-def stretches(
+def base_intervals(
     log: ArchivedLog,
     starts: Sequence[Stamp],
     scratch: Path,
     room: Room = lambda size_bytes: None,
     *,
     compare_rows: bool = True,
-) -> Iterator[Stretch]:
-    """One stretch for each start. The scratch folder holds at most two states at a time."""
+) -> Iterator[BaseInterval]:
+    """One interval for each start. The scratch folder holds at most two states at a time."""
     with contextlib.closing(_Replayer(log, scratch, room, compare_rows)) as replayer:
         for start, end in itertools.zip_longest(starts, starts[1:]):
-            stretch = Stretch(start, end, start.time_ms)
+            interval = BaseInterval(start, end, start.time_ms)
             try:
-                replayer.run(stretch)
+                replayer.run(interval)
             except FatalError as error:
                 raise ArchiveUnusable(
                     f"{log.folder} cannot be applied: {error}",
                     next_step="use the quorepo that wrote the archive, or a newer one",
                 ) from error
-            yield stretch
+            yield interval
 
 
 class _Replayer:
@@ -117,27 +117,29 @@ class _Replayer:
         self._open = None
         self._files.close()
 
-    def run(self, stretch: Stretch) -> None:
+    def run(self, interval: BaseInterval) -> None:
         hint = 0
         try:
-            hint = self._install(stretch)
+            hint = self._install(interval)
         except ArchiveDamaged as fault:
-            stretch.base_fault, stretch.is_bridged = str(fault), self._open is not None
+            interval.base_fault, interval.is_bridged = str(fault), self._open is not None
         if self._open:
             state, catalog = self._open
             packs = {pack.digest: pack for _, pack in live_additions(state)}
             for place in live_packs(state):
-                _use(stretch, catalog, place.repository_id, place.digest, packs.get(place.digest))
-        for segment in segments_between(self._log, self._listed, stretch.start, stretch.end, hint):
+                _use(interval, catalog, place.repository_id, place.digest, packs.get(place.digest))
+        for segment in segments_between(
+            self._log, self._listed, interval.start, interval.end, hint
+        ):
             if isinstance(segment, Hole):
-                stretch.holes.append(segment)
+                interval.holes.append(segment)
                 self.close()
             elif self._open:
-                self._apply(stretch, segment, *self._open)
+                self._apply(interval, segment, *self._open)
 
-    def _install(self, stretch: Stretch) -> int:
-        """Replaces the state by the stretch's base. Returns the base's first segment."""
-        log, start = self._log, stretch.start
+    def _install(self, interval: BaseInterval) -> int:
+        """Replaces the state by the interval's base. Returns the base's first segment."""
+        log, start = self._log, interval.start
         if start != EMPTY:
             record = log.base(start)
             self._room(record.state.size_bytes + record.catalog.size_bytes)
@@ -151,44 +153,44 @@ class _Replayer:
             check_format(state, paths[0], log.group)
             state.execute("BEGIN")
             if self._open and self._compare_rows:
-                stretch.rows_differ = _rows_digest(self._open[0]) != _rows_digest(state)
+                interval.rows_differ = _rows_digest(self._open[0]) != _rows_digest(state)
             self.close()
             self._open, self._files = (state, catalog), files.pop_all()
         return base.segment
 
     def _apply(
         self,
-        stretch: Stretch,
+        interval: BaseInterval,
         segment: archive_pb2.Segment,
         state: sqlite3.Connection,
         catalog: Catalog,
     ) -> None:
         self._room(0)
-        last = stretch.end.log_index if stretch.end else segment.last_index
+        last = interval.end.log_index if interval.end else segment.last_index
         entries = [entry for entry in self._log.entries(segment) if entry.index <= last]
         catalog.add_segment(self._log.timeline, segment)
         packs = {one.pack.digest: one.pack for one in segment.packs}
         for entry, applied in zip(entries, apply_entries(state, entries), strict=True):
-            stretch.reached_ms = max(stretch.reached_ms, entry.time_ms)
+            interval.reached_ms = max(interval.reached_ms, entry.time_ms)
             if applied.differs:
-                stretch.differing.add(applied.differs)
+                interval.differing.add(applied.differs)
             for repository_id, digest, _ in applied.promote:
-                _use(stretch, catalog, repository_id, digest, packs.get(digest))
+                _use(interval, catalog, repository_id, digest, packs.get(digest))
 
 
 def _use(
-    stretch: Stretch,
+    interval: BaseInterval,
     catalog: Catalog,
     repository_id: str,
     digest: bytes,
     pack: log_pb2.PackAddition | None,
 ) -> None:
-    stretch.held.add((repository_id, digest))
+    interval.held.add((repository_id, digest))
     for source in catalog.sources(digest) or ([Source(pack)] if pack else []):
         key = source.pack.digest, source.timeline, source.segment
-        use = stretch.uses.setdefault(key, Use(source, stretch.reached_ms, set()))
+        use = interval.uses.setdefault(key, Use(source, interval.reached_ms, set()))
         use.repository_ids.add(repository_id)
-        stretch.held.add((repository_id, source.pack.digest))
+        interval.held.add((repository_id, source.pack.digest))
 
 
 def _rows_digest(state: sqlite3.Connection) -> bytes:

@@ -1,4 +1,4 @@
-"""Reads what the members are to be, and what they are, from this node's own committed states.
+"""Reads the desired and the current members from this node's own committed states.
 
 It reads in threads, so that SQLite never blocks the event loop, and through readers, which follow a
 state to its next generation when a snapshot is installed.

@@ -22,7 +22,7 @@ class PackLost(Unavailable):
     """The peer that should have the pack does not, nor does any other that can be reached."""
 
 
-class HeldPacks:
+class DurablePacks:
     """A set of digests per group. Thread-safe."""
 
     def __init__(self) -> None:
@@ -69,7 +69,7 @@ class HeldPacks:
             return frozenset(self._digests.get(group, ()))
 
     @classmethod
-    def scan(cls, layouts: Mapping[int, GroupLayout]) -> HeldPacks:
+    def scan(cls, layouts: Mapping[int, GroupLayout]) -> DurablePacks:
         """Reads the folders of all groups; blocking, for the start of a node.
 
         A name seen here may stem from a rename whose folder was not fsynced before a crash, so that

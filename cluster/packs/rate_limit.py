@@ -9,7 +9,7 @@ from collections.abc import Callable
 _BURST_S = 0.25  # what was not used for longer than this is lost
 
 
-class Pace:
+class RateLimit:
     """Shared by all transfers that together must not be faster; used on one event loop."""
 
     def __init__(self, bytes_per_s: int, monotonic: Callable[[], float] = time.monotonic) -> None:

@@ -25,7 +25,7 @@ from quorepo.storage.disk.disk_space import DiskReserve
 
 
 @dataclasses.dataclass(slots=True, kw_only=True)
-class SelfView:
+class NodeReport:
     """One node's view of itself. Parts that need the groups are None until the groups run."""
 
     groups: Sequence[int]

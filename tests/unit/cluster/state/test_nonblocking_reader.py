@@ -10,7 +10,7 @@ from support.state.state_log import REPOSITORY, Log, RecordingFiles, transaction
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.generations import install, state_path
-from quorepo.cluster.state.glance import Glance
+from quorepo.cluster.state.nonblocking_reader import Glance
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.wrong_disk import record_wrong_disk

@@ -30,7 +30,7 @@ from quorepo.cluster.wrong_disk import FILE_NAME
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError
-from quorepo.storage.packs.patience import TooMuchWork
+from quorepo.storage.packs.read_budget import TooMuchWork
 
 _Row = TypeVar("_Row")
 

@@ -13,7 +13,7 @@ from quorepo.storage.git.commit_graph import commit_graphs
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB
-from quorepo.storage.packs.patience import (
+from quorepo.storage.packs.read_budget import (
     Patience,
     TooMuchWork,
     at_once,

@@ -1,4 +1,4 @@
-"""`standing.json`: what a node has learned about its cluster's place in the archive."""
+"""`standing.json`: the timeline of a node's cluster, and the timeline that superseded it."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ def superseded_text(timeline: int) -> str:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Standing:
-    """It holds for one cluster id, so a recovered node starts without its old standing."""
+class FenceRecord:
+    """The record holds for one cluster id, so a recovered node starts without its old one."""
 
     cluster_id: str
     location: str = ""  # of the archive in which the node saw the record of `timeline`
@@ -27,7 +27,7 @@ class Standing:
     superseded_by: int = 0  # a later timeline; final
 
     @classmethod
-    def read(cls, data_dir: Path, cluster_id: str) -> Standing:
+    def read(cls, data_dir: Path, cluster_id: str) -> FenceRecord:
         """Raises FatalError (EXIT_CONFIG)."""
         try:
             stored = json.loads((data_dir / _FILE).read_bytes())

@@ -15,8 +15,9 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 
-def suspect(layout: GroupLayout, digest: bytes) -> None:
-    """Leaves the name of a pack. Raises nothing: the reader has an error to tell already."""
+def note_unreadable(layout: GroupLayout, digest: bytes) -> None:
+    """Leaves the name of a pack for the scrub. Raises nothing: the reader has an error to tell
+    already."""
     try:
         layout.suspects.mkdir(mode=0o700, parents=True, exist_ok=True)
         (layout.suspects / digest.hex()).touch()
@@ -24,7 +25,7 @@ def suspect(layout: GroupLayout, digest: bytes) -> None:
         log.warning("a damaged pack was not noted", extra=fields(pack=digest, error=str(error)))
 
 
-def take_suspects(layout: GroupLayout) -> set[bytes]:
+def take_unreadable(layout: GroupLayout) -> set[bytes]:
     """The names that were left since the last call. Raises OSError."""
     if not layout.suspects.is_dir():
         return set()

@@ -1,8 +1,9 @@
 """The first contact: this node presents its disk to its peers, and checks their disks.
 
-Connects `boots.py`, `peer/known.py` and the Raft engine. Owns what happens when a peer refuses this
-disk: the refusal is recorded durably and the process ends, so that nothing is voted, acknowledged
-or served any more; the next start finds the record. Must not know how a disk is judged.
+Connects `boots.py`, `peer/known_disks.py` and the Raft engine. Owns what happens when a peer
+refuses this disk: the refusal is recorded durably and the process ends, so that nothing is voted,
+acknowledged or served any more; the next start finds the record. Must not know how a disk is
+judged.
 """
 
 from __future__ import annotations
@@ -16,10 +17,10 @@ import grpc
 
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients
-from quorepo.cluster.peer.known import KnownDisks
+from quorepo.cluster.peer.known_disks import KnownDisks
 from quorepo.cluster.peer.roster import node_of_replica
-from quorepo.cluster.raft.heard import Heard
 from quorepo.cluster.raft.host import RaftHost
+from quorepo.cluster.raft.promises import Promised
 from quorepo.cluster.wrong_disk import record_wrong_disk
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.errors import FatalError
@@ -30,7 +31,7 @@ log = logging.getLogger(__name__)
 _ASK_TIMEOUT_S = 2.0
 
 
-class Contact:
+class DiskHandshake:
     """One node's way to show its disk and to judge those of others; for the event loop."""
 
     def __init__(
@@ -60,7 +61,7 @@ class Contact:
             boot.groups.add(group=group, term=status.term, last_index=status.last_index)
         return boot
 
-    async def _promises(self, replica_id: str) -> Mapping[int, Heard]:
+    async def _promises(self, replica_id: str) -> Mapping[int, Promised]:
         host = self._host
         assert host is not None
         futures = [

@@ -21,7 +21,7 @@ from quorepo.storage.upkeep.replacement import NewPack, check_replacement
 _AT_ONCE = 100  # fits into the usual limit of 1,024 open files
 
 
-def merge_crowded(
+def merge_smallest_packs(
     state: Connection, scratch: GroupLayout, limits: StorageLimits, lost: Container[bytes]
 ) -> None:
     """Leaves each repository at most `open_packs_max` packs. All are in `scratch.quarantine`."""

@@ -18,7 +18,7 @@ _BINARY_LOOKED_AT = 8000
 _COST_OF_READING = 16  # comparisons; what is kept takes several times the memory of the file
 
 
-class Likeness:
+class Similarity:
     """Compares files; what it read it keeps, in pieces."""
 
     def __init__(self, history: History, blob_bytes_max: int) -> None:

@@ -1,4 +1,4 @@
-"""What other replicas have promised this replica: the least that their disks must still hold.
+"""The promises of other replicas to this replica: the least that their disks must still hold.
 
 Owns the promises that stay valid whatever Raft does to a log. Must not know how they are used.
 
@@ -19,16 +19,16 @@ from quorepo.cluster.raft.engine import Engine, Node
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Heard:
+class Promised:
     """Promises of one replica in one group; see the module."""
 
     term: int = 0
     acked: tuple[int, int] = (0, 0)
     committed: int = 0
 
-    def and_also(self, other: Heard) -> Heard:
+    def and_also(self, other: Promised) -> Promised:
         """Combines two sets of promises."""
-        return Heard(
+        return Promised(
             max(self.term, other.term),
             max(self.acked, other.acked),
             max(self.committed, other.committed),
@@ -51,7 +51,7 @@ class Promises:
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine
-        self._heard: dict[Node, Heard] = {}
+        self._promised: dict[Node, Promised] = {}
         self._led_term = 0
 
     def note_leading(self) -> None:
@@ -60,20 +60,22 @@ class Promises:
 
     def note_term_of(self, node: Node, term: int) -> None:
         """Notes that `node` has stored `term` durably."""
-        known = self._heard.get(node)
+        known = self._promised.get(node)
         if known is None or known.term < term:
-            self._heard[node] = (known or Heard()).and_also(Heard(term=term))
+            self._promised[node] = (known or Promised()).and_also(Promised(term=term))
 
     def note_acknowledged(self) -> None:
         """Keeps the followers' acknowledgements when this replica stops leading."""
         for node in self._engine.match_index:
-            self._heard[node] = self.heard_of(node, leading=True)
+            self._promised[node] = self.promised_by(node, leading=True)
 
-    def heard_of(self, node: Node, *, leading: bool) -> Heard:
+    def promised_by(self, node: Node, *, leading: bool) -> Promised:
         """All promises of `node`; with `leading`, its current match index counts too."""
-        heard = self._heard.get(node, Heard())
+        promised = self._promised.get(node, Promised())
         index = self._engine.match_index.get(node, 0) if leading else 0
         if not index:
-            return heard
+            return promised
         acked = (self._led_term, index)
-        return heard.and_also(Heard(self._led_term, acked, min(index, self._engine.commit_index)))
+        return promised.and_also(
+            Promised(self._led_term, acked, min(index, self._engine.commit_index))
+        )
