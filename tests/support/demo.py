@@ -157,6 +157,10 @@ class Demo:
         for log in self.directory.parent.glob("*.restart.log"):
             log.write_bytes(b"")
 
+    def wait_until_serving(self, name: str) -> None:
+        """A node's core may vote before its edge listens."""
+        self.cli("node", "wait", name, node=name, timeout_s=2 * PATIENCE_S)
+
     def wait_until_whole(self) -> None:
         """Until every node serves and votes."""
         for name in self.nodes:

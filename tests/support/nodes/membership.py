@@ -44,11 +44,12 @@ def add_command(demo: Demo, name: str, *options: str) -> tuple[str, ...]:
 
 
 def add_node(demo: Demo, name: str, *knows: str) -> None:
-    """One more node, whose configuration has the nodes `knows`; it votes on return."""
+    """One more node, whose configuration has the nodes `knows`; it votes and serves on return."""
     demo.prepare(name, *knows)
     demo.restart(name)
     wait_until_waiting(demo, name, knows[-1])
     demo.cli(*add_command(demo, name), node=knows[-1])
+    demo.wait_until_serving(name)
 
 
 def members(demo: Demo, ask: str) -> dict[str, str | None]:

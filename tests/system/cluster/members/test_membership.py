@@ -77,6 +77,7 @@ def test_a_node_comes_and_the_leader_goes_under_pushes(demo: Demo, work: WorkTre
         pusher.stop.set()
         pusher.join()
     assert pusher.acknowledged
+    demo.wait_until_serving("n4")
     for name in ("n2", "n4"):
         listed = git("ls-remote", demo.url(name, "team/repo")).stdout
         assert [ref for ref in pusher.acknowledged if f"{ref}\n" not in listed] == []
@@ -115,6 +116,7 @@ def test_a_leader_killed_in_the_middle_of_a_step(demo: Demo, work: WorkTree, ste
     assert members(demo, "n2") == {"n1": "voter", "n2": "voter", "n4": "voter"}
     log = demo.directory.parent / "n1.restart.log"
     assert DIED.search(log.read_text()), "the failpoint was never reached: nothing was tested"
+    demo.wait_until_serving("n4")
     work.commit("second")
     work.git("push", "-q", demo.url("n4", "team/repo"), "main")
 

@@ -48,6 +48,7 @@ def replica(demo: Demo, name: str, ask: str) -> list[str]:
 
 def push(demo: Demo, work: WorkTree, node: str, ref: str) -> str:
     """One more commit, acknowledged."""
+    demo.wait_until_serving(node)
     oid = work.commit(ref)
     work.git("push", "-q", demo.url(node, PATH), f"{oid}:{ref}")
     return oid

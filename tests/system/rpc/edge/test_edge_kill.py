@@ -50,13 +50,6 @@ class Cluster:
         """Of the victim's edge."""
         return self._log.read_text().count("killed by SIGKILL") if self._log.exists() else 0
 
-    def wait_for_the_victim(self) -> None:
-        def serves() -> bool:
-            done = self.demo.cli("status", "-o", "json", node=self.victim, check=False)
-            return done.returncode == 0
-
-        eventually(serves, timeout_s=60, what="the victim's edge serves again")
-
 
 @pytest.fixture(scope="module")
 def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Cluster]:
@@ -83,7 +76,7 @@ def test_call_that_died_with_its_edge_is_done_once_when_it_is_repeated(
         with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
             prepare(client, path)
             call = request_of(name, client, path, demo)
-        cluster.wait_for_the_victim()
+        demo.wait_until_serving(victim)
         before, deaths = changes(demo, "n1"), cluster.deaths()
         with pytest.raises(grpc.RpcError):
             cluster.call(victim, call)
