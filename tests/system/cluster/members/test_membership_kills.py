@@ -5,6 +5,7 @@ the cluster ends in the old configuration or in the new one, and the next change
 from __future__ import annotations
 
 import functools
+import json
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -169,6 +170,12 @@ def test_a_node_that_is_drained_while_the_leader_dies(
     work.git("push", "-q", demo.url("n2", PATH), f"{oid}:refs/heads/drained")
     demo.cli("node", "undrain", drained, node="n2")
     all_is_well(demo, work, {**pushed, "refs/heads/drained": oid}, "n1", "n2", "n3")
+
+    def may_lead() -> bool:
+        info = json.loads(demo.cli("node", "info", drained, "-o", "json", node="n2").stdout)
+        return all(group["may_lead"] for group in info["groups"])
+
+    eventually(may_lead, timeout_s=WAIT_S, what=f"{drained} may lead again")
     assert demo.cli("cluster", "transfer-leader", "--to", drained, node="n2").returncode == 0
 
 
