@@ -2,7 +2,7 @@
 
     <data_dir>/groups/<group>/
       CURRENT, state.<generation>.sqlite3      the state machine's (cluster/state)
-      repositories/<id>.git/                   bare repositories that git itself can open
+      repositories/<id>.git/                   bare repositories without refs
           objects/pack/pack-<sha256>.pack, .idx
       quarantine/<sha256>.pack, .idx           verified and durable, invisible to readers
       quarantine/<sha256>.<kind>               what was derived from such a pack (git/derived.py)
