@@ -51,7 +51,7 @@ _COMMANDS = {
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
     "transfer": (
-        "quorepo.rpc.cli.transfer.command",
+        "quorepo.rpc.cli.transfer",
         "Connect git to the API, as git's core.sshCommand.",
     ),
     "user": ("quorepo.rpc.cli.user", "Manage users, their tokens and keys, and groups."),

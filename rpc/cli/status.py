@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import Failure
 from quorepo.rpc.cli.common.options import OUTPUT_FORMATS, Settings, common_options
 from quorepo.rpc.cli.common.output import (
@@ -69,11 +70,10 @@ def command(watch: bool, interval_s: float, settings: Settings) -> None:
 
 def ask_status(settings: Settings) -> Any:
     """A node's GetStatusResponse. Raises Failure."""
-    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
-    with connected(settings) as client:
-        return client.call(client.cluster.GetStatus, cluster_pb2.GetStatusRequest())
+    with api_client(settings) as client:
+        return client.call(cluster_pb2.GetStatusRequest())
 
 
 def status_document(answer: Any) -> dict[str, Any]:

@@ -22,16 +22,20 @@ from quorepo.storage.errors import QuorepoError
 _TIMEOUT_S = 4.0
 
 
-def own_channel(config: NodeConfig) -> grpc.Channel:
-    """A channel to the node of this configuration, from its own machine."""
+def own_endpoint(config: NodeConfig) -> tuple[str, str]:
+    """The address of the node's API from its own machine, and a name in its certificate. Any such
+    name will do, because the address is this machine's own."""
     host, port = split_address(config.listen.grpc)
     address = f"127.0.0.1:{port}" if is_wildcard(host) else config.listen.grpc
+    return address, split_address(config.advertise.grpc_address)[0]
+
+
+def _own_channel(config: NodeConfig) -> grpc.Channel:
+    address, name = own_endpoint(config)
     options: list[tuple[str, str | int]] = [("grpc.enable_http_proxy", 0)]
     tls = config.grpc.tls
     if tls is None:
         return grpc.insecure_channel(address, options=options)
-    # Any name in the certificate will do, because the address is this machine's own.
-    name = split_address(config.advertise.grpc_address)[0]
     options.append(("grpc.ssl_target_name_override", name))
     credentials = grpc.ssl_channel_credentials(trusted_by(tls, config.cluster.tls))
     return grpc.secure_channel(address, credentials, options=options)
@@ -39,7 +43,7 @@ def own_channel(config: NodeConfig) -> grpc.Channel:
 
 def serves(config: NodeConfig) -> bool:
     """Asks the node. False when it does not answer, or answers that it is not ready."""
-    with own_channel(config) as channel:
+    with _own_channel(config) as channel:
         request = health_pb2.HealthCheckRequest(service="readiness")
         try:
             answer = health_pb2_grpc.HealthStub(channel).Check(request, timeout=_TIMEOUT_S)

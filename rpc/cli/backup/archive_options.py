@@ -22,7 +22,6 @@ from quorepo.rpc.cli.common.failures import (
     EXIT_UNAVAILABLE,
     EXIT_UNKNOWN,
     EXIT_USAGE,
-    CallFailure,
     Failure,
 )
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
@@ -112,11 +111,10 @@ def under_way(work: str, again: str = "repeat the command") -> Iterator[None]:
         with archive_failures():
             yield
     except Failure as failure:
-        cause = failure.cause if isinstance(failure, CallFailure) else failure.message
         refusal = failure.__cause__
         remedy = refusal.next_step if isinstance(refusal, ArchiveRefused) else "remove the cause"
         raise Failure(
-            f"{work} is not complete: {cause}",
+            f"{work} is not complete: {failure.cause}",
             next_step=f"{remedy}, and {again} (harmless)",
             exit_code=EXIT_UNKNOWN,
         ) from failure

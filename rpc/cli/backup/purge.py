@@ -105,7 +105,7 @@ def _catch_up(settings: Settings, url: StoreUrl) -> bool:
         with api_client(settings) as client:
             theirs = client.backup.status().url
     except Failure as failure:
-        why = failure.message.partition("; nothing was")[0]
+        why = failure.cause
     else:
         if theirs and StoreUrl.parse(theirs).location == url.location:
             with api_client(settings) as client:

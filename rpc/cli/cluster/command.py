@@ -161,12 +161,11 @@ def history(settings: Settings, limit: int) -> None:
     Example:
       quorepo cluster history
     """
-    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
     request = cluster_pb2.ListMembershipChangesRequest(limit=limit)
-    with connected(settings) as client:
-        answer = client.call(client.cluster.ListMembershipChanges, request)
+    with api_client(settings) as client:
+        answer = client.call(request)
     rows = [
         {
             "time": datetime.fromtimestamp(c.time_ms / 1000, UTC).isoformat(),

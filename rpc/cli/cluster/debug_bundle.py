@@ -25,6 +25,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.common.archive_kinds import kind_of
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options, config_option
 from quorepo.rpc.cli.common.output import emit_done, note
@@ -170,14 +171,13 @@ class _Bundle:
 def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
     from google.protobuf.json_format import MessageToDict
 
-    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.rpc.cli.status import ask_status, status_document
     from quorepo.rpc.edge.health.judgement import judge
     from quorepo.v1 import cluster_pb2
 
-    def ask(method: str, request: Any) -> dict[str, Any]:
-        with connected(settings) as client:
-            answer = client.call(getattr(client.cluster, method), request)
+    def ask(request: Any) -> dict[str, Any]:
+        with api_client(settings) as client:
+            answer = client.call(request)
         return MessageToDict(answer, preserving_proto_field_name=True)
 
     def status() -> dict[str, Any]:
@@ -189,10 +189,10 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
     if found is None:
         return
     bundle.ask("health.json", lambda: judge(answers[0]).document())
-    bundle.ask("nodes.json", lambda: ask("ListNodes", cluster_pb2.ListNodesRequest()))
+    bundle.ask("nodes.json", lambda: ask(cluster_pb2.ListNodesRequest()))
     history = cluster_pb2.ListMembershipChangesRequest(limit=_HISTORY)
-    bundle.ask("history.json", lambda: ask("ListMembershipChanges", history))
-    bundle.ask("scrub.json", lambda: ask("Verify", cluster_pb2.VerifyRequest()))
+    bundle.ask("history.json", lambda: ask(history))
+    bundle.ask("scrub.json", lambda: ask(cluster_pb2.VerifyRequest()))
     asked_here = all(map(stays_here, settings.endpoints))
     for node in found["nodes"]:
         if node["metrics"] and node["reachable"]:

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import EXIT_FOUND, EXIT_UNAVAILABLE
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit, print_table, say
@@ -38,17 +39,19 @@ def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: b
       quorepo cluster verify
       quorepo cluster verify --show -o json
     """
-    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
-    with connected(settings) as client, progress("verify", in_bytes=True) as advance:
+    with (
+        api_client(settings, one_node=True) as client,
+        progress("verify", in_bytes=True) as advance,
+    ):
         request = cluster_pb2.VerifyRequest(start=not show)
-        answer = client.call(client.cluster.Verify, request)
+        answer = client.call(request)
         while not (show or no_wait) and any(node.running for node in answer.nodes):
             done = sum(node.bytes_checked for node in answer.nodes)
             advance("reading", done, sum(node.bytes_total for node in answer.nodes))
             time.sleep(_POLL_S)
-            answer = client.call(client.cluster.Verify, cluster_pb2.VerifyRequest())
+            answer = client.call(cluster_pb2.VerifyRequest())
     document = {
         "nodes": [_document(node) for node in answer.nodes],
         "unreachable": list(answer.unreachable),

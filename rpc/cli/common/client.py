@@ -1,9 +1,11 @@
-"""The client of the API as commands use it, and what its errors mean for a command line."""
+"""`quorepo.Client` as commands use it, and the failure of a command for each of its errors."""
 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterator
+import dataclasses
+import re
+from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING
 
 from quorepo.rpc.cli.common.failures import (
@@ -11,61 +13,84 @@ from quorepo.rpc.cli.common.failures import (
     EXIT_UNAVAILABLE,
     EXIT_UNKNOWN,
     EXIT_USAGE,
-    CallFailure,
     Failure,
-    listing_command,
 )
 from quorepo.rpc.cli.common.options import Settings
 
 if TYPE_CHECKING:
     from quorepo import Client
+    from quorepo.errors import ApiError
+    from quorepo.storage.errors import QuorepoError
+
+# Nodes of every release write the conclusion into many messages, and it must not be printed twice.
+_WRITTEN_CONCLUSION = re.compile(r"; (nothing was (?:changed|made|started|tried)(?:; .*)?)\Z", re.S)
 
 
 @contextlib.contextmanager
-def api_client(settings: Settings) -> Iterator[Client]:
-    """A client of the endpoints of the settings.
+def api_client(settings: Settings, *, one_node: bool = False) -> Iterator[Client]:
+    """A client of the endpoints of the settings. `one_node` is that of `ClientOptions`.
 
     Raises:
         Failure: in place of an error of the client.
     """
     from quorepo import Client, errors
+    from quorepo.rpc.client.options import make_options
 
-    token = settings.token()
+    token, timeout_s = settings.token(), settings.timeout_s
     try:
-        with Client(
-            settings.endpoints,
-            token=token,
-            ca_file=settings.ca_file,
-            timeout_s=settings.timeout_s,
-            attempt_timeout_s=settings.timeout_s,
-        ) as client:
+        options = make_options(
+            settings.endpoints, token, None, settings.ca_file, timeout_s, timeout_s, "session"
+        )
+    except errors.InvalidArgument as error:  # the settings have checked all but the CA file
+        failure = failure_of(error, settings)
+        failure.next_step = "pass --ca-file FILE with the CA certificates of the cluster"
+        raise failure from error
+    try:
+        with Client.with_options(dataclasses.replace(options, one_node=one_node)) as client:
             yield client
     except errors.ApiError as error:
-        raise _failure(error) from error
+        raise failure_of(error, settings) from error
 
 
-def _failure(error: Exception) -> Failure:
+def failure_of(error: ApiError, settings: Settings) -> Failure:
+    """The failure of a command whose call ended with this error."""
     from quorepo import errors
 
-    assert isinstance(error, errors.ApiError)
-    message, next_step = str(error), error.next_step
-    if next_step:
-        message = message.removesuffix(f"; {next_step}")
+    cause, conclusion = split_message(error)
+    next_step, exit_code = error.next_step, EXIT_FAILED
+    if error.conclusion == "rejected":
+        conclusion = conclusion or "nothing was changed"
     if isinstance(error, errors.OutcomeUnknown):
-        return Failure(
-            message,
-            next_step=f"repeat the same command with --request-id {error.request_id} (harmless)",
-            exit_code=EXIT_UNKNOWN,
-        )
-    if error.conclusion == "applied":
-        return Failure(message, next_step=next_step)
-    if not error.was_sent:
-        return CallFailure(message, next_step=next_step, exit_code=EXIT_USAGE)
-    if isinstance(error, errors.Unavailable):
-        step = next_step or "try another node with --endpoint HOST:PORT, or look at the nodes' logs"
-        return CallFailure(message, next_step=step, exit_code=EXIT_UNAVAILABLE)
-    if isinstance(error, errors.Unauthenticated):
+        exit_code = EXIT_UNKNOWN
+        if error.request_id:
+            next_step = f"repeat the same command with --request-id {error.request_id} (harmless)"
+    elif not error.was_sent:
+        exit_code = EXIT_USAGE
+    elif isinstance(error, errors.Unavailable):
+        exit_code = EXIT_UNAVAILABLE
+        if not next_step:
+            next_step = "try another node with --endpoint HOST:PORT, or look at the nodes' logs"
+            if settings.ca_file:
+                next_step += "; if they run, is the CA file that of their certificates?"
+    elif isinstance(error, errors.Unauthenticated):
         next_step = "export QUOREPO_TOKEN=… or pass --token-file FILE with a token of the node"
-    if isinstance(error, errors.NotFound):
-        next_step = next_step or listing_command(error.metadata, message)
-    return CallFailure(message, next_step=next_step, exit_code=EXIT_FAILED)
+    elif isinstance(error, errors.NotFound):
+        next_step = next_step or _listing_command(error.metadata, cause)
+    return Failure(cause, conclusion=conclusion, next_step=next_step, exit_code=exit_code)
+
+
+def split_message(error: ApiError | QuorepoError) -> tuple[str, str]:
+    """The cause, and the conclusion as the message words it, if it does. Only for printing: a
+    decision takes `error.conclusion`."""
+    message = str(error).removesuffix(f"; {error.next_step}")
+    written = _WRITTEN_CONCLUSION.search(message)
+    return (message[: written.start()], written[1]) if written else (message, "")
+
+
+def _listing_command(metadata: Mapping[str, str], message: str) -> str:
+    """The command that lists the kind of thing that a NOT_FOUND error missed; may be empty."""
+    # Older nodes send no "missing". Their messages begin with the kind.
+    missing = metadata.get("missing") or message.partition(" ")[0]
+    if missing in ("ref", "branch"):
+        return "quorepo ref list PATH"
+    return "quorepo repo list" if missing == "repository" else ""

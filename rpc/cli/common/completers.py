@@ -7,11 +7,16 @@ answer: a shell must not hang or print errors at a TAB.
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any
+from typing import TYPE_CHECKING
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.cli.common.options import resolve_settings
+
+if TYPE_CHECKING:
+    from quorepo import Client
 
 _TIMEOUT_S = 1.0
 _NAMES_MAX = 200
@@ -35,13 +40,13 @@ def complete_repository(
 ) -> list[str]:
     """Paths of repositories that begin so."""
 
-    def ask(client: Any) -> list[str]:
+    def ask(client: Client) -> list[str]:
         from quorepo.v1 import repository_pb2
 
         request = repository_pb2.ListRepositoriesRequest(
             path_prefix=incomplete, page_size=_NAMES_MAX
         )
-        answer = client.call(client.repositories.ListRepositories, request)
+        answer = client.call(request)
         return [repository.path for repository in answer.repositories]
 
     return _ask(context, ask)
@@ -52,23 +57,19 @@ def complete_node(
 ) -> list[str]:
     """Names of nodes that begin so."""
 
-    def ask(client: Any) -> list[str]:
-        from quorepo.v1 import cluster_pb2
-
-        answer = client.call(client.cluster.GetStatus, cluster_pb2.GetStatusRequest())
-        return [node.name for node in answer.nodes if node.name.startswith(incomplete)]
+    def ask(client: Client) -> list[str]:
+        return [
+            node.name for node in client.cluster.status().nodes if node.name.startswith(incomplete)
+        ]
 
     return _ask(context, ask)
 
 
-def _ask(context: click.Context, question: Callable[[Any], list[str]]) -> list[str]:
-    from quorepo.rpc.cli.common.node_connection import connected
-    from quorepo.rpc.cli.common.options import resolve_settings
-
+def _ask(context: click.Context, question: Callable[[Client], list[str]]) -> list[str]:
     given = {**context.find_root().params}
     given.update({key: value for key, value in context.params.items() if value})
     try:
-        with connected(resolve_settings(given, timeout_s=_TIMEOUT_S)) as client:
+        with api_client(resolve_settings(given, timeout_s=_TIMEOUT_S)) as client:
             return question(client)
     except Failure:
         return []

@@ -1,13 +1,10 @@
-"""How a command fails: what happened, whether anything was changed, what to do next, which exit
-code.
+"""How a command fails: the cause, whether anything was changed, the next step and the exit code.
 
-Owns the exit codes of client commands (docs/cli.md). Must not know any command except the listings
-that hints name.
+Owns the exit codes of client commands (docs/cli.md). Must not know any command.
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import IO, Any
 
 import click
@@ -41,9 +38,18 @@ EXIT_CODES = {
 class Failure(click.ClickException):
     """Shown on standard error; ends the command with its exit code."""
 
-    def __init__(self, message: str, *, next_step: str = "", exit_code: int = EXIT_FAILED) -> None:
-        """`message` says what happened and whether anything was changed."""
-        super().__init__(message)
+    def __init__(
+        self,
+        cause: str,
+        *,
+        conclusion: str = "",
+        next_step: str = "",
+        exit_code: int = EXIT_FAILED,
+    ) -> None:
+        """`conclusion` says whether anything was changed. It stands apart from `cause` where a
+        command that has done more than the failed step may quote the cause."""
+        super().__init__(f"{cause}; {conclusion}" if conclusion else cause)
+        self.cause = cause
         self.next_step = next_step
         self.exit_code = exit_code  # type: ignore[misc] # click has one per class
 
@@ -51,23 +57,3 @@ class Failure(click.ClickException):
         click.echo(visible(f"quorepo: {self.message}"), file=file, err=True)
         if self.next_step:
             click.echo(visible(f"next: {self.next_step}"), file=file, err=True)
-
-
-class CallFailure(Failure):
-    """A call to a node failed and changed nothing. `cause` is the message without that ending."""
-
-    def __init__(self, message: str, *, next_step: str = "", exit_code: int = EXIT_FAILED) -> None:
-        ending = "; nothing was changed"
-        self.cause = message.removesuffix(ending)
-        if "nothing was" not in message:  # many messages say it already
-            message += ending
-        super().__init__(message, next_step=next_step, exit_code=exit_code)
-
-
-def listing_command(metadata: Mapping[str, str], message: str) -> str:
-    """The command that lists the kind of thing that a NOT_FOUND error missed; may be empty."""
-    # Older nodes send no "missing". Their messages begin with the kind.
-    missing = metadata.get("missing") or message.partition(" ")[0]
-    if missing in ("ref", "branch"):
-        return "quorepo ref list PATH"
-    return "quorepo repo list" if missing == "repository" else ""

@@ -22,7 +22,6 @@ from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endp
 from quorepo.rpc.node.places import DEFAULT_CONFIG
 
 OUTPUT_FORMATS = ("table", "json", "yaml")
-_NO_TOKEN = "no access token"  # noqa: S105 - a message, not a token
 _DEFAULT_TIMEOUT_S = 15.0
 
 
@@ -53,7 +52,8 @@ class Settings:
                 token = Path(self.token_file).read_text(encoding="utf-8").strip()
             except (OSError, UnicodeDecodeError) as error:
                 raise Failure(
-                    f"cannot read the token file {self.token_file!r}: {error}; nothing was tried",
+                    f"cannot read the token file {self.token_file!r}: {error}",
+                    conclusion="nothing was tried",
                     next_step="pass --token-file FILE, or correct the context: quorepo context add",
                     exit_code=EXIT_USAGE,
                 ) from error
@@ -61,8 +61,8 @@ class Settings:
             token = os.environ.get("QUOREPO_TOKEN", "").strip()
         if not token or not token.isascii() or not token.isprintable():
             raise Failure(
-                f"{_NO_TOKEN if not token else 'the access token holds strange characters'}; "
-                "nothing was tried",
+                "the access token holds strange characters" if token else "no access token",
+                conclusion="nothing was tried",
                 next_step="export QUOREPO_TOKEN=…, pass --token-file FILE, or name a cluster with "
                 "--context (quorepo context list)",
                 exit_code=EXIT_USAGE,

@@ -18,16 +18,14 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-import grpc
-import grpc.aio
-from grpc_health.v1 import health_pb2, health_pb2_grpc
-
+from quorepo import AsyncClient, errors
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, DemoNode
 from quorepo.rpc.cli.demo.guide import guide, majority_hint
+from quorepo.rpc.client.options import ClientOptions
 from quorepo.rpc.config.config_types import split_address
 from quorepo.rpc.node.pid_file import RunningNode, find_running
 from quorepo.storage.errors import ConfigError, Unavailable
-from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
+from quorepo.v1 import cluster_pb2
 
 READY_WAIT_S = 60.0  # a bound for loaded machines; a few seconds are normal
 _STOP_WAIT_S = 40.0  # two processes of a node may take 15 s each
@@ -36,7 +34,6 @@ _POLL_INTERVAL_S = 0.1
 _LOG_TAIL_LINES = 15
 _LOG_LINE_CHARACTERS_MAX = 500  # a traceback is one line
 _STORAGE_GROUP = 1
-_NO_PROXY = [("grpc.enable_http_proxy", 0)]
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 Say = Callable[[str], None]
@@ -220,23 +217,15 @@ class _Demo:
     async def _until_ready(self, node: DemoNode) -> str:
         """Empty once the node is ready, else why it never will be."""
         process = self._processes[node.name]
-        request = health_pb2.HealthCheckRequest(service="readiness")
-        options = [
-            *_NO_PROXY,
-            ("grpc.max_reconnect_backoff_ms", 200),
-            ("grpc.initial_reconnect_backoff_ms", 50),
-        ]
-        async with grpc.aio.insecure_channel(node.grpc, options=options) as channel:
-            stub = health_pb2_grpc.HealthStub(channel)
-            while process.returncode is None:
-                with contextlib.suppress(grpc.aio.AioRpcError):
-                    answer = await stub.Check(request, timeout=1.0)
-                    serves = answer.status == health_pb2.HealthCheckResponse.SERVING
-                    if serves and (not self._is_restored or await self._sees_all_vote(node)):
-                        return ""
-                    if await self._is_drained(node):
-                        return ""
-                await asyncio.sleep(_POLL_INTERVAL_S)
+        while process.returncode is None:
+            # A new client each time: an old one would wait longer and longer before it connects.
+            async with self._client(node) as client:
+                serves = await client.serves()
+            if serves and (not self._is_restored or await self._sees_all_vote(node)):
+                return ""
+            if await self._is_drained(node):
+                return ""
+            await asyncio.sleep(_POLL_INTERVAL_S)
         how = _how(process.returncode)
         return f"{node.name!r} ended with {how} before it was ready{_tail(node)}"
 
@@ -255,13 +244,24 @@ class _Demo:
         self, node: DemoNode, *, this_node_only: bool = False
     ) -> cluster_pb2.GetStatusResponse:
         """The cluster as a node sees it; empty when the node does not answer."""
-        metadata = (("authorization", f"Bearer {self._layout.admin_token}"),)
         request = cluster_pb2.GetStatusRequest(this_node_only=this_node_only)
-        async with grpc.aio.insecure_channel(node.grpc, options=_NO_PROXY) as channel:
-            stub = cluster_pb2_grpc.ClusterServiceStub(channel)
-            with contextlib.suppress(grpc.aio.AioRpcError):
-                return await stub.GetStatus(request, timeout=_STATUS_WAIT_S, metadata=metadata)
+        async with self._client(node) as client:
+            with contextlib.suppress(errors.ApiError):
+                status: cluster_pb2.GetStatusResponse = await client.call(request)
+                return status
         return cluster_pb2.GetStatusResponse()
+
+    def _client(self, node: DemoNode) -> AsyncClient:
+        """A client without TLS, whatever the environment says."""
+        options = ClientOptions(
+            endpoints=(node.grpc,),
+            ca_pem=None,
+            timeout_s=_STATUS_WAIT_S,
+            attempt_timeout_s=_STATUS_WAIT_S,
+            consistency="session",
+            token=self._layout.admin_token,
+        )
+        return AsyncClient.with_options(options)
 
     def _stopped_spares(self) -> list[DemoNode]:
         """The nodes that the user once started by hand and that are not running now."""

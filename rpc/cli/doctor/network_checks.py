@@ -1,4 +1,4 @@
-"""Checks that need the network: listeners, links between nodes, versions, clocks.
+"""Checks that need the network: listeners, links between nodes, versions, clocks, health.
 
 The addresses of the others come from this node's own disk, or from the configuration before it has
 a state; so everything but "do the others hear me" works on a stopped node.
@@ -18,25 +18,28 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-import grpc
-
-from quorepo import __version__
+from quorepo import Client, __version__, errors
 from quorepo.cluster.peer.certificates import node_dns_name
 from quorepo.cluster.peer.sockets import listening_sockets
 from quorepo.cluster.state.levels import told
 from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.cli.doctor.findings import Finding, Machine
+from quorepo.rpc.cli.doctor.findings import Finding, Machine, Severity
+from quorepo.rpc.client.options import ClientOptions
 from quorepo.rpc.common.client_tls import client_context
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.edge.access.tls import trusted_by
+from quorepo.rpc.edge.health.judgement import judge
+from quorepo.rpc.node.healthcheck import own_endpoint
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError, QuorepoError
-from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
+from quorepo.v1 import cluster_pb2
 
 _SKEW_WARNING_S, _SKEW_ERROR_S = 2.0, 60.0
 _THREADS_MAX = 16
 _AT_ONCE_S = 1.0
+_VERDICTS: dict[str, Severity] = {"healthy": "ok", "degraded": "warning", "unavailable": "error"}
+_SEVERITIES: dict[str, Severity] = {"critical": "error", "warning": "warning", "info": "info"}
 
 
 class Other:
@@ -188,18 +191,13 @@ def check_heard(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
         if refused is not None:
             return refused
         try:
-            with _channel(machine, other.grpc) as channel:
-                status = cluster_pb2_grpc.ClusterServiceStub(channel).GetStatus(
-                    cluster_pb2.GetStatusRequest(this_node_only=True),
-                    timeout=machine.timeout_s,
-                    metadata=(("authorization", f"Bearer {machine.token}"),),
-                )
-        except grpc.RpcError as error:
-            call: Any = error
+            with _client(machine, other.grpc, machine.timeout_s) as client:
+                status = client.cluster.status(this_node_only=True)
+        except errors.ApiError as error:
             return Finding(
                 12,
                 "error",
-                f"{other.name} cannot be asked at {other.grpc}: {call.code().name.lower()}",
+                f"{other.name} cannot be asked at {other.grpc}: {error.code.lower()}",
                 f"is {other.name} running? systemctl status "
                 f"quorepo@{other.name}; is the token known there?",
             )
@@ -249,17 +247,20 @@ def _not_asked(machine: Machine, other: Other) -> Finding | None:
     return None
 
 
-@contextlib.contextmanager
-def _channel(machine: Machine, address: str) -> Iterator[grpc.Channel]:
-    options = [("grpc.enable_http_proxy", 0)]
+def _client(machine: Machine, address: str, timeout_s: float, server_name: str = "") -> Client:
+    """A client that trusts the CAs that this node trusts, whatever the environment says."""
     tls = machine.config.grpc.tls
-    if tls is None:
-        channel = grpc.insecure_channel(address, options=options)
-    else:
-        credentials = grpc.ssl_channel_credentials(trusted_by(tls, machine.config.cluster.tls))
-        channel = grpc.secure_channel(address, credentials, options=options)
-    with channel:
-        yield channel
+    options = ClientOptions(
+        endpoints=(address,),
+        ca_pem=None if tls is None else trusted_by(tls, machine.config.cluster.tls),
+        timeout_s=timeout_s,
+        attempt_timeout_s=timeout_s,
+        consistency="session",
+        token=machine.token,
+        always_tls=tls is not None,
+        server_name=server_name,
+    )
+    return Client.with_options(options)
 
 
 def check_versions(machine: Machine, others: Sequence[Other]) -> Iterator[Finding]:
@@ -340,3 +341,33 @@ def _each(others: Sequence[Other], ask: Callable[[Other], Finding]) -> Iterator[
     if others:
         with ThreadPoolExecutor(min(len(others), _THREADS_MAX)) as pool:
             yield from pool.map(ask, others)
+
+
+def check_cluster(machine: Machine) -> Iterator[Finding]:
+    """Asks the node on this machine, which asks the others."""
+    if not machine.running or not machine.token:
+        why = "no access token to ask the node with" if machine.running else "the node is stopped"
+        yield Finding(14, "skipped", why, "quorepo cluster health, with any node that runs")
+        return
+    address, server_name = own_endpoint(machine.config)
+    try:
+        # Twice the time, because the node waits for the others.
+        with _client(machine, address, 2 * machine.timeout_s, server_name) as client:
+            status = client.call(cluster_pb2.GetStatusRequest())
+    except errors.ApiError as error:
+        yield Finding(
+            14,
+            "error",
+            f"the node cannot be asked at {machine.config.listen.grpc}: {error.code.lower()}",
+            "look at its log; is the token known there?",
+        )
+        return
+    judgement = judge(status)
+    yield Finding(
+        14,
+        _VERDICTS[judgement.verdict],
+        f"{judgement.verdict}; served now: {judgement.served}",
+        "" if judgement.verdict == "healthy" else "see below",
+    )
+    for problem in judgement.problems:
+        yield Finding(14, _SEVERITIES[problem.severity], problem.what, problem.next_step)

@@ -6,7 +6,7 @@ import sqlite3
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
-from quorepo.rpc.cli.doctor import cluster_checks, disk_checks, network_checks, secret_checks
+from quorepo.rpc.cli.doctor import disk_checks, network_checks, secret_checks
 from quorepo.rpc.cli.doctor.archive_checks import check_archive
 from quorepo.rpc.cli.doctor.findings import CHECKS, Finding, Machine
 from quorepo.rpc.config.node_config import load_config
@@ -52,7 +52,7 @@ def examine(config_file: Path, *, token: str = "", timeout_s: float = 3.0) -> It
         11: lambda: network_checks.check_peers(machine, others),
         12: lambda: network_checks.check_heard(machine, others),
         13: lambda: network_checks.check_clocks(machine, others),
-        14: lambda: cluster_checks.check_cluster(machine),
+        14: lambda: network_checks.check_cluster(machine),
         15: lambda: disk_checks.check_machine(machine),
         16: lambda: check_archive(machine),
     }

@@ -9,21 +9,23 @@ import contextlib
 import shlex
 import time
 import uuid
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client, split_message
 from quorepo.rpc.cli.common.confirm import confirm, confirm_by_name
 from quorepo.rpc.cli.common.failures import (
     EXIT_REFUSED,
-    EXIT_UNAVAILABLE,
     EXIT_UNKNOWN,
-    CallFailure,
     Failure,
 )
 from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.common.progress import progress
 from quorepo.rpc.request_ids import new_request_uuid
+
+if TYPE_CHECKING:
+    from quorepo import Client
 
 _POLL_INTERVAL_S = 0.3
 _CHANGES_ASKED = 100  # among which a repeated request looks for what it began
@@ -87,7 +89,7 @@ def refuse_impossible(plan: Any) -> None:
 
 def carry_out(
     settings: Settings,
-    method: str,
+    verb: str,
     request: Any,
     *,
     yes: bool,
@@ -100,6 +102,7 @@ def carry_out(
     """Plans, asks, begins, waits for the end. Returns what to print.
 
     Args:
+        verb: the name of the subcommand, such as "add".
         wait_s: for a newcomer that does not answer yet.
         request_id: the id of an earlier attempt with an unknown outcome; this waits for the change
             that it began.
@@ -107,25 +110,23 @@ def carry_out(
     Raises:
         Failure
     """
-    from quorepo.rpc.cli.common.node_connection import connected
-    from quorepo.v1 import cluster_pb2
-
-    again = shlex.join(["quorepo", "node", request_words(method), request.node])
+    again = shlex.join(["quorepo", "node", verb, request.node])
     if address := getattr(request, "peer_address", ""):
         again += f" --peer-address {shlex.quote(address)}"
     if getattr(request, "keep_learner", False):
         again += " --learner"
-    with connected(settings) as client:
+    # A newcomer without a peer address is known only to the node that it called.
+    with api_client(settings, one_node=True) as client:
         begun = _begun_before(client, request_id)
         if begun is not None:
             done = _wait(settings, client, begun)
             return {"plan": None, "change": change_document(done)}
         request.dry_run = True
-        plan = client.call(getattr(client.cluster, method), request).plan
+        plan = client.call(request).plan
         deadline = time.monotonic() + wait_s
         while plan.newcomer_silent and time.monotonic() < deadline:
             time.sleep(_POLL_INTERVAL_S)
-            plan = client.call(getattr(client.cluster, method), request).plan
+            plan = client.call(request).plan
         refuse_impossible(plan)
         show_plan(plan)
         document = {"plan": plan_document(plan), "change": None}
@@ -134,7 +135,7 @@ def carry_out(
                 click.echo(f"would be refused: {text}", err=True)
             return document
         if plan.refusals:
-            status = client.call(client.cluster.GetStatus, cluster_pb2.GetStatusRequest())
+            status = client.cluster.status()
             confirm_by_name(
                 "; ".join(plan.refusals), status.cluster_id, force=force, typed=cluster_name,
                 again=f"{again} --force",
@@ -143,45 +144,36 @@ def carry_out(
         else:
             confirm(f"{plan.action} {request.node}?", yes=yes, again=f"{again} --yes")
         request.dry_run = False
-        request_id = request_id or new_request_uuid()
-        request.request_id = request_id.bytes
-        change = client.call(
-            getattr(client.cluster, method), request, request_id=str(request_id)
-        ).change
+        request.request_id = (request_id or new_request_uuid()).bytes
+        change = client.call(request).change
         document["change"] = change_document(_wait(settings, client, change))
     return document
 
 
-def is_learner(client: Any, node: str) -> bool | None:
+def is_learner(client: Client, node: str) -> bool | None:
     """Whether a node has no vote in some group, as a majority knows it; None: no node answers."""
-    from quorepo.v1 import cluster_pb2
+    from quorepo import errors
 
-    request = cluster_pb2.ListMembershipChangesRequest(limit=_CONFIGURATIONS_ASKED)
     newest: dict[int, Any] = {}
-    with contextlib.suppress(Failure):
-        for found in client.call(client.cluster.ListMembershipChanges, request).configurations:
+    with contextlib.suppress(errors.ApiError):
+        for found in client.cluster.history(_CONFIGURATIONS_ASKED).configurations:
             newest.setdefault(found.group, found)
         return any(node in found.learners for found in newest.values())
     return None
 
 
-def request_words(method: str) -> str:
-    """AddNode: add."""
-    return method.removesuffix("Node").lower()
-
-
-def _begun_before(client: Any, request_id: uuid.UUID | None) -> Any:
+def _begun_before(client: Client, request_id: uuid.UUID | None) -> Any:
     """The change that a request began, if it did: a change is called by its request's id."""
     from quorepo.v1 import cluster_pb2
 
     if request_id is None:
         return None
     request = cluster_pb2.ListMembershipChangesRequest(limit=_CHANGES_ASKED)
-    answer = client.call(client.cluster.ListMembershipChanges, request)
+    answer = client.call(request)
     return next((c for c in answer.changes if c.change_id == request_id.hex), None)
 
 
-def _wait(settings: Settings, client: Any, change: Any) -> Any:
+def _wait(settings: Settings, client: Client, change: Any) -> Any:
     """Waits until the change ends. An interrupt leaves it running, and says so. If the node dies
     meanwhile, this keeps asking it and the other endpoints. Also raises Failure if the change was
     cancelled."""
@@ -199,7 +191,7 @@ def _wait(settings: Settings, client: Any, change: Any) -> Any:
                 if asked is not None:
                     change, heard_at = asked, time.monotonic()
                 elif time.monotonic() > heard_at + settings.timeout_s:
-                    raise _goes_on(change, f"no node answers at {settings.endpoint} any more")
+                    raise _goes_on(change, f"no node at {settings.endpoint} knows the change")
                 if change.kind == "remove" and _left(client, change.node):
                     break
     except KeyboardInterrupt:
@@ -224,29 +216,24 @@ def _goes_on(change: Any, why: str) -> Failure:
     )
 
 
-def _ask(settings: Settings, client: Any, change: Any) -> Any:
-    """The change as it is now; None: no node answers."""
-    from quorepo.rpc.cli.common.node_connection import connected
+def _ask(settings: Settings, client: Client, change: Any) -> Any:
+    """The change as it is now; None: the node that took a dead node's place lacks it so far."""
+    from quorepo import errors
     from quorepo.v1 import cluster_pb2
 
-    request = cluster_pb2.GetMembershipChangeRequest(change_id=change.change_id)
     try:
-        return client.call(client.cluster.GetMembershipChange, request)
-    except CallFailure as failure:
-        if failure.exit_code != EXIT_UNAVAILABLE:  # the caller's token has ended, for example
-            raise _goes_on(change, failure.cause) from failure
-    # Another endpoint perhaps, or the same once it is back; it may not have heard of the change.
-    with contextlib.suppress(Failure), connected(settings) as other:
-        return other.call(other.cluster.GetMembershipChange, request)
-    return None
+        return client.call(cluster_pb2.GetMembershipChangeRequest(change_id=change.change_id))
+    except errors.NotFound:
+        return None
+    except errors.ApiError as error:  # no node answers, or the caller's token has ended
+        raise _goes_on(change, split_message(error)[0]) from error
 
 
-def _left(client: Any, node: str) -> bool:
+def _left(client: Client, node: str) -> bool:
     """The node that was asked may be the one that left: it does not hear of the end."""
-    from quorepo.v1 import cluster_pb2
+    from quorepo import errors
 
-    request = cluster_pb2.GetStatusRequest(this_node_only=True)
-    with contextlib.suppress(Failure):  # it does not answer at all; see _ask
-        status = client.call(client.cluster.GetStatus, request)
+    with contextlib.suppress(errors.ApiError):  # `_ask` reports it
+        status = client.cluster.status(this_node_only=True)
         return any(n.name == node and n.phase == "removed" for n in status.nodes)
     return False

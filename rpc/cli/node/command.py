@@ -19,7 +19,6 @@ from quorepo.rpc.cli.node.change_dialog import (
     is_learner,
     plan_document,
     refuse_impossible,
-    request_words,
     show_plan,
 )
 from quorepo.rpc.cli.node.export import export
@@ -60,11 +59,10 @@ def node_list(settings: Settings) -> None:
     Example:
       quorepo node list
     """
-    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
-    with connected(settings) as client:
-        answer = client.call(client.cluster.ListNodes, cluster_pb2.ListNodesRequest())
+    with api_client(settings) as client:
+        answer = client.call(cluster_pb2.ListNodesRequest())
     nodes = [
         {
             "name": node.name,
@@ -182,9 +180,9 @@ def _member(node: dict[str, Any]) -> str:
     return node["member"] or "no member"
 
 
-def _run(settings: Settings, method: str, request: Any, **how: Any) -> None:
-    document = carry_out(settings, method, request, **how)
-    what = f"{request_words(method)} {request.node}"
+def _run(settings: Settings, verb: str, request: Any, **how: Any) -> None:
+    document = carry_out(settings, verb, request, **how)
+    what = f"{verb} {request.node}"
     sentence = f"dry run of {what}: nothing was changed" if how["dry_run"] else f"done: {what}"
     emit_done(document, settings.output, sentence)
 
@@ -215,7 +213,7 @@ def add(settings: Settings, node: str, peer_address: str, learner: bool, **how: 
     from quorepo.v1 import cluster_pb2
 
     request = cluster_pb2.AddNodeRequest(node=node, peer_address=peer_address, keep_learner=learner)
-    _run(settings, "AddNode", request, **how)
+    _run(settings, "add", request, **how)
 
 
 @command.command("promote")
@@ -231,7 +229,7 @@ def promote(settings: Settings, node: str, **how: Any) -> None:
     """
     from quorepo.v1 import cluster_pb2
 
-    _run(settings, "PromoteNode", cluster_pb2.PromoteNodeRequest(node=node), **how)
+    _run(settings, "promote", cluster_pb2.PromoteNodeRequest(node=node), **how)
 
 
 @command.command("demote")
@@ -247,7 +245,7 @@ def demote(settings: Settings, node: str, **how: Any) -> None:
     """
     from quorepo.v1 import cluster_pb2
 
-    _run(settings, "DemoteNode", cluster_pb2.DemoteNodeRequest(node=node), **how)
+    _run(settings, "demote", cluster_pb2.DemoteNodeRequest(node=node), **how)
 
 
 @command.command("remove")
@@ -263,7 +261,7 @@ def remove(settings: Settings, node: str, **how: Any) -> None:
     """
     from quorepo.v1 import cluster_pb2
 
-    _run(settings, "RemoveNode", cluster_pb2.RemoveNodeRequest(node=node), **how)
+    _run(settings, "remove", cluster_pb2.RemoveNodeRequest(node=node), **how)
 
 
 @command.command("replace")
@@ -286,7 +284,7 @@ def replace(settings: Settings, node: str, peer_address: str, **how: Any) -> Non
     from quorepo.v1 import cluster_pb2
 
     request = cluster_pb2.ReplaceNodeRequest(node=node, peer_address=peer_address)
-    _run(settings, "ReplaceNode", request, **how)
+    _run(settings, "replace", request, **how)
 
 
 @command.command("cancel")
@@ -302,16 +300,13 @@ def cancel(settings: Settings, request_id: uuid.UUID | None) -> None:
     Example:
       quorepo node cancel
     """
-    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.rpc.request_ids import new_request_uuid
     from quorepo.v1 import cluster_pb2
 
     request_id = request_id or new_request_uuid()
     request = cluster_pb2.CancelMembershipChangeRequest(request_id=request_id.bytes)
-    with connected(settings) as client:
-        change = client.call(
-            client.cluster.CancelMembershipChange, request, request_id=str(request_id)
-        )
+    with api_client(settings, one_node=True) as client:
+        change = client.call(request)
         promoted = change.kind == "promote" and is_learner(client, change.node) is False
     sentence = f"{change.node} leaves again: quorepo node list"
     if promoted:

@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options
@@ -71,7 +72,6 @@ def token(
 
 
 def _make(node: str, ttl_s: float, path: Path | None, settings: Settings, *, learner: bool) -> None:
-    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
     request = cluster_pb2.CreateJoinTokenRequest(
@@ -83,8 +83,8 @@ def _make(node: str, ttl_s: float, path: Path | None, settings: Settings, *, lea
             next_step="name another file",
             exit_code=EXIT_USAGE,
         )
-    with connected(settings) as client:
-        made = client.call(client.cluster.CreateJoinToken, request)
+    with api_client(settings) as client:
+        made = client.call(request)
     if learner and not made.keep_learner:
         raise Failure(
             "the node that answered runs an older quorepo, and its token would add a voter; the "
@@ -141,11 +141,10 @@ def list_tokens(settings: Settings) -> None:
     Example:
       quorepo node token list
     """
-    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.v1 import cluster_pb2
 
-    with connected(settings) as client:
-        answer = client.call(client.cluster.ListJoinTokens, cluster_pb2.ListJoinTokensRequest())
+    with api_client(settings) as client:
+        answer = client.call(cluster_pb2.ListJoinTokensRequest())
     rows = [_document(token) for token in answer.tokens]
     columns = ("id", "state", "node", "expires", "used_by", "actor", "learner")
     emit(
@@ -173,14 +172,13 @@ def revoke(settings: Settings, token_id: str, request_id: uuid.UUID | None) -> N
     Example:
       quorepo node token revoke 3f0c9a1be2d47788
     """
-    from quorepo.rpc.cli.common.node_connection import connected
     from quorepo.rpc.request_ids import new_request_uuid
     from quorepo.v1 import cluster_pb2
 
     request_id = request_id or new_request_uuid()
     request = cluster_pb2.RevokeJoinTokenRequest(id=token_id, request_id=request_id.bytes)
-    with connected(settings) as client:
-        answer = client.call(client.cluster.RevokeJoinToken, request, request_id=str(request_id))
+    with api_client(settings) as client:
+        answer = client.call(request)
     emit_done(
         _document(answer.token), settings.output, f"revoked {answer.token.id}: it lets nobody in"
     )

@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from quorepo.rpc.cli.common.completers import complete_node
-from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, CallFailure, Failure
+from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options
 from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.unit_options import Duration
@@ -75,8 +75,8 @@ def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:
 
     try:
         status = ask_status(settings)
-    except CallFailure as failure:
-        if failure.exit_code == EXIT_FAILED:  # a wrong token, for example
+    except Failure as failure:
+        if failure.exit_code != EXIT_UNAVAILABLE:  # a wrong token, for example
             raise
         return None, failure.cause, False
     found = next((one for one in status.nodes if one.name == node), None)

@@ -17,7 +17,7 @@ from rich.filesize import decimal
 from quorepo import Client, errors
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions, may_pass
-from quorepo.rpc.cli.common.client import api_client
+from quorepo.rpc.cli.common.client import api_client, split_message
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.moments import moment_line
@@ -129,7 +129,7 @@ def _run(client: Client, items: Sequence[_Item], scratch: Path) -> None:
 def _failure(error: QuorepoError | errors.ApiError) -> Failure:
     """Replaces the advice that is meant for a git client or for a caller of the API."""
     step = error.next_step or "repeat the command when the cause is gone"
-    cause = str(error).removesuffix(f"; {step}").partition("; nothing was changed")[0]
+    cause = split_message(error)[0]
     if error.conclusion == "unknown":
         return Failure(cause, next_step=_REPEAT, exit_code=EXIT_UNKNOWN)
     if may_pass(error) or isinstance(error, errors.Unavailable):

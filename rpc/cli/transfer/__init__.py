@@ -1,1 +1,0 @@
-"""`quorepo transfer`."""
