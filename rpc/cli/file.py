@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import base64
 import sys
-import uuid
 from typing import TYPE_CHECKING, BinaryIO
 
 import click
@@ -13,7 +12,11 @@ from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import (
+    Settings,
+    common_options,
+    request_id_option,
+)
 from quorepo.rpc.cli.common.output import emit, emit_done, note, text
 
 if TYPE_CHECKING:
@@ -100,11 +103,7 @@ def get(repository: str, path: str, revision: str, settings: Settings) -> None:
     help="Convert line ends and encoding by .gitattributes, as git add does.",
 )
 @click.option("--expect", metavar="OID", help="The commit that the branch has to be at.")
-@click.option(
-    "--request-id",
-    type=click.UUID,
-    help="Repeat an earlier request whose outcome is not known (a UUID).",
-)
+@request_id_option
 @common_options
 def put(
     repository: str,
@@ -117,7 +116,7 @@ def put(
     mode: str | None,
     apply_attributes: bool,
     expect: str | None,
-    request_id: uuid.UUID | None,
+    request_id: str | None,
     settings: Settings,
 ) -> None:
     """Commits a file to a branch: SOURCE, or standard input when it is -.
@@ -143,7 +142,7 @@ def put(
             author=author,
             expected_oid=expect,
             apply_attributes=apply_attributes,
-            request_id=str(request_id) if request_id else None,
+            request_id=request_id,
         )
     branch = text(name).removeprefix("refs/heads/") if branch is None else branch
     for warning in result.warnings:

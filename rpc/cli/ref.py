@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import functools
 import shlex
-import uuid
 from collections.abc import Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -17,13 +16,16 @@ from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.moments import PointInTime, moment_line
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import (
+    Settings,
+    common_options,
+    request_id_option,
+)
 from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, moment, note, print_table, text
 
 if TYPE_CHECKING:
     from quorepo.types import RefChange, RefLogEntry, RefRestore, Revision
 
-_REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID)."
 _PAGE_SIZE = 1000
 
 
@@ -82,7 +84,7 @@ def get(repository: str, name: str, settings: Settings) -> None:
 @click.option("--expect", metavar="OID", help="The value that the ref must have now.")
 @click.option("--create", is_flag=True, help="The ref must not exist.")
 @click.option("--force", is_flag=True, help="Ignore the ref's current value.")
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
 def update(
     repository: str,
@@ -91,7 +93,7 @@ def update(
     expect: str | None,
     create: bool,
     force: bool,
-    request_id: uuid.UUID | None,
+    request_id: str | None,
     settings: Settings,
 ) -> None:
     """Points a ref to an object that the repository has.
@@ -110,9 +112,7 @@ def update(
         raise click.UsageError("one of --expect OID, --create and --force is needed")
     change = RefUpdate(name, oid, None if force else expect or "")
     with api_client(settings) as client:
-        revision, _ = client.refs.update(
-            repository, [change], request_id=str(request_id) if request_id else None
-        )
+        revision, _ = client.refs.update(repository, [change], request_id=request_id)
     emit_done(
         {"name": name, "oid": oid, "revision": str(revision)}, settings.output, f"{name} is {oid}"
     )
@@ -122,13 +122,13 @@ def update(
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("names", nargs=-1, required=True)
 @click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
 def delete(
     repository: str,
     names: tuple[str, ...],
     yes: bool,
-    request_id: uuid.UUID | None,
+    request_id: str | None,
     settings: Settings,
 ) -> None:
     """Deletes refs, all or none. With --yes, a missing ref is not an error.
@@ -147,9 +147,7 @@ def delete(
             yes=yes,
             again=f"quorepo ref delete {repository} {listed} --yes",
         )
-        revision = client.refs.delete(
-            repository, names, request_id=str(request_id) if request_id else None
-        )
+        revision = client.refs.delete(repository, names, request_id=request_id)
     emit_done(
         {"deleted": list(names), "revision": str(revision)}, settings.output, f"deleted {listed}"
     )
@@ -242,11 +240,7 @@ def _kind(entry: dict[str, Any]) -> str:
 @click.option("--dry-run", is_flag=True, help="Show the plan and change nothing.")
 @click.option("--plan", default="", help="Fail unless the plan is the one that --dry-run named.")
 @click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option(
-    "--request-id",
-    type=click.UUID,
-    help="Repeat an earlier request whose outcome is not known (a UUID).",
-)
+@request_id_option
 @common_options
 def restore(
     repository: str,
@@ -255,7 +249,7 @@ def restore(
     dry_run: bool,
     plan: str,
     yes: bool,
-    request_id: uuid.UUID | None,
+    request_id: str | None,
     settings: Settings,
 ) -> None:
     """Sets refs back to an earlier moment, all or none.
@@ -274,10 +268,9 @@ def restore(
     # Suggested commands name the exact moment, because "10m ago" moves.
     same = f"{start} --at {moment(at) if isinstance(at, datetime) else f'before:{at}'}"
     when: dict[str, Any] = {"at" if isinstance(at, datetime) else "before": at}
-    repeated = str(request_id) if request_id else None
     with api_client(settings) as client:
         call = functools.partial(
-            client.refs.restore, repository, names, request_id=repeated, **when
+            client.refs.restore, repository, names, request_id=request_id, **when
         )
         if dry_run or not yes:
             planned = call(dry_run=True, expected_plan=plan)

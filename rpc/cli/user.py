@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from quorepo.rpc.cli.access.options import ROLE, read_key, request_id_option
+from quorepo.rpc.cli.access.options import ROLE, read_key
 from quorepo.rpc.cli.access.reports import (
     emit_change,
     emit_removal,
@@ -18,7 +18,7 @@ from quorepo.rpc.cli.access.reports import (
 )
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import emit, moment, say
 from quorepo.rpc.cli.common.unit_options import Duration
 

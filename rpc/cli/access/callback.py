@@ -7,12 +7,11 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.access.options import request_id_option
 from quorepo.rpc.cli.access.reports import emit_change, emit_rows
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.unit_options import Duration
 
 _FILE_CHARACTERS_MAX = 4096  # more than a node takes

@@ -8,7 +8,7 @@ import click
 
 from quorepo.rpc.cli.access.callback import callback
 from quorepo.rpc.cli.access.issuer import issuer
-from quorepo.rpc.cli.access.options import ROLE, minting_options, request_id_option
+from quorepo.rpc.cli.access.options import ROLE, minting_options
 from quorepo.rpc.cli.access.reports import (
     emit_change,
     emit_removal,
@@ -21,7 +21,7 @@ from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import emit_done, moment, note
 
 if TYPE_CHECKING:

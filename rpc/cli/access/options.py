@@ -15,14 +15,6 @@ from quorepo.rpc.cli.common.unit_options import Duration
 ROLE = click.Choice(("none", "read", "write", "admin"), case_sensitive=False)
 _KEY_BYTES_MAX = 256 * 1024
 
-# The function gets `request_id: str | None`.
-request_id_option = click.option(
-    "--request-id",
-    type=click.UUID,
-    callback=lambda _context, _parameter, value: value and str(value),
-    help="Repeat an earlier request whose outcome is not known (a UUID).",
-)
-
 
 def minting_options(function: Callable[..., Any]) -> Callable[..., Any]:
     """The options of a minted token; the function gets `as_name` and `ttl_s`."""

@@ -9,12 +9,11 @@ from typing import Any
 
 import click
 
-from quorepo.rpc.cli.access.options import request_id_option
 from quorepo.rpc.cli.access.reports import emit_change
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import Settings, common_options, request_id_option
 from quorepo.rpc.cli.common.output import emit, note, print_table
 from quorepo.rpc.cli.common.unit_options import Size
 from quorepo.rpc.edge.access.ref_patterns import meant_by

@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import functools
 import os
+import uuid
 from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,14 @@ from quorepo.rpc.node.places import DEFAULT_CONFIG
 
 OUTPUT_FORMATS = ("table", "json", "yaml")
 _DEFAULT_TIMEOUT_S = 15.0
+
+# The function gets `request_id: str | None`.
+request_id_option = click.option(
+    "--request-id",
+    type=click.UUID,
+    callback=lambda _context, _parameter, value: value and str(value),
+    help="Repeat an earlier request whose outcome is not known (a UUID).",
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -237,3 +246,8 @@ def resolve_settings(
 
 def _has_credentials(given: dict[str, Any]) -> bool:
     return bool(given.get("token_file") or os.environ.get("QUOREPO_TOKEN"))
+
+
+def request_id_bytes(request_id: str | None) -> bytes:
+    """`--request-id` as a request about the members holds it. Empty: the client makes an id."""
+    return uuid.UUID(request_id).bytes if request_id else b""

@@ -20,9 +20,8 @@ from quorepo.rpc.cli.common.failures import (
     EXIT_UNKNOWN,
     Failure,
 )
-from quorepo.rpc.cli.common.options import Settings
+from quorepo.rpc.cli.common.options import Settings, request_id_bytes
 from quorepo.rpc.cli.common.progress import progress
-from quorepo.rpc.request_ids import new_request_uuid
 
 if TYPE_CHECKING:
     from quorepo import Client
@@ -96,7 +95,7 @@ def carry_out(
     force: bool,
     cluster_name: str | None,
     dry_run: bool,
-    request_id: uuid.UUID | None,
+    request_id: str | None,
     wait_s: float = 0,
 ) -> dict[str, Any]:
     """Plans, asks, begins, waits for the end. Returns what to print.
@@ -144,7 +143,7 @@ def carry_out(
         else:
             confirm(f"{plan.action} {request.node}?", yes=yes, again=f"{again} --yes")
         request.dry_run = False
-        request.request_id = (request_id or new_request_uuid()).bytes
+        request.request_id = request_id_bytes(request_id)
         change = client.call(request).change
         document["change"] = change_document(_wait(settings, client, change))
     return document
@@ -162,7 +161,7 @@ def is_learner(client: Client, node: str) -> bool | None:
     return None
 
 
-def _begun_before(client: Client, request_id: uuid.UUID | None) -> Any:
+def _begun_before(client: Client, request_id: str | None) -> Any:
     """The change that a request began, if it did: a change is called by its request's id."""
     from quorepo.v1 import cluster_pb2
 
@@ -170,7 +169,7 @@ def _begun_before(client: Client, request_id: uuid.UUID | None) -> Any:
         return None
     request = cluster_pb2.ListMembershipChangesRequest(limit=_CHANGES_ASKED)
     answer = client.call(request)
-    return next((c for c in answer.changes if c.change_id == request_id.hex), None)
+    return next((c for c in answer.changes if c.change_id == uuid.UUID(request_id).hex), None)
 
 
 def _wait(settings: Settings, client: Client, change: Any) -> Any:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import uuid
 from collections.abc import Callable
 from typing import Any
 
@@ -10,7 +9,12 @@ import click
 
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import (
+    Settings,
+    common_options,
+    request_id_bytes,
+    request_id_option,
+)
 from quorepo.rpc.cli.common.output import emit, emit_done, emit_one, print_table
 from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.cli.node.change_dialog import (
@@ -24,8 +28,6 @@ from quorepo.rpc.cli.node.change_dialog import (
 from quorepo.rpc.cli.node.export import export
 from quorepo.rpc.cli.node.token import token
 from quorepo.rpc.cli.node.wait import wait
-
-_REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID)."
 
 
 @click.group("node", cls=CommandGroup)
@@ -44,7 +46,7 @@ def _change_options(function: Callable[..., Any]) -> Callable[..., Any]:
         click.option("--yes", is_flag=True, help="Do not ask when the plan is safe."),
         click.option("--force", is_flag=True, help="Do it although the plan is refused."),
         click.option("--cluster-name", help="The cluster's name, for --force without a terminal."),
-        click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP),
+        request_id_option,
     ):
         function = option(function)
     return function
@@ -288,9 +290,9 @@ def replace(settings: Settings, node: str, peer_address: str, **how: Any) -> Non
 
 
 @command.command("cancel")
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
-def cancel(settings: Settings, request_id: uuid.UUID | None) -> None:
+def cancel(settings: Settings, request_id: str | None) -> None:
     """Undoes the running `node add` or `node replace`, or abandons a promotion or demotion.
 
     After an abandoned `node promote`, the learner votes once it has caught up, as after `node add`;
@@ -300,11 +302,9 @@ def cancel(settings: Settings, request_id: uuid.UUID | None) -> None:
     Example:
       quorepo node cancel
     """
-    from quorepo.rpc.request_ids import new_request_uuid
     from quorepo.v1 import cluster_pb2
 
-    request_id = request_id or new_request_uuid()
-    request = cluster_pb2.CancelMembershipChangeRequest(request_id=request_id.bytes)
+    request = cluster_pb2.CancelMembershipChangeRequest(request_id=request_id_bytes(request_id))
     with api_client(settings, one_node=True) as client:
         change = client.call(request)
         promoted = change.kind == "promote" and is_learner(client, change.node) is False
@@ -328,7 +328,7 @@ def _drain(
     settings: Settings,
     node: str,
     dry_run: bool,
-    request_id: uuid.UUID | None,
+    request_id: str | None,
     *,
     back: bool = False,
 ) -> None:
@@ -338,7 +338,7 @@ def _drain(
         refuse_impossible(plan)
         show_plan(plan)
         if not dry_run:
-            change(node, request_id=str(request_id) if request_id else None)
+            change(node, request_id=request_id)
     what = f"{plan.action} {node}"
     did = f"dry run of {what}: nothing was changed" if dry_run else f"done: {what}"
     emit_done(plan_document(plan), settings.output, did)
@@ -347,9 +347,9 @@ def _drain(
 @command.command("drain")
 @click.argument("node")
 @click.option("--dry-run", is_flag=True, help="Show the plan, change nothing.")
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
-def drain(settings: Settings, node: str, dry_run: bool, request_id: uuid.UUID | None) -> None:
+def drain(settings: Settings, node: str, dry_run: bool, request_id: str | None) -> None:
     """Makes a node hand over its leaderships and refuse pushes; it stays a member.
 
     \b
@@ -362,9 +362,9 @@ def drain(settings: Settings, node: str, dry_run: bool, request_id: uuid.UUID | 
 @command.command("undrain")
 @click.argument("node")
 @click.option("--dry-run", is_flag=True, help="Show the plan, change nothing.")
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
-def undrain(settings: Settings, node: str, dry_run: bool, request_id: uuid.UUID | None) -> None:
+def undrain(settings: Settings, node: str, dry_run: bool, request_id: str | None) -> None:
     """Lets a node lead and take pushes again.
 
     \b

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import math
 import os
-import uuid
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,12 @@ import click
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.failures import EXIT_REFUSED, EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import (
+    Settings,
+    common_options,
+    request_id_bytes,
+    request_id_option,
+)
 from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table
 from quorepo.rpc.cli.common.unit_options import Duration
 from quorepo.rpc.common.units import DAY_S
@@ -159,24 +163,20 @@ def list_tokens(settings: Settings) -> None:
 
 @token.command("revoke")
 @click.argument("token_id", metavar="ID")
-@click.option(
-    "--request-id",
-    type=click.UUID,
-    help="Repeat an earlier request whose outcome is not known (a UUID).",
-)
+@request_id_option
 @common_options
-def revoke(settings: Settings, token_id: str, request_id: uuid.UUID | None) -> None:
+def revoke(settings: Settings, token_id: str, request_id: str | None) -> None:
     """Revokes an unused token, by the id that `quorepo node token list` shows.
 
     \b
     Example:
       quorepo node token revoke 3f0c9a1be2d47788
     """
-    from quorepo.rpc.request_ids import new_request_uuid
     from quorepo.v1 import cluster_pb2
 
-    request_id = request_id or new_request_uuid()
-    request = cluster_pb2.RevokeJoinTokenRequest(id=token_id, request_id=request_id.bytes)
+    request = cluster_pb2.RevokeJoinTokenRequest(
+        id=token_id, request_id=request_id_bytes(request_id)
+    )
     with api_client(settings) as client:
         answer = client.call(request)
     emit_done(

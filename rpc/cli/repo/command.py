@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import functools
-import uuid
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING, Any, TypedDict
 
@@ -15,7 +14,11 @@ from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.command_groups import CommandGroup
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.confirm import confirm
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import (
+    Settings,
+    common_options,
+    request_id_option,
+)
 from quorepo.rpc.cli.common.output import (
     emit,
     emit_done,
@@ -39,8 +42,6 @@ from quorepo.rpc.cli.repo.upkeep import optimize, prune
 
 if TYPE_CHECKING:
     from quorepo.types import MintedToken, ObjectFormat, Repository
-
-_REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID)."
 
 
 class Mint(TypedDict):
@@ -115,14 +116,14 @@ def command() -> None:
     help="Hash of the object ids; never changed afterwards.",
 )
 @mint_option
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
 def create(
     path: str,
     default_branch: str,
     object_format: ObjectFormat,
     mint: Mint | None,
-    request_id: uuid.UUID | None,
+    request_id: str | None,
     settings: Settings,
 ) -> None:
     """Creates an empty repository.
@@ -135,7 +136,7 @@ def create(
     options: dict[str, Any] = {
         "default_branch": default_branch,
         "object_format": object_format,
-        "request_id": str(request_id) if request_id else None,
+        "request_id": request_id,
     }
     with api_client(settings) as client:
         if mint is None:
@@ -201,9 +202,9 @@ def info(path: str, settings: Settings) -> None:
 @command.command("delete")
 @click.argument("path", shell_complete=complete_repository)
 @click.option("--yes", is_flag=True, help="Do not ask.")
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
-def delete(path: str, yes: bool, request_id: uuid.UUID | None, settings: Settings) -> None:
+def delete(path: str, yes: bool, request_id: str | None, settings: Settings) -> None:
     """Deletes a repository. For a while you can restore it completely.
 
     The path is free at once. The repository is kept for the storage.undelete_retention_s of the
@@ -222,9 +223,7 @@ def delete(path: str, yes: bool, request_id: uuid.UUID | None, settings: Setting
             yes=yes,
             again=f"quorepo repo delete {path} --yes",
         )
-        deletion = client.repositories.delete(
-            path, request_id=str(request_id) if request_id else None
-        )
+        deletion = client.repositories.delete(path, request_id=request_id)
     kept_until = moment(deletion.purge_time)
     document = {
         "deleted": path, "repository_id": deletion.repository_id, "purge_time": kept_until
@@ -250,9 +249,9 @@ def _document(repository: Repository) -> dict[str, Any]:
 @command.command("rename")
 @click.argument("path", shell_complete=complete_repository)
 @click.argument("new_path")
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
-def rename(path: str, new_path: str, request_id: uuid.UUID | None, settings: Settings) -> None:
+def rename(path: str, new_path: str, request_id: str | None, settings: Settings) -> None:
     """Moves a repository to another path; its id and its history stay.
 
     The old path is free at once: clients that use it find nothing there.
@@ -262,9 +261,7 @@ def rename(path: str, new_path: str, request_id: uuid.UUID | None, settings: Set
       quorepo repo rename team/app team/application
     """
     with api_client(settings) as client:
-        renamed = client.repositories.rename(
-            path, new_path, request_id=str(request_id) if request_id else None
-        )
+        renamed = client.repositories.rename(path, new_path, request_id=request_id)
     document = {"repository_id": renamed.repository_id, "path": renamed.path}
     emit_done(document, settings.output, f"renamed {path} to {renamed.path}")
 
@@ -273,10 +270,10 @@ def rename(path: str, new_path: str, request_id: uuid.UUID | None, settings: Set
 @click.argument("path", shell_complete=complete_repository)
 @click.argument("new_path")
 @mint_option
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
 def fork(
-    path: str, new_path: str, mint: Mint | None, request_id: uuid.UUID | None, settings: Settings
+    path: str, new_path: str, mint: Mint | None, request_id: str | None, settings: Settings
 ) -> None:
     """Copies a repository; the copy shares the pack files until either side consolidates.
 
@@ -285,13 +282,12 @@ def fork(
       quorepo repo fork team/app alice/app
       quorepo repo fork team/app agents/task-7 --mint write --as agent-7 -o json
     """
-    repeated = str(request_id) if request_id else None
     with api_client(settings) as client:
         if mint is None:
-            forked, minted = client.repositories.fork(path, new_path, request_id=repeated), None
+            forked, minted = client.repositories.fork(path, new_path, request_id=request_id), None
         else:
             forked, minted = client.repositories.fork_with_token(
-                path, new_path, request_id=repeated, **mint
+                path, new_path, request_id=request_id, **mint
             )
     document = {
         "repository_id": forked.repository_id,

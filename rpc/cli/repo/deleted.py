@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import re
 import shlex
-import uuid
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
@@ -15,14 +14,17 @@ from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.confirm import confirm
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.moments import PointInTime, moment_line
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import (
+    Settings,
+    common_options,
+    request_id_option,
+)
 from quorepo.rpc.cli.common.output import emit, emit_done, moment, note, print_table, say
 
 if TYPE_CHECKING:
     from quorepo import Client
     from quorepo.types import DeletedRepository, Purge
 
-_REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID)."
 _REPOSITORY_ID = re.compile(r"[0-9a-f]{32}")
 
 
@@ -58,7 +60,7 @@ def deleted(settings: Settings) -> None:
 @click.option("--since", type=PointInTime(), help="With --below: ISO 8601, or '10m ago'.")
 @click.option("--dry-run", is_flag=True, help="With --below: show the plan and change nothing.")
 @click.option("--yes", is_flag=True, help="With --below: do not ask.")
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
 def undelete(
     repository: str | None,
@@ -67,7 +69,7 @@ def undelete(
     since: datetime | None,
     dry_run: bool,
     yes: bool,
-    request_id: uuid.UUID | None,
+    request_id: str | None,
     settings: Settings,
 ) -> None:
     """Restores a deleted repository completely.
@@ -90,9 +92,7 @@ def undelete(
     with api_client(settings) as client:
         is_id = _REPOSITORY_ID.fullmatch(repository) is not None
         repository_id = repository if is_id else _id_of(client, repository)
-        back = client.repositories.undelete(
-            repository_id, path, request_id=str(request_id) if request_id else None
-        )
+        back = client.repositories.undelete(repository_id, path, request_id=request_id)
     document = {"repository_id": repository_id, "path": back}
     emit_done(document, settings.output, f"{back} is back")
 

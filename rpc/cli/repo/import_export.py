@@ -8,7 +8,6 @@ import hashlib
 import os
 import sys
 import time
-import uuid
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -19,7 +18,11 @@ from quorepo.rpc.cli.common.archive_kinds import kind_of
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.completers import complete_repository
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNKNOWN, EXIT_USAGE, Failure
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import (
+    Settings,
+    common_options,
+    request_id_option,
+)
 from quorepo.rpc.cli.common.output import emit, emit_done, print_table
 from quorepo.rpc.cli.common.progress import progress
 
@@ -27,14 +30,8 @@ if TYPE_CHECKING:
     from quorepo import Client
     from quorepo.types import ArchiveKind, LongRunningOperation
 
-
 _POLL_INTERVAL_S = 0.5
 _KINDS: tuple[ArchiveKind, ...] = ("tar", "tar.gz", "zip")
-_REQUEST_ID = click.option(
-    "--request-id",
-    type=click.UUID,
-    help="Repeat an earlier request whose outcome is not known (a UUID).",
-)
 
 
 @click.command("import")
@@ -48,14 +45,14 @@ _REQUEST_ID = click.option(
 @click.option(
     "--no-wait", is_flag=True, help="Start the import and return; quorepo repo imports shows it."
 )
-@_REQUEST_ID
+@request_id_option
 @common_options
 def import_(
     path: str,
     url: str,
     authorization_file: str | None,
     no_wait: bool,
-    request_id: uuid.UUID | None,
+    request_id: str | None,
     settings: Settings,
 ) -> None:
     """Creates a repository from the branches and tags of another git server.
@@ -74,7 +71,7 @@ def import_(
             path,
             url,
             authorization=authorization,
-            request_id=str(request_id) if request_id else None,
+            request_id=request_id,
         )
         if not no_wait:
             operation = _wait(client, operation)
@@ -142,9 +139,9 @@ def bundle(path: str, file: str, refs: tuple[str, ...], settings: Settings) -> N
 @click.command("unbundle")
 @click.argument("path")
 @click.argument("file", type=click.Path(exists=True, dir_okay=False))
-@_REQUEST_ID
+@request_id_option
 @common_options
-def unbundle(path: str, file: str, request_id: uuid.UUID | None, settings: Settings) -> None:
+def unbundle(path: str, file: str, request_id: str | None, settings: Settings) -> None:
     """Makes a repository from a git bundle.
 
     \b
@@ -153,9 +150,7 @@ def unbundle(path: str, file: str, request_id: uuid.UUID | None, settings: Setti
     """
     with api_client(settings) as client:
         client.repositories.exists(path)  # fails early if no node answers
-        revision = client.imports.from_bundle(
-            path, Path(file), request_id=str(request_id) if request_id else None
-        )
+        revision = client.imports.from_bundle(path, Path(file), request_id=request_id)
     emit_done({"path": path, "revision": str(revision)}, settings.output, f"created {path}")
 
 

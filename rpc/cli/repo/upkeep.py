@@ -3,24 +3,25 @@
 from __future__ import annotations
 
 import dataclasses
-import uuid
 from typing import TYPE_CHECKING
 
 import click
 
 from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.completers import complete_repository
-from quorepo.rpc.cli.common.options import Settings, common_options
+from quorepo.rpc.cli.common.options import (
+    Settings,
+    common_options,
+    request_id_option,
+)
 from quorepo.rpc.cli.common.output import emit_done
 from quorepo.rpc.cli.common.unit_options import Retention
 
 if TYPE_CHECKING:
     from quorepo.types import PackChange
 
-
 # Every replica reads and checks the whole new pack; a shorter --timeout would only stop waiting.
 _TIMEOUT_S_MIN = 7200.0
-_REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID)."
 
 
 @click.command("optimize")
@@ -28,11 +29,9 @@ _REQUEST_ID_HELP = "Repeat an earlier request whose outcome is not known (a UUID
 @click.option(
     "--incremental", is_flag=True, help="Merge only the small packs, as automatic runs do."
 )
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
-def optimize(
-    path: str, incremental: bool, request_id: uuid.UUID | None, settings: Settings
-) -> None:
+def optimize(path: str, incremental: bool, request_id: str | None, settings: Settings) -> None:
     """Merges the packs of a repository into one; clones get faster, nothing else changes.
 
     Pushes and clones go on meanwhile. Waits until all replicas have switched.
@@ -47,7 +46,7 @@ def optimize(
             path,
             incremental=incremental,
             timeout_s=max(settings.timeout_s, _TIMEOUT_S_MIN),
-            request_id=str(request_id) if request_id else None,
+            request_id=request_id,
         )
     _print(change, settings, path, "merged", "nothing to merge")
 
@@ -61,11 +60,9 @@ def optimize(
     help="Keep objects that arrived or were reachable within this time, such as 14d. A bare number "
     "is seconds.  [default: storage.prune_grace_s]",
 )
-@click.option("--request-id", type=click.UUID, help=_REQUEST_ID_HELP)
+@request_id_option
 @common_options
-def prune(
-    path: str, grace_s: float | None, request_id: uuid.UUID | None, settings: Settings
-) -> None:
+def prune(path: str, grace_s: float | None, request_id: str | None, settings: Settings) -> None:
     """Removes objects that no ref has reached during the grace time.
 
     The cluster prunes by itself when there are many such objects ([storage] of the configuration).
@@ -81,7 +78,7 @@ def prune(
             path,
             grace_s=grace_s,
             timeout_s=max(settings.timeout_s, _TIMEOUT_S_MIN),
-            request_id=str(request_id) if request_id else None,
+            request_id=request_id,
         )
     _print(change, settings, path, "pruned", "nothing to prune")
 
