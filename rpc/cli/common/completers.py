@@ -58,9 +58,8 @@ def complete_node(
     """Names of nodes that begin so."""
 
     def ask(client: Client) -> list[str]:
-        return [
-            node.name for node in client.cluster.status().nodes if node.name.startswith(incomplete)
-        ]
+        names = (node.name for node in client.cluster.status().nodes)
+        return [name for name in names if name.startswith(incomplete)]
 
     return _ask(context, ask)
 

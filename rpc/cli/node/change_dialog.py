@@ -186,13 +186,12 @@ def _wait(settings: Settings, client: Client, change: Any) -> Any:
                 lag = change.catch_up
                 advance(waits[0] if waits else lag.doing or "under way", lag.percent, 100)
                 time.sleep(_POLL_INTERVAL_S)
-                asked = _ask(settings, client, change)
-                if asked is not None:
+                if (asked := _ask(client, change)) is not None:
                     change, heard_at = asked, time.monotonic()
-                elif time.monotonic() > heard_at + settings.timeout_s:
-                    raise _goes_on(change, f"no node at {settings.endpoint} knows the change")
                 if change.kind == "remove" and _left(client, change.node):
                     break
+                if asked is None and time.monotonic() > heard_at + settings.timeout_s:
+                    raise _goes_on(change, f"no node answers at {settings.endpoint} any more")
     except KeyboardInterrupt:
         raise _goes_on(change, "interrupted") from None
     taken_back = change.state == cluster_pb2.MEMBERSHIP_CHANGE_STATE_CANCELLED
@@ -215,16 +214,16 @@ def _goes_on(change: Any, why: str) -> Failure:
     )
 
 
-def _ask(settings: Settings, client: Client, change: Any) -> Any:
-    """The change as it is now; None: the node that took a dead node's place lacks it so far."""
+def _ask(client: Client, change: Any) -> Any:
+    """The change as it is now; None: no node answers, or the next node has not heard of it yet."""
     from quorepo import errors
     from quorepo.v1 import cluster_pb2
 
     try:
         return client.call(cluster_pb2.GetMembershipChangeRequest(change_id=change.change_id))
-    except errors.NotFound:
+    except (errors.Unavailable, errors.NotFound):
         return None
-    except errors.ApiError as error:  # no node answers, or the caller's token has ended
+    except errors.ApiError as error:  # the caller's token has ended, for example
         raise _goes_on(change, split_message(error)[0]) from error
 
 
@@ -232,7 +231,7 @@ def _left(client: Client, node: str) -> bool:
     """The node that was asked may be the one that left: it does not hear of the end."""
     from quorepo import errors
 
-    with contextlib.suppress(errors.ApiError):  # `_ask` reports it
+    with contextlib.suppress(errors.ApiError):  # `_wait` reports a node that stays silent
         status = client.cluster.status(this_node_only=True)
         return any(n.name == node and n.phase == "removed" for n in status.nodes)
     return False

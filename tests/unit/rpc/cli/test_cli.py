@@ -9,11 +9,11 @@ from pathlib import Path
 
 import grpc
 import pytest
-from support.cli import TOKEN, Run, Stub
+from support.cli import TOKEN, Run, Stub, serving
 
 from quorepo.rpc.cli import main as cli_main
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.failures import Failure
-from quorepo.rpc.cli.common.node_connection import connected
 from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.node.change_dialog import _wait, refuse_impossible
 from quorepo.storage.errors import (
@@ -224,7 +224,33 @@ def test_a_token_that_ends_during_a_change_of_members_does_not_deny_the_change(s
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("QUOREPO_TOKEN", TOKEN)
         settings = Settings((stub.address,), None, None, "table", 60.0)
-        with connected(settings) as client, pytest.raises(Failure) as caught:
+        with api_client(settings) as client, pytest.raises(Failure) as caught:
             _wait(settings, client, change)
     assert caught.value.exit_code == 4
     assert "has expired; the change of n4 was recorded and goes on" in caught.value.message
+
+
+@pytest.mark.parametrize(
+    ("error", "printed"),
+    [
+        (NotFound("no file 'nothing was here'"), "no file 'nothing was here'; nothing was changed"),
+        (AlreadyExists("x exists; nothing was made"), "x exists; nothing was made"),
+        (NotFound("no x; nothing was changed; look"), "no x; nothing was changed; look"),
+        (QuorepoError("internal error"), "internal error"),
+    ],
+)
+def test_the_conclusion_decides_whether_nothing_was_changed(run, stub, error, printed):
+    stub.error = error
+    assert run("repo", "info", "x").stderr.splitlines()[0] == f"quorepo: {printed}"
+
+
+def test_a_change_of_members_is_followed_at_the_first_node_that_serves(stub, monkeypatch):
+    monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
+    change = cluster_pb2.MembershipChange(change_id="1" * 32, kind="remove", node="n4")
+    with serving() as other:
+        other.reset()
+        settings = Settings((stub.address, other.address), None, None, "table", 60.0)
+        with api_client(settings, one_node=True) as client:
+            assert _wait(settings, client, change).ended_ms
+            client.cluster.status()
+    assert (len(stub.requests), other.requests) == (2, [])

@@ -111,12 +111,9 @@ def answering(greeting: bytes, answer: bytes, context: ssl.SSLContext | None) ->
 
 
 @pytest.fixture
-def endless_s(monkeypatch: pytest.MonkeyPatch) -> float:
+def endless_s() -> float:
     """A timeout far above pytest's own, so a client that waits it out fails the test."""
-    day_s = 86_400.0
-    monkeypatch.setattr("quorepo.rpc.cli.common.node_connection._CONNECT_TIMEOUT_S_MAX", day_s)
-    monkeypatch.setattr("quorepo.rpc.cli.common.node_connection._WHY_TIMEOUT_S", day_s)
-    return day_s
+    return 86_400.0
 
 
 @pytest.mark.parametrize("protocol", ["http", "https", "ssh"])
