@@ -71,7 +71,7 @@ def failure_of(error: ApiError, settings: Settings) -> Failure:
         if not next_step:
             next_step = "try another node with --endpoint HOST:PORT, or look at the nodes' logs"
             if settings.ca_file:
-                next_step += "; if they run, is the CA file that of their certificates?"
+                next_step += "; they were asked over TLS: did the CA file sign their certificates?"
     elif isinstance(error, errors.Unauthenticated):
         next_step = "export QUOREPO_TOKEN=… or pass --token-file FILE with a token of the node"
     elif isinstance(error, errors.NotFound):
