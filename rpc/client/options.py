@@ -52,6 +52,10 @@ class ClientOptions:
     consistency: str
     token: str | None = dataclasses.field(default=None, repr=False)
     token_file: Path | None = None
+    # Only quorepo's own commands set the rest, through `Client.with_options`.
+    one_node: bool = False  # each call asks the first endpoint that serves, or else that answers
+    always_tls: bool = False  # without `ca_pem`, the system's CAs are trusted
+    server_name: str = ""  # the name in the certificate, if it is not the endpoint's host
 
     def metadata(self) -> tuple[tuple[str, str], ...]:
         """The credential of a call. A token file is read for each call: it may be replaced."""
@@ -67,7 +71,7 @@ class ClientOptions:
 
     def credentials(self) -> grpc.ChannelCredentials | None:
         """None: without TLS, on this machine only."""
-        if self.ca_pem is None:
+        if self.ca_pem is None and not self.always_tls:
             return None
         return grpc.ssl_channel_credentials(root_certificates=self.ca_pem)
 

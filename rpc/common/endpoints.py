@@ -18,6 +18,12 @@ _URL = re.compile(r"(?:https?|grpcs?|ssh)://(?:[^/@]*@)?([^/?#]*).*", re.IGNOREC
 # out (HTTP +0, gRPC +1, metrics +2, SSH +5).
 _TO_THE_API = {0: 1, 2: -1, 5: -4}
 _LAID_OUT_FROM = 1024
+_REFUSALS = (
+    "Connection refused",
+    "Domain name not found",
+    "CERTIFICATE_VERIFY_FAILED",
+    "Hostname Verification Check failed",
+)
 
 
 def parse_endpoint(text: str) -> str:
@@ -67,9 +73,9 @@ def _is_ipv6(host: str) -> bool:
 
 
 def is_refusal(details: str) -> bool:
-    """Whether gRPC's connection error means a closed port or an unknown host, so that waiting does
-    not help."""
-    return "Connection refused" in details or "Domain name not found" in details
+    """Whether gRPC's connection error means a closed port, an unknown host or a certificate that is
+    not trusted, so that waiting does not help."""
+    return any(words in details for words in _REFUSALS)
 
 
 def wrong_port(endpoint: str, details: str) -> tuple[str, str] | None:

@@ -46,7 +46,7 @@ def test_rights_stay_and_users_wait_for_the_last_old_member(pytestconfig, tmp_pa
         for node in ("n1", "n3"):  # a released member would give the learner a vote
             for command in (("token", "--learner"), ("demote", "n2", "--yes")):
                 refused = demo.cli("node", *command, node=node, check=False)
-                cause = "UNIMPLEMENTED" if (node, command[0]) == ("n3", "demote") else "older"
+                cause = "an upgrade" if (node, command[0]) == ("n3", "demote") else "older"
                 assert (refused.stdout, cause in refused.stderr) == ("", True), refused.stderr
         old_url = bundle_url(demo, "n3", "read")
         assert download(demo, "n1", old_url) == 200

@@ -18,7 +18,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from quorepo import AsyncClient, errors
+from quorepo import aio, errors
 from quorepo.rpc.cli.demo.demo_folder import DemoLayout, DemoNode
 from quorepo.rpc.cli.demo.guide import guide, majority_hint
 from quorepo.rpc.client.options import ClientOptions
@@ -251,7 +251,7 @@ class _Demo:
                 return status
         return cluster_pb2.GetStatusResponse()
 
-    def _client(self, node: DemoNode) -> AsyncClient:
+    def _client(self, node: DemoNode) -> aio.Client:
         """A client without TLS, whatever the environment says."""
         options = ClientOptions(
             endpoints=(node.grpc,),
@@ -261,7 +261,7 @@ class _Demo:
             consistency="session",
             token=self._layout.admin_token,
         )
-        return AsyncClient.with_options(options)
+        return aio.Client.with_options(options)
 
     def _stopped_spares(self) -> list[DemoNode]:
         """The nodes that the user once started by hand and that are not running now."""

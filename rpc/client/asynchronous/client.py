@@ -28,7 +28,7 @@ from quorepo.rpc.client.asynchronous.transfers import Transfers
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.asynchronous.users import Users
 from quorepo.rpc.client.literals import Consistency
-from quorepo.rpc.client.options import make_options
+from quorepo.rpc.client.options import ClientOptions, make_options
 from quorepo.rpc.client.session import Session
 
 
@@ -70,7 +70,17 @@ class Client:
         options = make_options(
             endpoints, token, token_file, ca_file, timeout_s, attempt_timeout_s, consistency
         )
-        session = Session(consistency)
+        self._wire(options)
+
+    @classmethod
+    def with_options(cls, options: ClientOptions) -> Self:
+        """For quorepo's own commands: checks nothing, and takes nothing from the environment."""
+        client = cls.__new__(cls)
+        client._wire(options)
+        return client
+
+    def _wire(self, options: ClientOptions) -> None:
+        session = Session(options.consistency)
         self._transport = Transport(options, session)
         self._calls = calls = Calls(self._transport, session)
         self.repositories = Repositories(calls)
@@ -116,6 +126,10 @@ class Client:
             ApiError: `OutcomeUnknown` has an empty `request_id` if the method takes none.
         """
         return self._calls.call(request, consistency, timeout_s)
+
+    async def serves(self) -> bool:
+        """Whether the node of some endpoint serves now. It waits for none, and needs no token."""
+        return await self._transport.serves()
 
     async def close(self) -> None:
         """Closes all connections; the client may be used again."""

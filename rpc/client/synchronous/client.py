@@ -10,7 +10,7 @@ from typing import Any, Self
 from google.protobuf.message import Message
 
 from quorepo.rpc.client.literals import Consistency
-from quorepo.rpc.client.options import make_options
+from quorepo.rpc.client.options import ClientOptions, make_options
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.client.synchronous.access import Access
 from quorepo.rpc.client.synchronous.audit import Audit
@@ -71,7 +71,17 @@ class Client:
         options = make_options(
             endpoints, token, token_file, ca_file, timeout_s, attempt_timeout_s, consistency
         )
-        session = Session(consistency)
+        self._wire(options)
+
+    @classmethod
+    def with_options(cls, options: ClientOptions) -> Self:
+        """For quorepo's own commands: checks nothing, and takes nothing from the environment."""
+        client = cls.__new__(cls)
+        client._wire(options)
+        return client
+
+    def _wire(self, options: ClientOptions) -> None:
+        session = Session(options.consistency)
         self._transport = Transport(options, session)
         self._calls = calls = Calls(self._transport, session)
         self.repositories = Repositories(calls)
@@ -117,6 +127,10 @@ class Client:
             ApiError: `OutcomeUnknown` has an empty `request_id` if the method takes none.
         """
         return self._calls.call(request, consistency, timeout_s)
+
+    def serves(self) -> bool:
+        """Whether the node of some endpoint serves now. It waits for none, and needs no token."""
+        return self._transport.serves()
 
     def close(self) -> None:
         """Closes all connections; the client may be used again."""

@@ -86,6 +86,14 @@ class Transport:
             endpoint.channel.close()
             endpoint.work_channel.close()
 
+    def serves(self) -> bool:
+        """Asks the endpoints for their health, until one serves."""
+        for endpoint in self._in_turn():
+            self._check(endpoint, _HEALTH_TIMEOUT_S)
+            if endpoint.serves:
+                return True
+        return False
+
     def unary(self, method: Method, request: Message, attempts: Attempts) -> Any:
         """One call with one answer, repeated as `attempts` allows.
 
@@ -281,6 +289,7 @@ class Transport:
         Args:
             unready_will_do: a local read is answered by a node without a leader too.
         """
+        unready_will_do = unready_will_do or self._options.one_node
         give_up_at = time.monotonic() + self._options.timeout_s
         while True:
             candidates = self._in_turn()
@@ -294,10 +303,10 @@ class Transport:
                     if endpoint.answers:
                         return endpoint
             if all(e.nothing_there and not e.answered for e in candidates):
-                raise attempts.gave_up(_nobody(candidates))
+                raise attempts.gave_up(_nobody(candidates, unready_will_do))
             time_left_s = min(attempts.time_left_s(), give_up_at - time.monotonic())
             if time_left_s <= _NOBODY_DELAY_S:
-                raise attempts.gave_up(_nobody(candidates))
+                raise attempts.gave_up(_nobody(candidates, unready_will_do))
             time.sleep(_NOBODY_DELAY_S)
 
     def _in_turn(self) -> list[_Endpoint]:
@@ -312,14 +321,17 @@ class Transport:
                     for address in self._options.endpoints
                 ]
             turn = self._turn
-            self._turn = (turn + 1) % len(self._endpoints)
+            if not self._options.one_node:
+                self._turn = (turn + 1) % len(self._endpoints)
             return self._endpoints[turn:] + self._endpoints[:turn]
 
     def _open(self, address: str, options: list[tuple[str, int]]) -> grpc.Channel:
         credentials = self._options.credentials()
         if credentials is None:
             return grpc.insecure_channel(address, options=options)
-        return grpc.secure_channel(address, credentials, options=options)
+        name = self._options.server_name
+        named = [("grpc.ssl_target_name_override", name)] if name else []
+        return grpc.secure_channel(address, credentials, options=[*options, *named])
 
     def _works(self, method: Method, endpoint: _Endpoint, attempts: Attempts) -> bool:
         """Whether a node that says nothing yet may still be at work on a call."""
@@ -345,10 +357,11 @@ class Transport:
         endpoint.learned(serves=serves, answers=True)
 
 
-def _nobody(endpoints: list[_Endpoint]) -> Unavailable:
+def _nobody(endpoints: list[_Endpoint], unready_will_do: bool) -> Unavailable:
     """The error of a call that no endpoint could be asked for."""
     listed = ", ".join(sorted(endpoint.address for endpoint in endpoints))
-    message, next_step = f"no node serves at {listed}; nothing was changed", ""
+    verb = "answers" if unready_will_do else "serves"
+    message, next_step = f"no node {verb} at {listed}; nothing was changed", ""
     wrong = next((endpoint.wrong_port for endpoint in endpoints if endpoint.wrong_port), None)
     if any(endpoint.answers for endpoint in endpoints):
         next_step = "quorepo cluster health"  # it runs, and has no majority

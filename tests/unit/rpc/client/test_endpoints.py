@@ -11,6 +11,7 @@ import threading
 from collections.abc import Iterator
 from pathlib import Path
 
+import grpc
 import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -20,7 +21,7 @@ from support.peer_certificates import authority, now
 
 import quorepo
 from quorepo import errors
-from quorepo.cluster.peer.certificates import Issued, key_pem, sign_certificate
+from quorepo.cluster.peer.certificates import Issued, issue_certificate, key_pem, sign_certificate
 from quorepo.rpc.common.endpoints import parse_endpoint
 
 
@@ -162,3 +163,19 @@ def test_a_node_without_a_majority_leads_to_the_health_of_the_cluster(tmp_path: 
         result = runner(tmp_path, stub.address)("ref", "list", "a", "--timeout", "0.5")
     assert result.exit_code == 3
     assert "next: quorepo cluster health" in result.stderr
+
+
+@pytest.mark.parametrize("fault", ["another CA", "another name"])
+def test_a_certificate_that_is_not_trusted_is_said_at_once(fault, tmp_path, endless_s):
+    ca = authority()
+    both = certificate_of_localhost(ca)
+    if fault == "another name":
+        issued = issue_certificate(ca, "n1", now())
+        both = issued.key_pem + issued.certificate_pem
+    (tmp_path / "ca.pem").write_bytes(
+        (authority() if fault == "another CA" else ca).certificate_pem
+    )
+    with serving(grpc.ssl_server_credentials([(both, both)])) as stub:
+        options = ("--ca-file", str(tmp_path / "ca.pem"), f"--timeout={endless_s}")
+        result = runner(tmp_path, stub.address)("status", *options)
+    assert (result.exit_code, "CA file" in result.stderr, stub.requests) == (3, True, [])
