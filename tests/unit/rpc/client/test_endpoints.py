@@ -173,7 +173,7 @@ def test_a_certificate_that_is_not_trusted_is_said_at_once(fault, tmp_path, endl
         issued = issue_certificate(ca, "n1", now())
         both = issued.key_pem + issued.certificate_pem
     (tmp_path / "ca.pem").write_bytes(
-        (authority() if fault == "another CA" else ca).certificate_pem
+        (authority("other") if fault == "another CA" else ca).certificate_pem
     )
     with serving(grpc.ssl_server_credentials([(both, both)])) as stub:
         options = ("--ca-file", str(tmp_path / "ca.pem"), f"--timeout={endless_s}")
