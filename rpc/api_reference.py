@@ -12,21 +12,30 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 from google.protobuf import descriptor_pb2
+
+from quorepo.v1 import options_pb2
 
 _PROTOS = Path(__file__).resolve().parents[1] / "protos"
 _PACKAGE = ".quorepo.v1."
 _INTRODUCTION = """\
 # The gRPC API
 
-Generated from `protos/quorepo/v1` by `python -m quorepo.rpc.api_reference`; do not edit. What the
-calls have in common: [api-writes.md](api-writes.md), [api-errors.md](api-errors.md). The client for
-Python: [client.md](client.md).
+Generated from `protos/quorepo/v1` by `make generate`; do not edit. What the calls have in common:
+[api-writes.md](api-writes.md), [api-errors.md](api-errors.md). The client for Python:
+[client.md](client.md). [options.proto](#optionsproto) explains the facts below each call, and the
+`bytes` that `quorepo api` shows as text.
 """
 # Numbers of fields in descriptor.proto, as paths of source locations name them.
-_MESSAGES, _ENUMS, _SERVICES = 4, 5, 6
+_MESSAGES, _ENUMS, _SERVICES, _EXTENSIONS = 4, 5, 6, 7
 _METHODS, _FIELDS, _NESTED, _NESTED_ENUMS, _VALUES = 2, 2, 3, 4, 2
+_EFFECTS = {
+    options_pb2.EFFECT_NONE: "Changes nothing",
+    options_pb2.EFFECT_REPOSITORY: "Changes a repository",
+    options_pb2.EFFECT_CLUSTER: "Changes the cluster",
+}
 
 _Path = tuple[int, ...]
 _Field = descriptor_pb2.FieldDescriptorProto
@@ -79,6 +88,9 @@ class _File:
             yield from self._message(message, (_MESSAGES, number), "")
         for number, enum in enumerate(self._file.enum_type):
             yield from self._enum(enum, (_ENUMS, number), "")
+        for number, option in enumerate(self._file.extension):
+            yield f"### option {option.name}\n"
+            yield from self._comment((_EXTENSIONS, number))
 
     def _service(
         self, service: descriptor_pb2.ServiceDescriptorProto, path: _Path
@@ -91,6 +103,7 @@ class _File:
             answered = f"stream {answered}" if method.server_streaming else answered
             yield f"#### {method.name}\n"
             yield f"`{service.name}/{method.name}({asked}) returns ({answered})`\n"
+            yield f"{_facts(method.options)}\n"
             yield from self._comment((*path, _METHODS, number))
 
     def _message(
@@ -129,11 +142,26 @@ class _File:
             yield f"{_prose(said)}\n"
 
 
+def _facts(options: Any) -> str:
+    facts = options.Extensions[options_pb2.call]
+    words = [
+        _EFFECTS[facts.effect],
+        "quick" if facts.quick else "may take long",
+        *["endless"] * facts.endless,
+        *[f"default timeout {facts.timeout_s} s"] * bool(facts.timeout_s),
+        *["also on a node that is not ready"] * facts.while_unready,
+        f"`{options.IdempotencyLevel.Name(options.idempotency_level)}`",
+    ]
+    return f"{'; '.join(words)}."
+
+
 def _field_type(field: _Field, message: descriptor_pb2.DescriptorProto) -> str:
     if field.type_name:
         name = _type_name(field.type_name)
     else:
         name = _Field.Type.Name(field.type).removeprefix("TYPE_").lower()
+    if field.options.Extensions[options_pb2.is_text]:
+        name += " (text)"
     if field.label == _Field.LABEL_REPEATED:
         return f"repeated {name}"
     if field.proto3_optional:

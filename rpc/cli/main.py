@@ -50,6 +50,7 @@ _COMMANDS = {
     "file": ("quorepo.rpc.cli.file", "Read and write single files without a clone."),
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
+    "api": ("quorepo.rpc.cli.api", "Call any method of the gRPC API with JSON."),
     "transfer": (
         "quorepo.rpc.cli.transfer",
         "Connect git to the API, as git's core.sshCommand.",

@@ -6,6 +6,7 @@ batch has `requests` and is answered by `items`. Must not name any method.
 
 from __future__ import annotations
 
+import hashlib
 import uuid
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -16,11 +17,12 @@ from google.rpc import error_details_pb2
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.attempts import Attempts, check_size
-from quorepo.rpc.client.errors import InvalidArgument, OutcomeUnknown, from_status
+from quorepo.rpc.client.errors import InvalidArgument, from_status
 from quorepo.rpc.common.methods import Method, method_taking
 from quorepo.rpc.request_ids import new_request_uuid
 
 _UUID_BYTES = 16
+_TIME_AND_VERSION_BYTES = 9  # the first bytes of a UUID of version 7, its variant included
 
 
 def method_of(request: Message) -> Method:
@@ -70,27 +72,43 @@ def only_looks(header: Any) -> bool:
     return getattr(header, "dry_run", False) or getattr(header, "advertise", False)
 
 
+def first_request(header: Any) -> Any:
+    """The request that has the call's id: of a batch the first one, else the header itself."""
+    return next(iter(getattr(header, "requests", ())), header)
+
+
 def give_ids(header: Any) -> None:
-    """Gives a request, or each request of a batch, a request id unless it has one."""
-    for request in getattr(header, "requests", (header,)):
-        if getattr(request, "request_id", None) in ("", b"") and not only_looks(request):
-            made = new_request_uuid()
-            request.request_id = str(made) if isinstance(request.request_id, str) else made.bytes
+    """Gives a request an id unless it has one. The later ids of a batch follow from its first id,
+    so a caller who repeats the batch with that id repeats all its requests."""
+    first = first_request(header)
+    if getattr(first, "request_id", None) in ("", b"") and not only_looks(first):
+        made = new_request_uuid()
+        first.request_id = str(made) if isinstance(first.request_id, str) else made.bytes
+    for number, request in enumerate(getattr(header, "requests", ())):
+        if not request.request_id:
+            request.request_id = _derived_id(first.request_id, number)
+
+
+def _derived_id(first_id: str, number: int) -> str:
+    try:
+        first = uuid.UUID(first_id).bytes
+    except ValueError:
+        raise InvalidArgument.unsent("the first request_id of the batch is no UUID") from None
+    digest = hashlib.sha256(b"%b%d" % (first, number)).digest()
+    return str(
+        uuid.UUID(
+            bytes=first[:_TIME_AND_VERSION_BYTES] + digest[_TIME_AND_VERSION_BYTES:_UUID_BYTES]
+        )
+    )
 
 
 def id_of(header: Any) -> str:
-    """The request id as text; of a batch, the first request's id. Empty: there is none."""
-    request = next(iter(getattr(header, "requests", ())), header)
+    """The call's request id as text; empty: there is none."""
+    request = first_request(header)
     given: str | bytes = getattr(request, "request_id", "")
     if isinstance(given, str):
         return given
     return str(uuid.UUID(bytes=given)) if len(given) == _UUID_BYTES else given.hex()
-
-
-def name_all_ids(request: Any, error: OutcomeUnknown) -> None:
-    """A batch whose outcome is unknown can be repeated only with the ids of all its requests."""
-    if hasattr(request, "requests"):
-        error.metadata["request_ids"] = ",".join(one.request_id for one in request.requests)
 
 
 def keep_doubts(request: Any, answer: Any, attempts: Attempts) -> None:

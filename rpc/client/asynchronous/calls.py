@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 from quorepo.rpc.client import requests
 from quorepo.rpc.client.asynchronous.transport import Transport
 from quorepo.rpc.client.attempts import Attempts, outcome_unknown
-from quorepo.rpc.client.errors import ApiError, InvalidArgument, OutcomeUnknown, Unavailable
+from quorepo.rpc.client.errors import ApiError, InvalidArgument, Unavailable
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.common.methods import Method
@@ -76,11 +76,7 @@ class Calls:
         method = requests.method_of(request)
         request = self._prepared(method, request, consistency)
         attempts = attempts or self._attempts(method, request, timeout_s)
-        try:
-            answer = await self._transport.unary(method, request, attempts)
-        except OutcomeUnknown as error:
-            requests.name_all_ids(request, error)
-            raise
+        answer = await self._transport.unary(method, request, attempts)
         requests.keep_doubts(request, answer, attempts)
         self._session.learn(method, request, answer)
         return answer

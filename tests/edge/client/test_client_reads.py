@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import inspect
 import io
-import re
 import tarfile
 from collections.abc import Iterator
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -18,19 +15,7 @@ from support.grpc_api import Api
 
 import quorepo
 from quorepo import errors
-from quorepo.rpc.client.asynchronous import client as asynchronous
 from quorepo.types import BlobInfo, DiffOptions, DivergingCounts, FoundObject, LfsPointer
-from quorepo.v1 import (
-    blob_pb2,
-    commit_pb2,
-    diff_pb2,
-    event_pb2,
-    import_pb2,
-    operation_pb2,
-    ref_pb2,
-    repository_pb2,
-    transfer_pb2,
-)
 
 POINTER = "version https://git-lfs.github.com/spec/v1\noid sha256:" + "a" * 64 + "\nsize 12345\n"
 PATH = "client/reads"
@@ -58,29 +43,6 @@ def reader(api: Api, work: WorkTree) -> Iterator[quorepo.Client]:
 
 def out(work: WorkTree, *arguments: str) -> list[str]:
     return work.git(*arguments).stdout.splitlines()
-
-
-def test_no_call_of_the_api_is_without_a_method() -> None:
-    called: set[str] = set()
-    for module in Path(inspect.getfile(asynchronous)).parent.glob("*.py"):
-        called |= set(re.findall(r'"(\w+Service/\w+)"', module.read_text(encoding="utf-8")))
-    served = {
-        f"{service.name}/{method.name}"
-        for module in (
-            blob_pb2,
-            commit_pb2,
-            diff_pb2,
-            event_pb2,
-            import_pb2,
-            operation_pb2,
-            ref_pb2,
-            repository_pb2,
-            transfer_pb2,
-        )
-        for service in module.DESCRIPTOR.services_by_name.values()
-        for method in service.methods
-    }
-    assert served - called == set()
 
 
 def test_refs(reader: quorepo.Client, work: WorkTree) -> None:

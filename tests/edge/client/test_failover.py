@@ -8,6 +8,7 @@ import hashlib
 import ipaddress
 import itertools
 import threading
+import uuid
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -19,11 +20,13 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
+from google.rpc import status_pb2
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 import quorepo
 from quorepo import aio, errors
 from quorepo.rpc.client.attempts import Attempts
+from quorepo.rpc.client.errors import from_status
 from quorepo.rpc.client.session import Session
 from quorepo.rpc.edge.grpc.error_status import to_status
 from quorepo.storage.errors import (
@@ -43,6 +46,8 @@ from quorepo.types import FileAction, RefTransaction, RefUpdate, Signature
 from quorepo.v1 import (
     blob_pb2,
     blob_pb2_grpc,
+    cluster_pb2,
+    cluster_pb2_grpc,
     commit_pb2,
     commit_pb2_grpc,
     common_pb2,
@@ -78,6 +83,7 @@ class Node(
     blob_pb2_grpc.BlobServiceServicer,
     operation_pb2_grpc.OperationServiceServicer,
     transfer_pb2_grpc.TransferServiceServicer,
+    cluster_pb2_grpc.ClusterServiceServicer,
 ):
     """Answers each call as `answers` says, one after the other; then well."""
 
@@ -132,6 +138,14 @@ class Node(
             else:
                 item.error.MergeFromString(to_status(refusal).SerializeToString())
         return ref_pb2.BatchUpdateRefsResponse(items=items)
+
+    def TransferLeader(self, request, context):
+        self._answer(request, context)
+        return cluster_pb2.TransferLeaderResponse()
+
+    def DrainNode(self, request, context):
+        self._answer(request, context)
+        return cluster_pb2.DrainNodeResponse()
 
     def CountCommits(
         self, request: commit_pb2.CountCommitsRequest, context: grpc.ServicerContext
@@ -203,6 +217,7 @@ def running(count: int, credentials: grpc.ServerCredentials | None = None) -> It
             blob_pb2_grpc.add_BlobServiceServicer_to_server(node, server)
             operation_pb2_grpc.add_OperationServiceServicer_to_server(node, server)
             transfer_pb2_grpc.add_TransferServiceServicer_to_server(node, server)
+            cluster_pb2_grpc.add_ClusterServiceServicer_to_server(node, server)
             health_pb2_grpc.add_HealthServicer_to_server(node.health, server)
             if credentials is None:
                 port = server.add_insecure_port("127.0.0.1:0")
@@ -580,3 +595,74 @@ def test_a_request_that_no_node_takes_is_refused_at_once() -> None:
         with pytest.raises(errors.LimitExceeded):
             client.refs.get("r", long)
         assert nodes[0].requests == []
+
+
+BROKEN = grpc.StatusCode.UNAVAILABLE
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [repository_pb2.UpdateRepositoryRequest(path="a"), cluster_pb2.DrainNodeRequest(node="n1")],
+    ids=["an id as text", "an id as bytes"],
+)
+def test_call_repeats_a_write_with_one_id_and_leaves_the_request_as_it_was(asked):
+    with running(1) as (node,), connected([node]) as client:
+        node.answers = [BROKEN]
+        client.call(asked)
+        client.call(asked)
+        first, repeat, second_call = (request.request_id for request in node.requests)
+        assert first == repeat != second_call
+        assert not asked.request_id
+
+
+def test_call_does_not_repeat_a_change_that_would_act_again():
+    with running(1) as (node,), connected([node]) as client:
+        node.answers = [Unavailable("no leader"), BROKEN]
+        with pytest.raises(errors.OutcomeUnknown, match="look before you repeat it") as caught:
+            client.call(cluster_pb2.TransferLeaderRequest())
+        assert (len(node.requests), caught.value.request_id) == (2, "")
+        node.answers = [BROKEN]
+        client.call(cluster_pb2.TransferLeaderRequest(dry_run=True))
+
+
+def test_call_takes_its_timeout_and_its_nodes_from_the_method():
+    with running(1) as (node,), connected([node], attempt_timeout_s=2) as client:
+        client.call(ref_pb2.GetRefRequest())
+        client.call(operation_pb2.MergeRequest(), timeout_s=100)
+        assert [given_s > 50 for given_s in node.given_s] == [False, True]
+    with running(1) as (node,), connected([node]) as client:
+        node.serves(False)
+        client.call(cluster_pb2.DrainNodeRequest())
+
+
+def test_call_and_the_typed_methods_share_a_session():
+    with running(1) as (node,), connected([node]) as client:
+        client.call(repository_pb2.UpdateRepositoryRequest(path="a"))
+        client.refs.get("a", "HEAD")
+        client.call(ref_pb2.GetRefRequest(repository="a"))
+        client.call(ref_pb2.GetRefRequest(repository="a", consistency={"local": {}}))
+        client.call(ref_pb2.GetRefRequest(repository="a"), consistency="linearizable")
+        typed, called, *others = (request.consistency for request in node.requests[1:])
+        assert typed.at_least.counter == called.at_least.counter == 7
+        assert [asked.WhichOneof("level") for asked in others] == ["local", "linearizable"]
+
+
+def test_a_called_batch_keeps_its_doubts_and_its_first_id_repeats_it():
+    batch = ref_pb2.BatchUpdateRefsRequest(requests=[{"repository": "a"}] * 3)
+    with running(1) as (node,), connected([node]) as client:
+        node.answers, node.refusals = [BROKEN], [NotFound("deleted meanwhile")]
+        items = client.call(batch).items
+        error = from_status(status_pb2.Status.FromString(items[0].error.SerializeToString()))
+        assert (type(error), error.conclusion) == (errors.OutcomeUnknown, "unknown")
+        ids = [item.request_id for item in items]
+        assert (len(set(ids)), {uuid.UUID(one).version for one in ids}) == (3, {7})
+        batch.requests[0].request_id = ids[0]
+        assert [item.request_id for item in client.call(batch).items] == ids
+
+
+def test_a_called_push_that_breaks_off_has_an_unknown_outcome():
+    with running(1) as (node,), connected([node]) as client:
+        node.answers = [None, BROKEN]
+        with pytest.raises(errors.OutcomeUnknown) as caught:
+            list(client.call([transfer_pb2.ReceivePackRequest(header={"repository": "a"})]))
+        assert caught.value.request_id == node.requests[0].header.request_id != ""

@@ -1,0 +1,126 @@
+"""`quorepo api` against a real edge."""
+
+import dataclasses
+import json
+import os
+import subprocess
+import sys
+
+import grpc
+import pytest
+import yaml
+from support.cli import runner, serving
+from support.edge import TOKEN
+
+from quorepo.rpc.cli.api import find_method
+from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.common.methods import all_methods
+from quorepo.storage.errors import NotFound
+from quorepo.types import RefUpdate
+
+METHODS = all_methods()
+
+
+@pytest.fixture
+def run(endpoint, tmp_path):
+    return runner(tmp_path, endpoint)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["GetRef", "getref", "get-ref", "RefService/GetRef", "RefService.GetRef", "ref/get_ref",
+     "/quorepo.v1.RefService/GetRef", "quorepo.v1.RefService.GetRef"],
+)  # fmt: skip
+def test_a_method_has_many_spellings(name):
+    assert find_method(name, METHODS).name == "RefService/GetRef"
+
+
+def test_a_name_is_never_guessed(run):
+    for name in ("GetReff", "BlobService/GetRef"):
+        result = run("api", name)
+        assert result.exit_code == 2
+        assert "did you mean RefService/GetRef?); nothing was tried" in result.stderr
+    twin = dataclasses.replace(find_method("GetRef", METHODS), path="/quorepo.v1.Other/GetRef")
+    with pytest.raises(Failure, match="ambiguous"):
+        find_method("GetRef", [*METHODS, twin])
+
+
+def test_methods_and_fields_are_shown_without_a_cluster(tmp_path):
+    run = runner(tmp_path, "")
+    listed = json.loads(run("api", "-o", "json", QUOREPO_TOKEN=None).stdout)
+    assert [row["method"] for row in listed] == [method.name for method in METHODS]
+    assert "OperationService/CommitFiles" in run("api").stdout
+    assert "header.author.name" in run("api", "CommitFiles", "--describe").stdout
+    fields = json.loads(run("api", "CommitFiles", "--describe", "-o", "json").stdout)["request"]
+    assert (fields["action.path"], fields["action.content"]) == ("text", "base64")
+
+
+def test_a_change_is_made_once_and_read_back(run, path, tmp_path):
+    assert run("api", "CreateRepository", json.dumps({"path": path})).exit_code == 0
+    header = {
+        "repository": path, "branch": "main", "message": "Grüße\n",
+        "author": {"name": "Ada", "email": "ada@example.org"},
+        "actions": [{"kind": "create", "path": "a", "content": "aGk="}],
+    }  # fmt: skip
+    file = tmp_path / "request.json"
+    file.write_text(json.dumps({"header": header}, ensure_ascii=False), encoding="utf-16")
+    again = ("api", "CommitFiles", f"@{file}", "--request-id", "1" * 32)
+    made = json.loads(run(*again).stdout)
+    assert json.loads(run(*again).stdout) == made
+    asked = json.dumps({"repository": path, "commit": "main"})
+    commit = yaml.safe_load(run("api", "GetCommit", asked, "-o", "yaml").stdout)["commit"]
+    assert (commit["oid"], commit["message"]) == (made["commit_oid"], "Grüße\n")
+    asked = json.dumps({"repository": path, "range": {"head": "main"}, "format": "numstat"})
+    lines = [json.loads(line) for line in run("api", "Diff", asked).stdout.splitlines()]
+    assert [list(line) for line in lines] == [["header"], ["change"], ["trailer"]]
+    assert list(yaml.safe_load_all(run("api", "Diff", asked, "-o", "yaml").stdout)) == lines
+
+
+def test_a_name_that_is_not_utf8_survives_a_pipe(run, client, endpoint, pushed):
+    oid = client.refs.get(pushed, "refs/heads/main").oid
+    names = [b"refs/odd/caf\xe9", "refs/odd/caf\ufffdxe9".encode(), "refs/odd/café".encode()]
+    client.refs.update(pushed, [RefUpdate(name, oid, None) for name in names])
+    listed = run("api", "ListRefs", json.dumps({"repository": pushed, "prefix": "refs/odd/"}))
+    shown = [ref["name"] for ref in json.loads(listed.stdout_bytes)["refs"]]
+    assert len(set(shown)) == 3
+    subprocess.run(
+        [sys.executable, "-m", "quorepo", "api", "DeleteRefs", "-", "--endpoint", endpoint],
+        input=json.dumps({"repository": pushed, "names": shown[1:2]}, ensure_ascii=False).encode(),
+        env={**os.environ, "QUOREPO_TOKEN": TOKEN},
+        check=True,
+    )
+    assert {ref.name for ref in client.refs.list(pushed, "refs/odd/")} == set(names[1:])
+
+
+@pytest.mark.parametrize(
+    ("arguments", "code", "words"),
+    [
+        (("GetRef", '{"repository": "none", "name": "HEAD"}'), 1, "quorepo: NOT_FOUND: "),
+        (("GetRef", '{"repo": "a"}'), 2, "next: quorepo api RefService/GetRef --describe"),
+        (("GetRef", "{} {}"), 2, "takes one message, not 2"),
+        (("TransferLeader", "-"), 2, "the request is empty"),
+        (("GetRef", "@none.json"), 2, "cannot read 'none.json'"),
+        (("GetRef", "--request-id", "1" * 32), 2, "has no request id"),
+        (("SetHead", '{"request_id": "2"}', "--request-id", "1" * 32), 2, "another request_id"),
+    ],
+)
+def test_a_failure_has_the_exit_code_and_the_conclusion(run, arguments, code, words):
+    result = run("api", *arguments)
+    assert (result.exit_code, result.stdout) == (code, "")
+    assert words in result.stderr
+    assert f"nothing was {'changed' if code == 1 else 'tried'}" in result.stderr
+
+
+def test_an_unknown_outcome_names_the_id_to_repeat_with(tmp_path):
+    with serving() as stub:
+        stub.serves(True)
+        admit = stub._admit
+
+        def break_off_and_then_refuse(request, context):
+            stub.code = None if stub.requests else grpc.StatusCode.UNAVAILABLE
+            admit(request, context)
+
+        stub._admit, stub.error = break_off_and_then_refuse, NotFound("gone")
+        result = runner(tmp_path, stub.address)("api", "DeleteRepository")
+    assert result.exit_code == 4
+    assert f"--request-id {stub.requests[0].request_id}" in result.stderr
