@@ -23,7 +23,7 @@ LOWEST_TESTS := $(addprefix tests/unit/, \
     writes/test_git_push.py http/test_smart_http.py ssh/test_git_over_ssh.py ssh/test_ssh_logins.py \
     access/test_signed_tokens.py)
 
-.PHONY: lock demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs check protos clean simulate
+.PHONY: lock demo test test-all test-rest test-lowest clients test-clients promtool seaweedfs check generate clean simulate
 
 # $(call install,ENVIRONMENT,LOCK,ARGUMENTS OF PIP). The build backend comes first and from the lock too:
 # for an isolated build pip would take the newest.
@@ -111,11 +111,18 @@ check: $(VENV)/.dev
 	$(BIN)/mypy
 	$(BIN)/buf lint
 
-# Regenerates the committed stubs and the reference of the API from protos/.
-protos: $(VENV)/.dev
+# $(call page,MODULE,FILE). A generator that fails leaves the page as it was.
+page = $(BIN)/python -m quorepo.rpc.$(1) > build/page.md && mv build/page.md docs/$(2)
+
+# Makes all generated files: the stubs, the synchronous client and three pages. Tests compare them.
+generate: $(VENV)/.dev
 	PATH="$(CURDIR)/$(BIN):$$PATH" $(BIN)/python -m grpc_tools.protoc -I protos \
 	    --python_out=. --mypy_out=. --grpc_python_out=. --mypy_grpc_out=. $(PROTOS)
-	$(BIN)/python -m quorepo.rpc.api_reference > docs/api-reference.md
+	$(BIN)/python -m quorepo.rpc.client.unasync
+	mkdir -p build
+	$(call page,api_reference,api-reference.md)
+	$(call page,cli.reference,cli.md)
+	$(call page,config_reference,configuration.md)
 
 clean:
 	rm -rf build dist *.egg-info .mypy_cache .ruff_cache .pytest_cache

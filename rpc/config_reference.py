@@ -19,8 +19,7 @@ from quorepo.rpc.config.node_config import NodeConfig, section_model
 _INTRODUCTION = """\
 # The configuration file of a node
 
-Generated from the model in `rpc/config/node_config.py` by
-`python -m quorepo.rpc.config_reference`; do not edit.
+Generated from the model in `rpc/config/node_config.py` by `make generate`; do not edit.
 
 One TOML file, `/var/lib/quorepo/quorepo.toml` unless `--config FILE` or `QUOREPO_CONFIG` says
 otherwise. Relative paths are relative to the file.

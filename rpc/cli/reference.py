@@ -15,7 +15,7 @@ _WIDTH = 100
 _INTRODUCTION = """\
 # The command line
 
-Generated from the `--help` texts by `python -m quorepo.rpc.cli.reference`; do not edit.
+Generated from the `--help` texts by `make generate`; do not edit.
 
 ## Rules for every command
 

@@ -6,6 +6,7 @@ import json
 import os
 import re
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -39,8 +40,9 @@ def test_the_examples_run_and_answer_what_they_say(address: str) -> None:
     setup = steps[0][0]
     environment = {
         **os.environ,
-        "PATH": f"{grpcurl.parent}:{os.environ['PATH']}",
+        "PATH": f"{grpcurl.parent}:{Path(sys.executable).parent}:{os.environ['PATH']}",
         "QUOREPO_TOKEN": TOKEN,
+        "QUOREPO_ENDPOINT": address,
     }
     for script, expected in steps:
         done = subprocess.run(

@@ -45,7 +45,7 @@ def test_the_synchronous_client_is_made_from_the_asynchronous_one() -> None:
         for path, content in generated()
         if not path.exists() or path.read_text(encoding="utf-8") != content
     ]
-    assert stale == [], "run: python -m quorepo.rpc.client.unasync"
+    assert stale == [], "run `make generate` and commit the result"
 
 
 def test_the_package_shows_what_it_offers() -> None:

@@ -11,14 +11,12 @@ from pathlib import Path
 
 import pytest
 
+from quorepo.rpc.common.methods import described
+
 ROOT = Path(__file__).resolve().parents[3]
 PROTOS = ROOT / "protos"
 SERVICES = (
     *("blob", "commit", "diff", "event", "import", "operation", "ref", "repository", "transfer"),
-)
-READS = re.compile(
-    "Get|List|Read|Find|Check|Count|IsAncestor|Search|Blame|Diff|BatchGet|Fsck|CreateBundle$"
-    "|MergeCheck|RangeDiff"
 )
 # A stream of events, things in the background, and git's own protocol, which has neither field.
 OF_NO_REPOSITORY = re.compile("Watch$|[A-Z][a-z]+Operations?$|UploadPack$|ReceivePack$")
@@ -56,14 +54,14 @@ def test_committed_stubs_are_what_the_protos_generate(tmp_path: Path) -> None:
         for path in sorted(generated)
         if (tmp_path / path).read_bytes() != (ROOT / path).read_bytes()
     ]
-    assert different == [], "run `make protos` and commit the result"
+    assert different == [], "run `make generate` and commit the result"
 
 
 def test_the_reference_of_the_api_is_current() -> None:
     from quorepo.rpc.api_reference import reference
 
     committed = (ROOT / "docs/api-reference.md").read_text(encoding="utf-8")
-    assert committed == reference(), "run `make protos` and commit the result"
+    assert committed == reference(), "run `make generate` and commit the result"
 
 
 def test_every_mutating_request_has_a_request_id_and_every_response_a_revision() -> None:
@@ -89,7 +87,7 @@ def test_every_mutating_request_has_a_request_id_and_every_response_a_revision()
                     continue  # one of each per item
                 if OF_NO_REPOSITORY.match(method.name):
                     continue
-                wanted = "consistency" if READS.match(method.name) else "request_id"
+                wanted = "request_id" if described(method).changes else "consistency"
                 assert wanted in request.fields_by_name, f"{request.full_name} has no {wanted}"
                 if method.name not in WITHOUT_A_REVISION:
                     assert "revision" in response.fields_by_name, response.full_name
