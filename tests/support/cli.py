@@ -25,6 +25,8 @@ Run = Callable[..., Result]
 class Stub(repository_pb2_grpc.RepositoryServiceServicer, cluster_pb2_grpc.ClusterServiceServicer):
     """Answers from `repositories`; raises `error` or breaks off with `code` when one is set."""
 
+    join_tokens = cluster_pb2.ListJoinTokensResponse()
+
     def __init__(self) -> None:
         self.address = ""
         self.health = health.HealthServicer()
@@ -111,6 +113,12 @@ class Stub(repository_pb2_grpc.RepositoryServiceServicer, cluster_pb2_grpc.Clust
         return cluster_pb2.CreateJoinTokenResponse(
             token="quorepo-join-1:secret", ca_fingerprint="00" * 32, peer_addresses=["n1:7423"]
         )
+
+    def ListJoinTokens(
+        self, request: cluster_pb2.ListJoinTokensRequest, context: grpc.ServicerContext
+    ) -> cluster_pb2.ListJoinTokensResponse:
+        self._admit(request, context)
+        return self.join_tokens
 
     def GetMembershipChange(
         self, request: cluster_pb2.GetMembershipChangeRequest, context: grpc.ServicerContext

@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from quorepo.rpc.cli.common.client import api_client
 from quorepo.rpc.cli.common.completers import complete_node
 from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNAVAILABLE, Failure
 from quorepo.rpc.cli.common.options import Settings, common_options
@@ -14,7 +15,7 @@ from quorepo.rpc.cli.common.output import emit_done, note
 from quorepo.rpc.cli.common.unit_options import Duration
 
 _POLL_INTERVAL_S = 0.3
-_KNOWN_AFTER_S = 15.0  # the cluster has heard of a joining node by then
+_KNOWN_AFTER_S = 15.0  # the cluster has heard of most joining nodes by then
 
 
 @click.command("wait")
@@ -32,7 +33,7 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
     """Waits until the node serves: it belongs to the cluster, has a leader and has caught up.
 
     Nodes that are still starting are asked again. Exit code 3: the node does not serve in time; 1:
-    no node has this name, 15 seconds after the first answer.
+    15 seconds after the first answer, no node and no join token has this name.
 
     \b
     Example:
@@ -40,7 +41,7 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
     """
     started = time.monotonic()
     first_answer: float | None = None
-    told = ""
+    told, is_invited = "", False
     while True:
         found, state, answered = _look(settings, node)
         now = time.monotonic()
@@ -48,7 +49,9 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
             break
         if answered and first_answer is None:
             first_answer = now
-        if found is None and first_answer is not None and now > first_answer + _KNOWN_AFTER_S:
+        is_late = first_answer is not None and now > first_answer + _KNOWN_AFTER_S
+        is_unknown = found is None and is_late and not is_invited
+        if is_unknown and not (is_invited := _has_join_token(settings, node)):
             raise Failure(
                 f"there is no node {node!r}; nothing was changed",
                 next_step="quorepo node list",
@@ -66,6 +69,20 @@ def wait(settings: Settings, node: str, limit_s: float) -> None:
         time.sleep(_POLL_INTERVAL_S)
     waited_s = round(time.monotonic() - started, 1)
     emit_done({"node": node, "waited_s": waited_s}, settings.output, f"{node} serves")
+
+
+def _has_join_token(settings: Settings, node: str) -> bool:
+    """Whether an open token is for this node, or the node has used one. Such a name is no typing
+    error, however long the machine takes to start. False for a user who may not list tokens."""
+    try:
+        with api_client(settings) as client:
+            tokens = client.cluster.join_tokens()
+    except Failure:
+        return False
+    return any(
+        (token.state, token.node) == ("open", node) or token.used_by.startswith(f"{node}@")
+        for token in tokens
+    )
 
 
 def _look(settings: Settings, node: str) -> tuple[Any, str, bool]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from support.cli import Run, runner
+from support.cli import Run, Stub, runner
 
 from quorepo.rpc.cli.node import wait as node_wait
 from quorepo.rpc.node.places import DEFAULT_CONFIG
@@ -90,6 +90,24 @@ def test_wait_returns_when_the_node_serves(run: Run, monkeypatch: pytest.MonkeyP
         "n2: the cluster does not know it yet",
         "n2: catching up",
     ]
+
+
+@pytest.mark.parametrize(
+    ("token", "code"),
+    [
+        ({"state": "open", "node": "n2"}, 0),
+        ({"state": "used", "used_by": "n2@1"}, 0),
+        ({"state": "expired", "node": "n2"}, 1),
+        ({"state": "open", "node": "n3"}, 1),
+    ],
+)
+def test_wait_outlasts_the_slow_start_of_a_node_with_a_join_token(run, monkeypatch, token, code):
+    tokens = cluster_pb2.ListJoinTokensResponse(tokens=[token])
+    monkeypatch.setattr(Stub, "join_tokens", tokens)
+    monkeypatch.setattr(node_wait, "_KNOWN_AFTER_S", -1)
+    monkeypatch.setattr(node_wait, "_POLL_INTERVAL_S", 0)
+    tell(monkeypatch, answer(node("n1")), answer(node("n1")), answer(node("n1"), node("n2")))
+    assert run("node", "wait", "n2").exit_code == code
 
 
 def test_wait_ends_with_what_is_wrong(
