@@ -342,7 +342,6 @@ def test_repositories_contexts_and_commands_are_completed(
 
 def test_the_reference_is_current() -> None:
     written = (Path(__file__).resolve().parents[4] / "docs" / "cli.md").read_text()
-    hint = ".venv/bin/python -m quorepo.rpc.cli.reference > docs/cli.md"
     # In a new process, because click keeps the help option that a command got at its first use.
     printed = subprocess.check_output([sys.executable, "-m", "quorepo.rpc.cli.reference"])
-    assert printed.decode() == written, f"run {hint}"
+    assert printed.decode() == written, "run `make generate` and commit the result"
