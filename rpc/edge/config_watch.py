@@ -17,22 +17,44 @@ from pathlib import Path
 from pydantic import BaseModel
 
 from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, look_of
-from quorepo.rpc.config.node_config import load_config
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.config.node_config import NodeConfig, load_config
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
+from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 log = logging.getLogger(__name__)
 
 _TAKEN = "git.fsck"
 
 
+class FsckRules:
+    """The `[git.fsck]` in force."""
+
+    def __init__(self, git: GitSection) -> None:
+        self._git = git
+
+    def policy(self, path: str) -> FsckPolicy:
+        """How strictly the new objects of a repository are checked."""
+        return self._git.fsck_policy(path)
+
+    def take(self, git: GitSection) -> bool:
+        """Follows another version of the file. Returns whether the rules changed."""
+        before, self._git = self._git, git
+        return before.fsck != git.fsck
+
+
 class ConfigWatch:
     """Runs in the edge's event loop."""
 
-    def __init__(self, edge: EdgeContext, path: Path) -> None:
-        """`path`: what `edge.config` was read from."""
-        self._edge = edge
+    def __init__(
+        self, fsck: FsckRules, metrics: EdgeMetrics, started: NodeConfig, path: Path
+    ) -> None:
+        """`path`: the file that `started` was read from."""
+        self._fsck = fsck
+        self._metrics = metrics
+        self._started = started
         self._path = path
         # The file's state at its first reading is unknown, so the first check reads it again.
         self._look: tuple[object, ...] = ()
@@ -50,10 +72,10 @@ class ConfigWatch:
         look = look_of([self._path])
         if look == self._look:
             if self._problem:  # counted at each look: the alert lasts as long as the mistake
-                self._edge.metrics.config_reloads.labels("failed").inc()
+                self._metrics.config_reloads.labels("failed").inc()
             return
         self._look = look  # before it is read: what changes meanwhile is read again
-        metrics = self._edge.metrics
+        metrics = self._metrics
         try:
             config = load_config(self._path)
         except ConfigError as error:
@@ -67,12 +89,10 @@ class ConfigWatch:
                 )
             return
         was_wrong, self._problem = bool(self._problem), ""
-        takes = config.git.fsck != self._edge.git.fsck
-        started = self._edge.config
-        needs_restart = [key for key in _differences(started, config) if key != _TAKEN]
+        takes = self._fsck.take(config.git)
+        needs_restart = [key for key in _differences(self._started, config) if key != _TAKEN]
         if not (takes or was_wrong or needs_restart != self._told):
             return
-        self._edge.git = self._edge.git.model_copy(update={"fsck": config.git.fsck})
         self._told = needs_restart
         metrics.config_reloads.labels("ok").inc()
         log.info(

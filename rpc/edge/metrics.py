@@ -9,14 +9,13 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Iterator, Mapping
-from typing import get_args
+from collections.abc import Iterator
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.registry import Collector
 
-from quorepo.rpc.edge.health.backup_metrics import BackupMetrics
-from quorepo.rpc.edge.health.judgement import KINDS, Verdict
-from quorepo.v1 import operation_pb2
+from quorepo.v1 import backup_pb2, operation_pb2
 
 _LATENCY_BUCKETS = (
     *(0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5),
@@ -29,7 +28,6 @@ class EdgeMetrics:
 
     def __init__(self) -> None:
         self.registry = CollectorRegistry()
-        self._cluster_id = ""
         self._declare_tls()
         self._declare_config()
         self._declare_callbacks()
@@ -141,18 +139,6 @@ class EdgeMetrics:
             "This node's clock against the time that the clocks of most members show.",
             registry=self.registry,
         )
-
-    def judged(self, verdict: Verdict, kinds: Mapping[str, int], cluster_id: str) -> None:
-        """Records the number of problems of each kind in the cluster."""
-        for name in get_args(Verdict):
-            self.health.labels(name).set(name == verdict)
-        for kind in KINDS:
-            self.health_problems.labels(kind).set(kinds.get(kind, 0))
-        if cluster_id != self._cluster_id:
-            self.cluster_info.clear()
-            self._cluster_id = cluster_id
-        if cluster_id:
-            self.cluster_info.labels(cluster_id).set(1)
 
     def _declare_calls(self) -> None:
         self.errors = Counter(
@@ -435,3 +421,39 @@ def _timing(histogram: Histogram, label: str) -> Iterator[None]:
         yield
     finally:
         histogram.labels(label).observe(time.perf_counter() - started)
+
+
+class BackupMetrics(Collector):
+    """The whole cluster's backup, as the health watch saw it. An unknown figure has no series,
+    because "0 seconds behind" would be false."""
+
+    def __init__(self) -> None:
+        self.status = backup_pb2.BackupStatus()
+
+    def collect(self) -> Iterator[Metric]:
+        status = self.status
+        if not status.groups:
+            return
+        entries = sum(group.behind_entries for group in status.groups)
+        base_s = min(group.base_time.seconds for group in status.groups)
+        verified_s = status.verification_time.seconds
+        gauges: list[tuple[str, str, float]] = []
+        if status.HasField("behind_s"):
+            meaning = "Age of the oldest change that the archive lacks."
+            gauges += [
+                ("behind_seconds", meaning, status.behind_s),
+                ("behind_entries", "Committed log entries that the archive lacks.", entries),
+            ]
+        if base_s:
+            meaning = "Every group has a base of this time or later."
+            gauges.append(("base_timestamp_seconds", meaning, base_s))
+        if status.size_bytes:  # the archive was surveyed
+            gauges += [
+                ("archive_bytes", "Size of the archive at its last listing.", status.size_bytes),
+                ("verification_timestamp_seconds", "The last verification; 0: none.", verified_s),
+                ("verification_passed", "1 if it passed.", status.verification_passed),
+            ]
+        for name, meaning, value in gauges:
+            yield GaugeMetricFamily(f"quorepo_backup_{name}", meaning, value)
+        meaning = "Bytes that this node sent to the archive."
+        yield CounterMetricFamily("quorepo_backup_written_bytes", meaning, status.written_bytes)

@@ -1,34 +1,525 @@
-"""What an edge is made of, put together and taken apart in order; for the process and for tests.
+"""One edge: its parts, put together and taken apart in order, for the process and for tests.
 
-Must not know sockets that clients connect to.
+Each part gets the parts that it calls, and the sections of the configuration that it reads, as
+arguments of its constructor. So it can call only parts that stand above it in this table. The table
+leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, which many parts get.
+
+    folder     part                  calls
+    ---------  --------------------  ---------------------------------------------------------------
+    reads      reads                 core
+               directory             core, reads
+               stale_reads           core, reads
+               questions             workers
+               fork_walks            questions, reads
+               history               fork_walks, questions, reads
+    callbacks  previews              reads
+               callbacks             sender
+    access     guests                directory, sender
+               logins                directory, guests, previews, users_file
+               guard                 directory, logins, reads
+               visible_refs          guard
+               visible_repositories  directory, guard, reads
+               repeats               reads, visible_repositories
+               access_changes        core, directory, guard, logins, reads
+               minter                access_changes, directory, guard, logins
+    audit      trail                 disk
+               auditor               directory, guard, trail
+    fetch      bundle_urls           access_changes, directory, users_file, visible_repositories
+               bundles               auditor, bundle_urls, directory, fetch_slots, guard, logins,
+                                     reads, users_file, workers
+               fetches               bundles, disk, fetch_cache, fetch_slots, fork_walks, reads,
+                                     small_replies, stale_reads, workers
+    writes     repositories          core, reads
+               verifier              fork_walks, fsck, reads, workers
+               rule_checker          reads, workers
+               gate                  callbacks, directory, previews, reads, rule_checker
+               transactions          core, gate, reads, reservations, room
+               pushes                access_changes, directory, disk, guard, push_slots, reads,
+                                     repeats, room, rule_checker, transactions, verifier
+               operations            fsck, push_slots, questions, reads, transactions, workers
+               repository_rules      callbacks, directory, guard, previews, reads, rule_checker,
+                                     visible_refs, visible_repositories
+               fork_room             core, reads
+               staged                reads, reservations, transactions, verifier
+               new_repositories      access_changes, disk, push_slots, reads, repeats, reservations,
+                                     room, staged, transactions, verifier
+    imports    imports               disk, guard, new_repositories, reads, repeats,
+                                     visible_repositories
+    upkeep     pack_switch           core, disk, reads
+               pruning               core, disk, pack_switch, reads
+               upkeep                core, pack_switch, pruning, reads
+               derivation            reads
+               history_cuts          core, reads
+    members    members               core, reads
+    health     node_reports          core, directory, stale_reads, users_file
+               own_status            core, derivation, directory, fetch_cache, imports, pack_switch,
+                                     stale_reads, workers
+               readiness             core, node_reports, own_status, push_slots, stale_reads
+               cluster_status        core, node_reports, own_status, peers, readiness, reads
+               health_watch          cluster_status, push_slots, readiness
+
+The protocols (`http/`, `ssh/`, `grpc/`) call these parts, and no part calls a protocol.
+Three calls go the other way: a visit asks the guard (`Judge` in `request/visits.py`), `reads` tells
+`derivation` of each new view, and `refused_logins` tells `auditor`.
+
+Each value that changes while the node runs has one owner: `users_file` the users of the file,
+`fsck` the rules for new objects, `clock` the time, and `failures` the way to end the process.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Coroutine
 from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+import grpc
+from aiohttp import web
 
 from quorepo.cluster.state.changes import Changes
-from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.rpc.edge.access.users_file import FileUsers
-from quorepo.rpc.edge.context import EdgeContext, Slots
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.guests import Guests
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.minting import Minter
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.users_file import FileUsers, UsersFile
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.audit.auditor import Auditor
+from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.callbacks.callback_sender import Sender
+from quorepo.rpc.edge.callbacks.previews import Previews
+from quorepo.rpc.edge.callbacks.ref_changes import Callbacks
+from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.client import Core, CoreClient
+from quorepo.rpc.edge.fetch.bundle_urls import BundleUrls
+from quorepo.rpc.edge.fetch.bundles import Bundles
+from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
 from quorepo.rpc.edge.fetch.fetch_files import FetchFiles
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
+from quorepo.rpc.edge.grpc.access_service import AccessCalls, AccessService
+from quorepo.rpc.edge.grpc.audit_service import AuditService
+from quorepo.rpc.edge.grpc.backup_service import BackupService
+from quorepo.rpc.edge.grpc.blob_service import BlobService
+from quorepo.rpc.edge.grpc.callback_service import CallbackService
+from quorepo.rpc.edge.grpc.cluster_service import ClusterService
+from quorepo.rpc.edge.grpc.commit_service import CommitService
+from quorepo.rpc.edge.grpc.diff_service import DiffService
+from quorepo.rpc.edge.grpc.event_paths import EventPaths
+from quorepo.rpc.edge.grpc.event_service import EventService
+from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
+from quorepo.rpc.edge.grpc.import_service import ImportService
+from quorepo.rpc.edge.grpc.interceptor import Methods
+from quorepo.rpc.edge.grpc.operation_service import OperationService
+from quorepo.rpc.edge.grpc.ref_log import RefLog
+from quorepo.rpc.edge.grpc.ref_restore import RefRestores
+from quorepo.rpc.edge.grpc.ref_service import RefService
+from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
+from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
+from quorepo.rpc.edge.grpc.repository_service import RepositoryService
+from quorepo.rpc.edge.grpc.rule_service import RuleService
+from quorepo.rpc.edge.grpc.transfer_service import TransferService
+from quorepo.rpc.edge.grpc.user_service import UserService
+from quorepo.rpc.edge.grpc.views import Views
+from quorepo.rpc.edge.health.cluster_status import ClusterStatus
+from quorepo.rpc.edge.health.health_watch import HealthWatch
+from quorepo.rpc.edge.health.node_reports import NodeReports
+from quorepo.rpc.edge.health.own_status import OwnStatus
+from quorepo.rpc.edge.health.readiness import Readiness
+from quorepo.rpc.edge.http.go_import import GoImports
+from quorepo.rpc.edge.http.http_server import git_application, metrics_application
+from quorepo.rpc.edge.http.smart_http import SmartHttp
+from quorepo.rpc.edge.imports.running import Imports
+from quorepo.rpc.edge.members.member_changes import Members
+from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.failures import Failures, exit_at_once
+from quorepo.rpc.edge.request.origin import Clock, Origins
+from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
 from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+from quorepo.rpc.edge.ssh.ssh_session import GitCommands
+from quorepo.rpc.edge.upkeep.consolidation import Upkeep
+from quorepo.rpc.edge.upkeep.derivation import Derivation
+from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
+from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
+from quorepo.rpc.edge.upkeep.pruning import Pruning
+from quorepo.rpc.edge.writes.fork_room import ForkRoom
+from quorepo.rpc.edge.writes.new_repositories import NewRepositories
+from quorepo.rpc.edge.writes.push import Pushes
+from quorepo.rpc.edge.writes.ref_parts import Room
 from quorepo.rpc.edge.writes.repository_paths import Repositories
+from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
+from quorepo.rpc.edge.writes.rule_checks import RuleChecker
+from quorepo.rpc.edge.writes.server_commits import Operations
+from quorepo.rpc.edge.writes.staged_repositories import StagedRepositories
+from quorepo.rpc.edge.writes.transaction_gate import Gate
+from quorepo.rpc.edge.writes.transactions import Transactions
+from quorepo.rpc.edge.writes.verification import Verifier
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
 from quorepo.storage.packs.pack_set import PackCache
 from quorepo.storage.workers.worker_pool import WorkerPool
+
+if TYPE_CHECKING:  # `start_ssh` loads it
+    from quorepo.rpc.edge.ssh.ssh_server import SshServer
+
+
+_GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
+
+
+# fmt: off
+class Edge:
+    """All parts of one edge. Only `rpc/node/edge_main.py` and tests may hold this record."""
+
+    def __init__(
+        self,
+        config: NodeConfig,
+        core: Core,
+        file_users: FileUsers,
+        on_fatal: Callable[[FatalError], None],
+        changes: Changes | None,
+    ) -> None:
+        self.config = config
+        self.core = core
+        self.users_file = UsersFile(config.auth.tokens_file, file_users)
+        self._wire_resources(config, on_fatal)
+        self._wire_reads(config, changes)
+        self._wire_access(config)
+        self._wire_fetches(config)
+        self._wire_writes(config)
+        self._wire_upkeep(config)
+        self._wire_health(config)
+        self.wire_api(config)
+        self._wire_gauges()
+
+    def _wire_resources(self, config: NodeConfig, on_fatal: Callable[[FatalError], None]) -> None:
+        count, queue_max = config.workers.count, config.workers.queue_max
+        self.metrics = EdgeMetrics()
+        self.clock = Clock()
+        self.origins = Origins(self.clock)
+        self.tasks = Tasks()
+        self.failures = Failures(self.metrics, config.node, on_fatal)
+        self.stopping = asyncio.Event()  # once set, new work is refused and running work goes on
+        self.push_slots = Slots("pushes", queue_max, self.stopping)
+        self.fetch_slots = Slots("fetches", queue_max, self.stopping)
+        self.fsck = FsckRules(config.git)
+        self.room = Room.of(config)
+        self.disk = DiskReserve(
+            config.node.data_dir, config.storage.reserve_bytes, config.storage.reserve_inodes
+        )
+        self.workers = WorkerPool(
+            count, config.limits, queue_max, self.metrics.worker_wait_seconds.observe, user_served
+        )
+        self.questions = QuestionWorkers(self.workers, count, queue_max, config.limits)
+
+    def _wire_reads(self, config: NodeConfig, changes: Changes | None) -> None:
+        layouts = {group: GroupLayout(config.node.data_dir, group) for group in _GROUPS}
+        self.pack_cache = PackCache(config.limits.open_packs_max)
+        self.reads = Reads(
+            self.core, self.tasks, layouts, self.pack_cache, config.git.hidden_prefixes, changes
+        )
+        self.directory = Directory(self.core, self.reads, self.clock, config.auth, config.node)
+        self.stale_reads = StaleReads(
+            self.core, self.reads, self.clock, self.metrics, config.git, config.node
+        )
+        self.fork_walks = ForkWalks(self.questions, self.reads, self.metrics, config.limits)
+        self.history = HistoryReads(
+            self.fork_walks, self.questions, self.reads, self.metrics, config.api, config.node
+        )
+
+    def _wire_access(self, config: NodeConfig) -> None:
+        self.sender = Sender(self.clock, self.metrics, config.callbacks)
+        self.previews = Previews(self.reads, self.tasks, self.clock, config.node)
+        self.callbacks = Callbacks(self.sender, config.advertise, config.git)
+        self.guests = Guests(self.directory, self.sender, self.tasks)
+        self.logins = Logins(self.directory, self.guests, self.previews, self.users_file)
+        self.guard = Guard(self.directory, self.logins, self.reads, self.metrics)
+        self.visible_refs = VisibleRefs(self.guard, config.git)
+        self.visible_repositories = VisibleRepositories(self.directory, self.guard, self.reads)
+        self.repeats = Repeats(self.reads, self.visible_repositories)
+        self.access_changes = AccessChanges(
+            self.core, self.directory, self.guard, self.logins, self.reads, self.clock, config.node
+        )
+        self.minter = Minter(
+            self.access_changes, self.directory, self.guard, self.logins, config.advertise
+        )
+        self.trail = Trail(
+            config.node.data_dir / "audit", config.audit.bytes_max, self.disk, self.clock.now_ms
+        )
+        self.auditor = Auditor(self.directory, self.guard, self.trail)
+        self.refused_logins = RefusedLogins(on_each=self.auditor.login_refused)
+
+    def _wire_fetches(self, config: NodeConfig) -> None:
+        self.fetch_files = FetchFiles(config.node.data_dir)
+        self.fetch_cache = FetchCache(self.fetch_files, config.limits.fetch_cache_bytes_max)
+        self.small_replies = SmallReplies(config.limits.fetch_replies_bytes_max)
+        self.bundle_urls = BundleUrls(
+            self.access_changes, self.directory, self.users_file, self.visible_repositories,
+            self.clock, config.limits,
+        )
+        self.bundles = Bundles(
+            self.auditor, self.bundle_urls, self.directory, self.fetch_slots, self.guard,
+            self.logins, self.reads, self.users_file, self.workers, config.limits,
+        )
+        self.fetches = Fetches(
+            self.bundles, self.disk, self.fetch_cache, self.fetch_slots, self.fork_walks,
+            self.reads, self.small_replies, self.stale_reads, self.workers, self.failures,
+            self.metrics, config.git, config.limits, config.storage,
+        )
+
+    def _wire_writes(self, config: NodeConfig) -> None:
+        self.repositories = Repositories(self.core, self.reads, config.storage.undelete_retention_s)
+        self.reservations = self.repositories.reservations
+        self.verifier = Verifier(
+            self.fork_walks, self.fsck, self.reads, self.workers, config.limits
+        )
+        self.rule_checker = RuleChecker(
+            self.reads, self.workers, self.metrics, config.git, config.limits
+        )
+        self.gate = Gate(
+            self.callbacks, self.directory, self.previews, self.reads, self.rule_checker
+        )
+        self.transactions = Transactions(
+            self.core, self.gate, self.reads, self.reservations, self.room
+        )
+        self.pushes = Pushes(
+            self.access_changes, self.directory, self.disk, self.guard, self.push_slots, self.reads,
+            self.repeats, self.room, self.rule_checker, self.transactions, self.verifier,
+            self.tasks, self.origins, self.clock, self.failures, self.metrics, config.git,
+            config.limits, config.push,
+        )
+        self.repository_rules = RepositoryRules(
+            self.callbacks, self.directory, self.guard, self.previews, self.reads,
+            self.rule_checker, self.visible_refs, self.visible_repositories, self.metrics,
+        )
+        self.fork_room = ForkRoom(self.core, self.reads, config.node, config.storage)
+        self.staged = StagedRepositories(
+            self.reads, self.reservations, self.transactions, self.verifier
+        )
+        self.new_repositories = NewRepositories(
+            self.access_changes, self.disk, self.push_slots, self.reads, self.repeats,
+            self.reservations, self.room, self.staged, self.transactions, self.verifier, self.tasks,
+            self.metrics, config.git, config.limits,
+        )
+        self.imports = Imports(
+            self.disk, self.guard, self.new_repositories, self.reads, self.repeats,
+            self.visible_repositories, self.origins, self.clock, self.failures, self.metrics,
+            config.imports, config.limits, config.node,
+        )
+
+    def _wire_upkeep(self, config: NodeConfig) -> None:
+        self.pack_switch = PackSwitch(
+            self.core, self.disk, self.reads, self.clock, self.metrics, config.limits
+        )
+        self.pruning = Pruning(
+            self.core, self.disk, self.pack_switch, self.reads, self.clock, self.metrics,
+            config.storage,
+        )
+        self.upkeep = Upkeep(
+            self.core, self.pack_switch, self.pruning, self.reads, self.origins, self.clock,
+            self.stopping, self.metrics, config.node, config.storage,
+        )
+        self.derivation = Derivation(self.reads, self.metrics, config.limits)
+        self.history_cuts = HistoryCuts(
+            self.core, self.reads, self.origins, self.clock, config.node, config.storage
+        )
+
+    def _wire_health(self, config: NodeConfig) -> None:
+        self.peers = PeerChannels(config)
+        self.members = Members(self.core, self.reads)
+        self.node_reports = NodeReports(
+            self.core, self.directory, self.stale_reads, self.users_file, config.node
+        )
+        self.own_status = OwnStatus(
+            self.core, self.derivation, self.directory, self.fetch_cache, self.imports,
+            self.pack_switch, self.stale_reads, self.workers, config,
+        )
+        self.readiness = Readiness(
+            self.core, self.node_reports, self.own_status, self.push_slots, self.stale_reads,
+            self.stopping, config.node,
+        )
+        self.cluster_status = ClusterStatus(
+            self.core, self.node_reports, self.own_status, self.peers, self.readiness, self.reads,
+            config.backup, config.cluster, config.node,
+        )
+        self.health_watch = HealthWatch(
+            self.cluster_status, self.push_slots, self.readiness, self.metrics, config.node
+        )
+
+    def wire_api(self, config: NodeConfig) -> None:
+        """Makes the servicers of quorepo.v1."""
+        self.operations = Operations(
+            self.fsck, self.push_slots, self.questions, self.reads, self.transactions, self.workers,
+            self.tasks, self.metrics, config.api, config.limits, config.node, config.workers,
+        )
+        self.views = Views(self.reads, self.stale_reads, self.visible_refs)
+        self.transfers = TransferService(
+            self.fetches, self.guard, self.pushes, self.metrics, config.limits
+        )
+        self.services = [
+            *self._read_services(config),
+            *self._ref_services(config),
+            *self._repository_services(config),
+            *self._admin_services(config),
+            self.transfers,
+        ]
+
+    def _read_services(self, config: NodeConfig) -> list[object]:
+        event_paths = EventPaths(self.directory, self.guard, self.visible_repositories)
+        return [
+            CommitService(self.guard, self.history, self.views, config.api),
+            BlobService(self.guard, self.history, self.reads, self.views, config.api),
+            DiffService(self.guard, self.history, self.views, config.api),
+            EventService(
+                event_paths, self.guard, self.reads, self.visible_refs, self.visible_repositories,
+                self.stopping, self.metrics, config.api,
+            ),
+        ]
+
+    def _ref_services(self, config: NodeConfig) -> list[object]:
+        ref_log = RefLog(
+            self.guard, self.history, self.reads, self.views, self.visible_refs, config.api,
+            config.limits,
+        )
+        ref_restores = RefRestores(
+            self.guard, self.reads, self.room, self.transactions, self.views, self.visible_refs,
+            self.origins, config.limits,
+        )
+        ref_updates = RefUpdates(
+            self.fork_walks, self.guard, self.reads, self.repeats, self.room, self.transactions,
+            self.visible_refs, self.origins, self.metrics, config, config.limits, config.workers,
+        )
+        return [
+            RefService(
+                self.core, self.fork_walks, self.guard, self.history, self.reads, ref_log,
+                ref_restores, ref_updates, self.repository_rules, self.room, self.transactions,
+                self.views, self.visible_refs, self.origins, config.api, config.limits,
+            ),
+            OperationService(
+                self.disk, self.guard, self.history, self.operations, self.reads, self.views,
+                self.visible_refs, self.origins, self.clock, self.metrics, config.api,
+                config.limits,
+            ),
+        ]
+
+    def _repository_services(self, config: NodeConfig) -> list[object]:
+        purges = RepositoryPurges(self.core, self.guard, self.reads, self.origins, config.backup)
+        return [
+            RepositoryService(
+                self.access_changes, self.core, self.fork_room, self.guard, self.history,
+                self.minter, purges, self.reads, self.repeats, self.repositories,
+                self.repository_rules, self.upkeep, self.views, self.visible_refs,
+                self.visible_repositories, self.tasks, self.origins, config.api, config.limits,
+            ),
+            ImportService(
+                self.disk, self.guard, self.imports, self.new_repositories, self.peers, self.reads,
+                self.origins, self.metrics, config.limits, config.node,
+            ),
+        ]
+
+    def _admin_services(self, config: NodeConfig) -> list[object]:
+        access_calls = AccessCalls(
+            self.access_changes, self.directory, self.users_file, self.origins
+        )
+        return [
+            AccessService(
+                access_calls, self.core, self.directory, self.guard, self.minter, self.reads,
+                self.users_file,
+            ),
+            UserService(
+                access_calls, self.directory, self.guard, self.node_reports, self.reads,
+                self.users_file, config.auth,
+            ),
+            RuleService(access_calls, self.directory, self.guard, self.reads, self.visible_refs),
+            CallbackService(access_calls, self.directory, self.guard, config.callbacks),
+            AuditService(
+                self.guard, self.peers, self.reads, self.trail, self.visible_refs, config.node
+            ),
+            BackupService(self.core, self.guard, config.backup, config),
+            ClusterService(
+                self.cluster_status, self.core, self.directory, self.guard, self.history_cuts,
+                self.members, self.own_status, self.tasks, self.origins,
+            ),
+        ]
+
+    def _wire_gauges(self) -> None:
+        metrics = self.metrics
+        metrics.cache_answers.set_function(lambda: self.fetch_cache.answers_held)
+        metrics.cache_bytes.set_function(lambda: self.fetch_cache.bytes_held)
+        metrics.workers_busy.set_function(lambda: self.workers.running)
+        metrics.workers_queue.set_function(lambda: self.workers.queued)
+        metrics.packs_to_derive.set_function(lambda: self.derivation.waiting)
+        metrics.users_file_unusable.set_function(lambda: bool(self.users_file.problem))
+        metrics.learner_behind.set_function(lambda: (self.stale_reads.behind_ms or 0) / 1000)
+        metrics.access_age.set_function(lambda: self.directory.age_ms / 1000)
+
+    # ---- the servers, which the caller starts and stops
+
+    def git_application(self) -> web.Application:
+        """git over HTTP, /healthz and /readyz."""
+        go_imports = GoImports(self.directory, self.guard, self.logins, self.reads)
+        smart_http = SmartHttp(
+            self.auditor, self.bundles, self.fetches, go_imports, self.guard, self.logins,
+            self.pushes, self.readiness, self.refused_logins, self.stale_reads, self.metrics,
+            self.config.limits,
+        )
+        return git_application(smart_http, self.failures, self.metrics, self.config.limits)
+
+    def metrics_application(self) -> web.Application:
+        """GET /metrics."""
+        return metrics_application(
+            self.metrics, self.core, self.readiness, self.logins, self.guard, self.refused_logins,
+            self.config.metrics,
+        )
+
+    def grpc_server(self, address: str, tls: grpc.ServerCredentials | None = None) -> GrpcServer:
+        """The public API."""
+        methods = Methods(
+            self.auditor, self.directory, self.guard, self.logins, self.push_slots, self.reads,
+            self.refused_logins, self.repeats, self.failures, self.stopping, self.metrics,
+            self.config.api, self.config,
+        )
+        return GrpcServer(
+            methods, self.services, self.transfers, self.readiness, self.config.api, address, tls
+        )
+
+    async def start_ssh(self, address: str) -> SshServer:
+        """Serves git over SSH.
+
+        Raises:
+            ConfigError: the host key or the users' keys can't be used.
+            OSError: the address is in use.
+        """
+        from quorepo.rpc.edge.ssh.ssh_server import SshServer  # its library takes a while to load
+
+        config = self.config
+        host_key, user_keys = load_ssh_credentials(config)
+        commands = GitCommands(
+            self.fetches, self.guard, self.history, self.pushes, self.reads, self.stale_reads,
+            self.metrics, config.api, config.limits,
+        )
+        server = SshServer(
+            self.auditor, commands, self.guard, self.logins, self.refused_logins, self.failures,
+            self.metrics, config.ssh, address, host_key,
+        )
+        await server.start(len(user_keys))
+        return server
+# fmt: on
 
 
 @contextlib.asynccontextmanager
@@ -37,92 +528,48 @@ async def open_edge(
     core: Core | Path,
     file_users: FileUsers,
     *,
-    on_fatal: Callable[[FatalError], None] | None = None,
+    on_fatal: Callable[[FatalError], None] = exit_at_once,
     changes: Changes | None = None,
-) -> AsyncIterator[EdgeContext]:
-    """The parts of an edge, with its workers running.
+) -> AsyncIterator[Edge]:
+    """Wires an edge, starts its workers, and takes it apart when the block ends.
 
     Args:
         core: the path of the core's socket, or something that is a core (in tests).
-        on_fatal: told when this process must end; by default it ends at once.
-        changes: where the core counts what changes in its states, if it does.
+        on_fatal: told when this process must end.
+        changes: where the core counts the changes of its states, if it does.
     """
-    limits = config.limits
-    groups = (GROUP_DIRECTORY, GROUP_STORAGE)
-    layouts = {group: GroupLayout(config.node.data_dir, group) for group in groups}
-    readers = {group: StateReader(layout) for group, layout in layouts.items()}
-    pack_cache = PackCache(limits.open_packs_max)
-    metrics = EdgeMetrics()
-    workers = WorkerPool(
-        config.workers.count,
-        limits,
-        config.workers.queue_max,
-        metrics.worker_wait_seconds.observe,
-        user_served,
-    )
-    fetch_files = FetchFiles(config.node.data_dir)
-    fetch_files.clear()
-    for layout in layouts.values():
-        remove_abandoned_uploads(layout)
-    client = CoreClient(core, config.proposals) if isinstance(core, Path) else None
-    core = client or core
-    assert not isinstance(core, Path)
-    reads = Reads(core, readers, layouts, pack_cache, config.git.hidden_prefixes, changes)
-    fetch_cache = FetchCache(fetch_files, limits.fetch_cache_bytes_max)
-    metrics.cache_answers.set_function(lambda: fetch_cache.answers_held)
-    metrics.cache_bytes.set_function(lambda: fetch_cache.bytes_held)
-    metrics.workers_busy.set_function(lambda: workers.running)
-    metrics.workers_queue.set_function(lambda: workers.queued)
-    edge = EdgeContext(
-        config=config,
-        core=core,
-        reads=reads,
-        repositories=Repositories(core, reads, config.storage.undelete_retention_s),
-        pack_cache=pack_cache,
-        workers=workers,
-        metrics=metrics,
-        file_users=file_users,
-        fetch_cache=fetch_cache,
-        small_replies=SmallReplies(limits.fetch_replies_bytes_max),
-        push_slots=Slots("pushes", config.workers.queue_max),
-        fetch_slots=Slots("fetches", config.workers.queue_max),
-        disk=DiskReserve(
-            config.node.data_dir, config.storage.reserve_bytes, config.storage.reserve_inodes
-        ),
-    )
-    metrics.packs_to_derive.set_function(lambda: edge.packs_to_derive)
-    if on_fatal is not None:
-        edge.on_fatal = on_fatal
-    await workers.start()
-    try:
-        async with _guarding(edge):
-            yield edge
-    finally:
-        await workers.close()
-        await edge.picture.close()
-        edge.callbacks.close()
-        reads.close()
-        for reader in readers.values():
-            reader.close()
-        if client is not None:
-            await client.close()
+    async with contextlib.AsyncExitStack() as stack:
+        if isinstance(core, Path):
+            core = CoreClient(core, config.proposals)
+            stack.push_async_callback(core.close)
+        edge = Edge(config, core, file_users, on_fatal, changes)
+        edge.fetch_files.clear()
+        for group in _GROUPS:
+            remove_abandoned_uploads(edge.reads.layout(group))
+        stack.callback(edge.reads.close)
+        stack.callback(edge.sender.close)
+        stack.push_async_callback(edge.peers.close)
+        stack.push_async_callback(edge.workers.close)
+        stack.callback(edge.directory.close)
+        await edge.workers.start()
+        vital = [edge.guard.watch(), edge.directory.watch(), edge.trail.keep_writing()]
+        await stack.enter_async_context(_running(vital, on_fatal))
+        stack.push_async_callback(edge.imports.close)
+        yield edge
 
 
 @contextlib.asynccontextmanager
-async def _guarding(edge: EdgeContext) -> AsyncIterator[None]:
+async def _running(
+    watches: list[Coroutine[Any, Any, None]], on_fatal: Callable[[FatalError], None]
+) -> AsyncIterator[None]:
     """An edge that no longer notices revocations, or keeps its audit trail, must not serve."""
 
     def ended(task: asyncio.Task[None]) -> None:
         if not task.cancelled():
             error = task.exception()
-            edge.on_fatal(error if isinstance(error, FatalError) else FatalError(f"{task}"))
+            on_fatal(error if isinstance(error, FatalError) else FatalError(f"{task}"))
 
-    guard = edge.guard
-    edge.metrics.users_file_unusable.set_function(lambda: bool(edge.users_file_problem))
-    edge.metrics.learner_behind.set_function(lambda: (edge.old_reads.behind_ms or 0) / 1000)
-    edge.metrics.access_age.set_function(lambda: guard.directory.age_ms / 1000)
-    tasks = [asyncio.create_task(watch) for watch in (guard.watch(), guard.directory.watch())]
-    tasks.append(asyncio.create_task(edge.trail.keep_writing()))
+    tasks = [asyncio.create_task(watch) for watch in watches]
     for task in tasks:
         task.add_done_callback(ended)
     try:
@@ -131,4 +578,3 @@ async def _guarding(edge: EdgeContext) -> AsyncIterator[None]:
         for task in tasks:
             task.cancel()
         await asyncio.wait(tasks)
-        guard.directory.close()

@@ -22,9 +22,9 @@ from quorepo.storage.process import run_child
 
 if TYPE_CHECKING:
     from quorepo.cluster.state.changes import Changes
-    from quorepo.rpc.edge.context import EdgeContext
     from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
     from quorepo.rpc.edge.ssh.ssh_server import SshServer
+    from quorepo.rpc.edge.wiring import Edge
 
 
 log = logging.getLogger(__name__)
@@ -40,8 +40,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
     from quorepo.rpc.edge.access.tls import listener_certificates
     from quorepo.rpc.edge.access.users_file import load_users
     from quorepo.rpc.edge.config_watch import ConfigWatch
-    from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
-    from quorepo.rpc.edge.http.http_server import git_application, metrics_application, start_server
+    from quorepo.rpc.edge.http.http_server import start_server
     from quorepo.rpc.edge.wiring import open_edge
     from quorepo.storage.garbage import spare_what_stays
     from quorepo.storage.logs import fields
@@ -64,19 +63,21 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
         )
         tls = listener_certificates(config, edge.metrics)
         contexts = {name: certificate.ssl_context() for name, certificate in tls.items()}
-        ssh = await _start_ssh(edge)  # first: it is slow, and the others would say "ready" before
+        # First, because it is slow, and the others would say "ready" before.
+        ssh = None if config.listen.ssh is None else await edge.start_ssh(config.listen.ssh)
         metrics = await start_server(
-            metrics_application(edge), config.listen.metrics, contexts.get("metrics")
+            edge.metrics_application(), config.listen.metrics, contexts.get("metrics")
         )
         stack.push_async_callback(metrics.cleanup)
-        http = await start_server(git_application(edge), config.listen.http, contexts.get("http"))
+        http = await start_server(edge.git_application(), config.listen.http, contexts.get("http"))
         stack.push_async_callback(http.cleanup)
         grpc_tls = tls["grpc"].grpc_credentials() if "grpc" in tls else None
-        grpc_server = GrpcServer(edge, config.listen.grpc, grpc_tls)
+        grpc_server = edge.grpc_server(config.listen.grpc, grpc_tls)
         await grpc_server.start()
         for certificate in tls.values():
             _in_background(stack, certificate.watch(), f"tls {certificate.name}")
-        _in_background(stack, ConfigWatch(edge, config_path).watch(), "configuration")
+        config_watch = ConfigWatch(edge.fsck, edge.metrics, config, config_path)
+        _in_background(stack, config_watch.watch(), "configuration")
         caretakers = _look_after(stack, edge)
         spare_what_stays()
         log.info(
@@ -87,7 +88,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
         )
         await stop.wait()
         log.info("edge is stopping")
-        edge.stop_taking()
+        edge.stopping.set()
         for caretaker in caretakers:
             caretaker.cancel()
         await _stop_serving(edge, http, grpc_server, ssh)
@@ -96,37 +97,19 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
     return 0
 
 
-def _look_after(stack: contextlib.AsyncExitStack, edge: EdgeContext) -> list[asyncio.Task[None]]:
-    """What the edge does without being asked. Returns the work that ends before the requests do."""
-    from quorepo.rpc.edge.access.access_changes import note_uses
-    from quorepo.rpc.edge.access.users_watch import UsersWatch
-    from quorepo.rpc.edge.fetch.purged_answers import drop_purged_answers
-    from quorepo.rpc.edge.health.health_watch import HealthWatch
-    from quorepo.rpc.edge.upkeep.consolidation import Upkeep
-    from quorepo.rpc.edge.upkeep.derivation import Derivation
-    from quorepo.rpc.edge.upkeep.history_cuts import cut_regularly
-
+def _look_after(stack: contextlib.AsyncExitStack, edge: Edge) -> list[asyncio.Task[None]]:
+    """Starts the edge's own work. Returns the work that ends before the requests do."""
     _in_background(stack, edge.reads.let_removed_packs_go(), "removed packs")
-    _in_background(stack, drop_purged_answers(edge), "purged answers")
-    _in_background(stack, UsersWatch(edge).watch(), "file of users")
-    _in_background(stack, HealthWatch(edge).run(), "health")
-    _in_background(stack, edge.old_reads.watch(), "majority")
-    _in_background(stack, note_uses(edge), "uses of credentials")
-    upkeep = Upkeep(edge)
-    stack.callback(upkeep.close)
+    _in_background(stack, edge.fetches.drop_purged_answers(), "purged answers")
+    _in_background(stack, edge.users_file.watch(), "file of users")
+    _in_background(stack, edge.health_watch.run(), "health")
+    _in_background(stack, edge.stale_reads.watch(), "majority")
+    _in_background(stack, edge.access_changes.note_uses(), "uses of credentials")
     return [
-        _in_background(stack, upkeep.run(), "upkeep"),
-        _in_background(stack, Derivation(edge).run(), "derivation"),
-        _in_background(stack, cut_regularly(edge), "history"),
+        _in_background(stack, edge.upkeep.run(), "upkeep"),
+        _in_background(stack, edge.derivation.run(), "derivation"),
+        _in_background(stack, edge.history_cuts.cut_regularly(), "history"),
     ]
-
-
-async def _start_ssh(edge: EdgeContext) -> SshServer | None:
-    if edge.config.listen.ssh is None:
-        return None
-    from quorepo.rpc.edge.ssh.ssh_server import start_ssh  # its library takes a while to load
-
-    return await start_ssh(edge, edge.config.listen.ssh)
 
 
 def _in_background(
@@ -146,15 +129,20 @@ async def _cancel(task: asyncio.Task[None]) -> None:
 
 
 async def _stop_serving(
-    edge: EdgeContext, http: object, grpc_server: GrpcServer, ssh: SshServer | None
+    edge: Edge, http: object, grpc_server: GrpcServer, ssh: SshServer | None
 ) -> None:
     """Stops all listeners at once, and lets running requests finish."""
+
+    async def stop_api() -> None:
+        await grpc_server.stop(_GRPC_GRACE_S)
+        await edge.imports.close()
+
     async with asyncio.TaskGroup() as group:
         group.create_task(_stop_http(http))
-        group.create_task(grpc_server.stop(_GRPC_GRACE_S))
+        group.create_task(stop_api())
         if ssh is not None:
             group.create_task(ssh.stop(_DRAIN_TIMEOUT_S))
-        group.create_task(edge.drain(_DRAIN_TIMEOUT_S))
+        group.create_task(edge.tasks.drain(_DRAIN_TIMEOUT_S))
 
 
 async def _stop_http(runner: object) -> None:

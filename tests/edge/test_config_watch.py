@@ -42,7 +42,9 @@ class Node:
 
     def follow(self, server):
         self.server = server
-        self.watch = ConfigWatch(server.edge, self.path)
+        self.watch = ConfigWatch(
+            server.edge.fsck, server.edge.metrics, server.edge.config, self.path
+        )
         self.look()
 
     def look(self, content=None):
@@ -57,7 +59,7 @@ class Node:
         self.server.do(refresh())
 
     def severity(self):
-        return self.server.edge.git.fsck_policy("team/app").severity("missingSpaceBeforeDate")
+        return self.server.edge.fsck.policy("team/app").severity("missingSpaceBeforeDate")
 
     def failed(self):
         registry = self.server.edge.metrics.registry

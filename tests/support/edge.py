@@ -13,9 +13,8 @@ from typing import Any, TypeVar
 
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import FileUsers, load_ssh_keys
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.http.http_server import git_application, metrics_application, start_server
-from quorepo.rpc.edge.wiring import open_edge
+from quorepo.rpc.edge.http.http_server import start_server
+from quorepo.rpc.edge.wiring import Edge, open_edge
 from support.fake_core import FakeCore
 from support.waiting import eventually
 
@@ -26,7 +25,7 @@ _T = TypeVar("_T")
 
 @dataclasses.dataclass
 class EdgeUnderTest:
-    edge: EdgeContext
+    edge: Edge
     core: FakeCore
     loop: asyncio.AbstractEventLoop
     address: str
@@ -42,7 +41,7 @@ class EdgeUnderTest:
     def settle(self) -> None:
         """Waits until no git request is being served, and no work goes on without its client."""
         self.settle_requests()
-        self.do(self.edge.drain(10.0))
+        self.do(self.edge.tasks.drain(10.0))
 
     def settle_requests(self) -> None:
         """Waits until no git request is being served."""
@@ -117,14 +116,12 @@ def running_edge(config: NodeConfig) -> Iterator[EdgeUnderTest]:
         edge = await stack.enter_async_context(
             open_edge(config, core, FileUsers({"admin": TOKEN}, keys))
         )
-        http = await start_server(git_application(edge), config.listen.http)
+        http = await start_server(edge.git_application(), config.listen.http)
         stack.push_async_callback(http.cleanup)
         if config.listen.ssh:
-            from quorepo.rpc.edge.ssh.ssh_server import start_ssh  # slow to load
-
-            ssh = await start_ssh(edge, config.listen.ssh)
+            ssh = await edge.start_ssh(config.listen.ssh)
             stack.push_async_callback(ssh.stop, 10.0)
-        metrics = await start_server(metrics_application(edge), config.listen.metrics)
+        metrics = await start_server(edge.metrics_application(), config.listen.metrics)
         stack.push_async_callback(metrics.cleanup)
         return EdgeUnderTest(
             edge, core, loop, config.listen.http, f"http://{config.listen.metrics}/metrics"

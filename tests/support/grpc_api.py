@@ -129,7 +129,7 @@ def serving_api(data_dir: Path, **sections: Any) -> Iterator[Api]:
     with running_edge(config) as under_test:
 
         async def start() -> GrpcServer:
-            server = GrpcServer(under_test.edge, config.listen.grpc)
+            server = under_test.edge.grpc_server(config.listen.grpc)
             await server.start()
             return server
 

@@ -5,7 +5,7 @@ from quorepo.cluster.state.levels import LEVEL
 
 def raise_level(under_test):
     async def propose():
-        command = under_test.edge.origin("node").command()
+        command = under_test.edge.origins.new("node").command()
         command.raise_level.level = LEVEL
         await under_test.core.propose(0, command, 10)
 

@@ -8,7 +8,6 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome
 from support.edge import EdgeUnderTest, edge_config, running_edge
 from support.git import WorkTree
@@ -28,13 +27,9 @@ def run_upkeep(api: Api, path: str, kind: str, **arguments: Any) -> Outcome:
     edge = api.under_test.edge
 
     async def work() -> Outcome:
-        upkeep = Upkeep(edge)
-        try:
-            method: Any = upkeep.optimize if kind == "optimize" else upkeep.prune
-            outcome: Outcome = await method(path, edge.origin("admin"), **arguments)
-            return outcome
-        finally:
-            upkeep.close()
+        method: Any = edge.upkeep.optimize if kind == "optimize" else edge.upkeep.prune
+        outcome: Outcome = await method(path, edge.origins.new("admin"), **arguments)
+        return outcome
 
     return api.under_test.do(work())
 
@@ -43,13 +38,11 @@ async def optimize_elsewhere(api: Api, path: str) -> None:
     """As another node does it, once."""
     api.under_test.core.before_replacement = None
     edge = api.under_test.edge
-    other = Upkeep(edge)
-    lock, edge.upkeep_lock = edge.upkeep_lock, asyncio.Lock()
+    lock, edge.pack_switch.lock = edge.pack_switch.lock, asyncio.Lock()
     try:
-        await other.optimize(path, edge.origin("other"), incremental=True)
+        await edge.upkeep.optimize(path, edge.origins.new("other"), incremental=True)
     finally:
-        edge.upkeep_lock = lock
-        other.close()
+        edge.pack_switch.lock = lock
 
 
 @contextlib.contextmanager
@@ -58,16 +51,14 @@ def looked_after(folder: Path, **storage: Any) -> Iterator[EdgeUnderTest]:
     config = edge_config(folder / "data", storage={"consolidation_interval_s": 0.05, **storage})
     with running_edge(config) as server:
 
-        async def start() -> tuple[Upkeep, asyncio.Task[None]]:
-            upkeep = Upkeep(server.edge)
-            return upkeep, asyncio.create_task(upkeep.run())
+        async def start() -> asyncio.Task[None]:
+            return asyncio.create_task(server.edge.upkeep.run())
 
         async def stop() -> None:
             task.cancel()
             await asyncio.gather(task, return_exceptions=True)
-            upkeep.close()
 
-        upkeep, task = server.do(start())
+        task = server.do(start())
         try:
             yield server
         finally:

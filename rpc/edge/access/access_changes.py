@@ -12,7 +12,6 @@ import hashlib
 import logging
 import os
 import time
-from typing import TYPE_CHECKING
 
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.internal.v1.access_pb2 import (
@@ -22,19 +21,19 @@ from quorepo.internal.v1.access_pb2 import (
     SetGrant,
     SetSigningKey,
 )
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.callbacks.records import KIND
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result, foreign_request
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
+from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.v1.callback_pb2 import SetCallbackRequest
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
 
 log = logging.getLogger(__name__)
 
@@ -45,52 +44,138 @@ _USE_INTERVAL_S = 5.0
 _USES_PER_ENTRY_MAX = 2000
 
 
-async def propose(
-    edge: EdgeContext, change: ChangeAccess, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
-) -> AccessResult:
-    """Commits one change; this node has applied it afterwards.
+class AccessChanges:
+    """Proposes changes of access to the directory."""
 
-    Raises:
-        NotFound, AlreadyExists, MembersTooOld, Unavailable: nothing was changed.
-        OutcomeUnknown: repeat it with the same request id.
-    """
-    command = origin.command()
-    command.change_access.CopyFrom(change)
-    command.level = _level_of(change)
-    result = check_result(await edge.core.propose(GROUP_DIRECTORY, command, timeout_s))
-    if not result.HasField("access"):
-        raise Rejected("the request id is that of another request; nothing was changed")
-    if origin.visit is not None and origin.visit.identity.is_replicated:
-        with contextlib.suppress(Unavailable):  # it would say that nothing happened
-            kept = edge.guard.directory.rows(caller_lookups.kept, origin.request_id)
-            if any(each.actor not in ("", origin.actor) for each in kept):
-                raise foreign_request()
-    return result.access
+    def __init__(
+        self,
+        core: Core,
+        directory: Directory,
+        guard: Guard,
+        logins: Logins,
+        reads: Reads,
+        clock: Clock,
+        node: NodeSection,
+    ) -> None:
+        self._core = core
+        self._directory = directory
+        self._guard = guard
+        self._logins = logins
+        self._reads = reads
+        self._clock = clock
+        self._node = node
 
+    async def propose(
+        self, change: ChangeAccess, origin: Origin, timeout_s: float = PROPOSE_TIMEOUT_S
+    ) -> AccessResult:
+        """Commits one change; this node has applied it afterwards.
 
-async def nodes_behind(edge: EdgeContext, log_index: int) -> list[str]:
-    """Waits until the nodes that answer have applied a change. Returns the nodes that have not."""
-    ends = time.monotonic() + _SPREAD_S
-    while True:
+        Raises:
+            NotFound, AlreadyExists, MembersTooOld, Unavailable: nothing was changed.
+            OutcomeUnknown: repeat it with the same request id.
+        """
+        command = origin.command()
+        command.change_access.CopyFrom(change)
+        command.level = _level_of(change)
+        result = check_result(await self._core.propose(GROUP_DIRECTORY, command, timeout_s))
+        if not result.HasField("access"):
+            raise Rejected("the request id is that of another request; nothing was changed")
+        if origin.visit is not None and origin.visit.identity.is_replicated:
+            with contextlib.suppress(Unavailable):  # it would say that nothing happened
+                kept = self._directory.rows(caller_lookups.kept, origin.request_id)
+                if any(each.actor not in ("", origin.actor) for each in kept):
+                    raise foreign_request()
+        return result.access
+
+    async def nodes_behind(self, log_index: int) -> list[str]:
+        """Waits until the nodes that answer have applied a change. Returns the nodes that have
+        not."""
+        ends = time.monotonic() + _SPREAD_S
+        while True:
+            try:
+                status = await self._core.status(_STATUS_TIMEOUT_S)
+            except Unavailable as error:  # as it is, this would say that nothing happened
+                raise OutcomeUnknown(
+                    f"the change is made, but which nodes have it is not known ({error.message})",
+                    next_step="repeat it with the same request id",
+                ) from error
+            applied = {
+                view.node: group.applied_index
+                for view in status.views
+                for group in view.groups
+                if group.group == GROUP_DIRECTORY
+            }
+            members = {replica.node for group in status.groups for replica in group.replicas}
+            others = members - {self._node.name}
+            behind = sorted(node for node in others if applied.get(node, 0) < log_index)
+            if applied.keys().isdisjoint(behind) or time.monotonic() > ends:
+                return behind
+            await asyncio.sleep(_SPREAD_POLL_S)
+
+    async def signing_key(self) -> bytes:
+        """The cluster's key; the first caller makes it. Raises MembersTooOld, Unavailable."""
+        directory = self._directory
+        if not directory.rows(access_lookups.signing_key):
+            try:
+                result = await self.propose(new_key(replace=False), self._own_origin())
+                await self.nodes_behind(result.log_index)
+            except OutcomeUnknown as error:  # a key that has signed nothing changes nothing
+                raise Unavailable(
+                    f"could not make a signing key ({error.message})", next_step="try again"
+                ) from error
+        return directory.rows(access_lookups.signing_key)[0]
+
+    async def make_creator_admin(self, origin: Origin, place: Place) -> None:
+        """Grants a user of the directory `admin` on the repository that this request made.
+
+        The grant follows the creation, because a stranger may finish a reservation that its maker
+        left.
+
+        Raises:
+            OutcomeUnknown: the repository exists and the grant may not; a repeat makes it.
+        """
+        identity = None if origin.visit is None else origin.visit.identity
+        if identity is None or not identity.is_replicated or identity.limits:
+            return
+        grant = SetGrant(subject=identity.account, scope=place.repository_id, role="admin")
+        # One id for the repository: a repeat of the creation must not bring a revoked grant back.
+        once = hashlib.sha256(f"creator of {place.repository_id}".encode()).digest()[:16]
+        step = dataclasses.replace(origin.step("creator"), request_id=once)
         try:
-            status = await edge.core.status(_STATUS_TIMEOUT_S)
-        except Unavailable as error:  # as it is, this would say that nothing happened
+            if self._guard.may(identity, "admin", place):
+                return
+            # A repeat must not open a repository that was moved away, or closed to its creator,
+            # since.
+            is_there = self._directory.place(place.path) == place
+            if not (is_there and self._guard.may(identity, "write", place)):
+                return
+            # Anybody can repeat a request id and get its kept answer.
+            if await self._reads.creator(place.repository_id) == identity.user:
+                await self.propose(ChangeAccess(set_grant=grant), step)
+        except NotFound as error:
+            log.debug("creator or repository is gone", extra=fields(error=str(error)))
+        except QuorepoError as error:
             raise OutcomeUnknown(
-                f"the change is made, but which nodes have it is not known ({error.message})",
-                next_step="repeat it with the same request id",
+                f"{place.path!r} was created, but {identity.user!r} may not be its admin "
+                f"({error.message})",
+                next_step="repeat it with the same request id, or ask an admin for the grant",
             ) from error
-        applied = {
-            view.node: group.applied_index
-            for view in status.views
-            for group in view.groups
-            if group.group == GROUP_DIRECTORY
-        }
-        members = {replica.node for group in status.groups for replica in group.replicas}
-        others = members - {edge.config.node.name}
-        behind = sorted(node for node in others if applied.get(node, 0) < log_index)
-        if applied.keys().isdisjoint(behind) or time.monotonic() > ends:
-            return behind
-        await asyncio.sleep(_SPREAD_POLL_S)
+
+    async def note_uses(self) -> None:
+        """Runs for ever, and records the day on which tokens and keys were last used."""
+        used = self._logins.used
+        while True:
+            await asyncio.sleep(_USE_INTERVAL_S)
+            if digests := sorted(used)[:_USES_PER_ENTRY_MAX]:
+                change = ChangeAccess(note_use=NoteUse(digests=digests))
+                try:
+                    await self.propose(change, self._own_origin())
+                    used.difference_update(digests)
+                except QuorepoError as error:  # they stay for the next turn
+                    log.debug("uses are not recorded yet", extra=fields(error=str(error)))
+
+    def _own_origin(self) -> Origin:
+        return Origin.new(f"node:{self._node.name}", clock_ms=self._clock.now_ms)
 
 
 def new_key(*, replace: bool) -> ChangeAccess:
@@ -98,75 +183,8 @@ def new_key(*, replace: bool) -> ChangeAccess:
     return ChangeAccess(set_signing_key=SetSigningKey(key=os.urandom(32), replace=replace))
 
 
-async def signing_key(edge: EdgeContext) -> bytes:
-    """The cluster's key; the first caller makes it. Raises MembersTooOld, Unavailable."""
-    directory = edge.guard.directory
-    if not directory.rows(access_lookups.signing_key):
-        try:
-            result = await propose(edge, new_key(replace=False), _own_origin(edge))
-            await nodes_behind(edge, result.log_index)
-        except OutcomeUnknown as error:  # a key that has signed nothing changes nothing
-            raise Unavailable(
-                f"could not make a signing key ({error.message})", next_step="try again"
-            ) from error
-    return directory.rows(access_lookups.signing_key)[0]
-
-
-async def make_creator_admin(edge: EdgeContext, origin: Origin, place: Place) -> None:
-    """Grants a user of the directory `admin` on the repository that this request made.
-
-    The grant follows the creation, because a stranger may finish a reservation that its maker left.
-
-    Raises:
-        OutcomeUnknown: the repository exists and the grant may not; a repeat makes it.
-    """
-    identity = None if origin.visit is None else origin.visit.identity
-    if identity is None or not identity.is_replicated or identity.limits:
-        return
-    grant = SetGrant(subject=identity.account, scope=place.repository_id, role="admin")
-    # One id for the repository: a repeat of the creation must not bring a revoked grant back.
-    once = hashlib.sha256(f"creator of {place.repository_id}".encode()).digest()[:16]
-    step = dataclasses.replace(origin.step("creator"), request_id=once)
-    try:
-        if edge.guard.may(identity, "admin", place):
-            return
-        # A repeat must not open a repository that was moved away, or closed to its creator, since.
-        is_there = edge.guard.directory.place(place.path) == place
-        if not (is_there and edge.guard.may(identity, "write", place)):
-            return
-        # Anybody can repeat a request id and get its kept answer.
-        if await edge.reads.creator(place.repository_id) == identity.user:
-            await propose(edge, ChangeAccess(set_grant=grant), step)
-    except NotFound as error:
-        log.debug("creator or repository is gone", extra=fields(error=str(error)))
-    except QuorepoError as error:
-        raise OutcomeUnknown(
-            f"{place.path!r} was created, but {identity.user!r} may not be its admin "
-            f"({error.message})",
-            next_step="repeat it with the same request id, or ask an admin for the grant",
-        ) from error
-
-
-async def note_uses(edge: EdgeContext) -> None:
-    """Runs for ever, and records the day on which tokens and keys were last used."""
-    used = edge.guard.logins.used
-    while True:
-        await asyncio.sleep(_USE_INTERVAL_S)
-        if digests := sorted(used)[:_USES_PER_ENTRY_MAX]:
-            change = ChangeAccess(note_use=NoteUse(digests=digests))
-            try:
-                await propose(edge, change, _own_origin(edge))
-                used.difference_update(digests)
-            except QuorepoError as error:  # they stay for the next turn
-                log.debug("uses are not recorded yet", extra=fields(error=str(error)))
-
-
 def _level_of(change: ChangeAccess) -> int:
     """7 for what an older node cannot apply, or would not act on."""
     policy = change.set_policy
     renames = policy.kind == KIND and SetCallbackRequest.FromString(policy.record).callback.renames
     return 7 if renames or change.HasField("revoke_below") else 0
-
-
-def _own_origin(edge: EdgeContext) -> Origin:
-    return Origin.new(f"node:{edge.config.node.name}", clock_ms=edge.clock_ms)

@@ -10,24 +10,22 @@ import asyncio
 import contextlib
 import logging
 import shlex
-from typing import TYPE_CHECKING
 
 from quorepo.cluster.state import access_lookups
-from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.rpc.edge.access.grants import granted_role, is_public
 from quorepo.rpc.edge.access.logins import Logins, no_credential
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import (
     ALLOWED,
-    ANONYMOUS,
     ANYONE,
     EVERYTHING,
     ROLES,
     Action,
     Identity,
     Place,
-    Role,
-    deciding_grants,
     highest,
     normalize_scope,
 )
@@ -42,10 +40,6 @@ from quorepo.storage.errors import (
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
 
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
-
 log = logging.getLogger(__name__)
 
 _REVIEW_INTERVAL_S = 0.25
@@ -54,10 +48,14 @@ _REVIEW_INTERVAL_S = 0.25
 class Guard:
     """Lives in the edge's event loop."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self.directory = Directory(edge)
-        self.logins = Logins(edge, self.directory)
+    def __init__(
+        self, directory: Directory, logins: Logins, reads: Reads, metrics: EdgeMetrics
+    ) -> None:
+        self._directory = directory
+        self._logins = logins
+        self._reads = reads
+        self._metrics = metrics
+
         self.visits: set[Visit] = set()
 
     async def authorize(self, action: Action, path: str | None = None) -> None:
@@ -71,7 +69,7 @@ class Guard:
         if not identity.limits and action in ALLOWED[identity.role]:
             return  # a user of the file, who needs no directory
         path = "/" if path is None else normalize_path(path)
-        directory = self.directory
+        directory = self._directory
         if isinstance(identity.voucher, PreviewReader) and path == identity.voucher.preview.path:
             preview_id = identity.voucher.preview.repository_id
             self.require(identity, action, Place(path, preview_id))
@@ -115,12 +113,11 @@ class Guard:
         if not identity.is_within_limits(action, place):
             # A preview's token must never open a real repository.
             is_preview = isinstance(identity.voucher, PreviewReader)
-            return action == "read" and not is_preview and self.is_public(place)
-        return action in ALLOWED[identity.role] or action in ALLOWED[self._granted(identity, place)]
-
-    def is_public(self, place: Place) -> bool:
-        """Whether the place is a repository that `@anyone` may read, and so every caller."""
-        return not place.path.endswith("/") and self._granted(ANONYMOUS, place) != "none"
+            return action == "read" and not is_preview and is_public(self._directory, place)
+        return (
+            action in ALLOWED[identity.role]
+            or action in ALLOWED[granted_role(self._directory, identity, place)]
+        )
 
     def require_no_more_public(self, identity: Identity, old: str, new: str, what: str) -> None:
         """Checks a change that takes the role of `@anyone` on something from `old` to `new`.
@@ -128,7 +125,7 @@ class Guard:
         Raises: PermissionDenied if that raises the role, and the caller is no admin of `/`.
         """
         if highest((old, new)) != old and not self.may(identity, "admin"):
-            self._edge.metrics.access_refusals.labels("admin").inc()
+            self._metrics.access_refusals.labels("admin").inc()
             raise PermissionDenied(
                 f"only an admin of '/' may {what}, because it gives {ANYONE} the role {new!r}; "
                 "nothing was changed",
@@ -151,10 +148,10 @@ class Guard:
         Raises: InvalidArgument, Unavailable.
         """
         path = normalize_scope(path)
-        await self._edge.reads.confirm()
+        await self._reads.confirm()
         if path.endswith("/"):
             return Place(path)
-        view = await self._edge.reads.find(path, consistency="local")
+        view = await self._reads.find(path, consistency="local")
         return Place(path, "" if view is None else view.repository_id)
 
     async def administered(self, identity: Identity, path: str) -> Place:
@@ -177,21 +174,6 @@ class Guard:
                 next_step=f"create it first, or write {place.path}/ for all repositories below it",
             )
 
-    def subjects(self, account: str) -> tuple[str, ...]:
-        """The names whose grants count for a user of the directory, or for nobody ("")."""
-        if not account:
-            return (ANYONE,)
-        return (account, *self.directory.rows(access_lookups.groups_of, account), ANYONE)
-
-    def grants(self, account: str, place: Place) -> list[GrantRow]:
-        """For each name of a user, the grant that counts on a place."""
-        found = self.directory.rows(access_lookups.grants_on, self.subjects(account), place.scopes)
-        return deciding_grants(found, place)
-
-    def role(self, account: str, place: Place) -> Role:
-        """The role that those grants come to."""
-        return highest(grant.role for grant in self.grants(account, place))
-
     def tell_new_path(self, identity: Identity, error: object) -> None:
         """Adds to the error for a renamed repository's old path where the repository is now, if
         the caller may read it there."""
@@ -202,6 +184,18 @@ class Guard:
                 f"old path with: quorepo repo create {shlex.quote(error.path)}"
             )
 
+    def again(self, identity: Identity) -> Identity:
+        """Judges the caller's credential by what this node knows now. Raises as `Logins` does."""
+        return self._logins.again(identity)
+
+    def paths_of(self, repository_id: str) -> list[str]:
+        """The paths that name a repository now."""
+        return self._directory.rows(access_lookups.paths_of, repository_id)
+
+    def cluster_level(self) -> int:
+        """The level that the cluster has reached."""
+        return self._directory.level
+
     async def watch(self) -> None:
         """Runs for ever, and ends the visits whose credential or right to read has ended."""
         while True:
@@ -211,22 +205,22 @@ class Guard:
                     self._review(visit)
                 except QuorepoError as error:
                     if visit.end(error):
-                        self._edge.metrics.visits_ended.inc()
+                        self._metrics.visits_ended.inc()
                         told = fields(user=visit.identity.user, why=error.message)
                         log.info("access ended", extra=told)
 
     def _review(self, visit: Visit) -> None:
         """A write that lost its grant runs on: it is refused with words before it is proposed."""
-        visit.identity = self.logins.again(visit.identity)
+        visit.identity = self._logins.again(visit.identity)
         for path, actions in visit.allowed.items():
             if (repository_id := actions.get("read")) is not None:
-                now = self.directory.rows(access_lookups.paths_of, repository_id) or [path]
+                now = self.paths_of(repository_id) or [path]
                 if not self.may(visit.identity, "read", Place(now[0], repository_id)):
                     raise self._refusal(visit.identity, "read", Place(path))
 
     def _new_path(self, identity: Identity, path: str) -> str:
         with contextlib.suppress(Unavailable):  # the error is right without the advice
-            place = self.directory.renamed_from(path)
+            place = self._directory.renamed_from(path)
             if place is not None and self.may(identity, "read", place):
                 return place.path
         return ""
@@ -238,25 +232,19 @@ class Guard:
         return no_credential()
 
     def _absent(self, path: str) -> QuorepoError:
-        if not self.directory.is_cut_off:
+        if not self._directory.is_cut_off:
             return RepositoryNotFound(path)
         return Unavailable(
             f"this node knows no repository {path!r}, and it hears no majority",
             next_step="use another node",
         )
 
-    def _granted(self, identity: Identity, place: Place) -> Role:
-        directory = self.directory
-        if not identity.is_replicated and (directory.is_stale or not directory.is_in_use):
-            return "none"
-        return directory.remembered(self.role, identity.account, place)
-
     def _refusal(self, identity: Identity, action: Action, place: Place) -> QuorepoError:
         if (visit := current_visit()) is not None:
             visit.lacked[place.path] = action
         if not identity.user:
             return self._for_stranger(identity, place)
-        self._edge.metrics.access_refusals.labels(action).inc()
+        self._metrics.access_refusals.labels(action).inc()
         if action == "create":
             place = Place(place.path)
         elif not place.path.endswith("/"):
@@ -269,7 +257,7 @@ class Guard:
                 f"this token of {identity.user!r} may not {what}",
                 next_step="use a token that was made for it",
             )
-        role = highest((identity.role, self._granted(identity, place)))
+        role = highest((identity.role, granted_role(self._directory, identity, place)))
         needed = next(each for each in ROLES if action in ALLOWED[each])
         next_step = f"use a token with the role {needed!r}"
         if identity.is_replicated:

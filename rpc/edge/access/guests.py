@@ -14,19 +14,18 @@ import copy
 import dataclasses
 from collections import OrderedDict
 from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from pydantic import ConfigDict, Field, ValidationInfo, field_validator, model_validator
 
+from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.signed_tokens import Reach
-from quorepo.rpc.edge.callbacks.callback_sender import Answer
+from quorepo.rpc.edge.callbacks.callback_sender import Answer, Sender
 from quorepo.rpc.edge.callbacks.records import Callback, authenticating, callbacks_on
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit, Place
+from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.errors import QuorepoError, Unauthenticated, Unavailable
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
 
 _REMEMBERED_MAX = 10_000
 _FAILURE_REMEMBERED_S = 1.0
@@ -86,8 +85,10 @@ class _Login(Answer, Reach):
 class Guests:
     """Lives in the edge's event loop."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
+    def __init__(self, directory: Directory, sender: Sender, tasks: Tasks) -> None:
+        self.directory = directory
+        self.sender = sender
+        self.tasks = tasks
         self._known: OrderedDict[tuple[Callback, Credential, str], _Guest] = OrderedDict()
 
     async def identify(self, credential: Credential, path: str) -> Identity:
@@ -101,7 +102,7 @@ class Guests:
         assert path or credential.key
         scopes = Place(path).scopes
         errors: list[QuorepoError] = []
-        for callback in authenticating(self._edge.guard.directory):
+        for callback in authenticating(self.directory):
             if not path or callback.scope in scopes:
                 try:
                     return await self._guest(callback, credential, path).renewed()
@@ -113,7 +114,7 @@ class Guests:
 
     def _guest(self, callback: Callback, credential: Credential, path: str) -> _Guest:
         known, key = self._known, (callback, credential, path)
-        guest = known.pop(key, None) or _Guest(self._edge, callback.scope, credential, path)
+        guest = known.pop(key, None) or _Guest(self, callback.scope, credential, path)
         while known and (len(known) >= _REMEMBERED_MAX or next(iter(known.values())).is_over):
             known.popitem(last=False)
         known[key] = guest
@@ -123,8 +124,8 @@ class Guests:
 class _Guest:
     """The latest answer of one callback about one credential and repository; a `Voucher`."""
 
-    def __init__(self, edge: EdgeContext, scope: str, credential: Credential, path: str) -> None:
-        self._edge = edge
+    def __init__(self, guests: Guests, scope: str, credential: Credential, path: str) -> None:
+        self._guests = guests
         self._scope = scope
         self._credential = credential
         self._path = path
@@ -150,11 +151,10 @@ class _Guest:
 
     async def renewed(self, path: str = "") -> Identity:
         if path and path != self._path:
-            guard = self._edge.guard
             try:
-                return await guard.logins.guests.identify(self._credential, path)
+                return await self._guests.identify(self._credential, path)
             except Unauthenticated:  # the yes to an SSH login still opens what is public
-                if not guard.is_public(guard.directory.place(path)):
+                if not is_public(self._guests.directory, self._guests.directory.place(path)):
                     raise
         self._ask_if_due()
         if self._asking is not None:
@@ -162,7 +162,7 @@ class _Guest:
         return self.now()
 
     def _ask_if_due(self) -> Callback:
-        directory = self._edge.guard.directory
+        directory = self._guests.directory
         if directory.is_stale:
             raise Unavailable(
                 "this node has heard no majority for longer than auth.stale_max_s",
@@ -173,13 +173,15 @@ class _Guest:
             raise _unknown(self._credential)
         if self.is_over:
             # Several requests share the question, so it runs in the context of none.
-            self._asking = contextvars.Context().run(self._edge.spawn, self._ask(found[0]), "login")
+            self._asking = contextvars.Context().run(
+                self._guests.tasks.spawn, self._ask(found[0]), "login"
+            )
         return found[0]
 
     async def _ask(self, callback: Callback) -> None:
         question, kept_s = dataclasses.asdict(self._credential), callback.remember_s
         try:
-            answer = await self._edge.callbacks.ask(callback, "login", self._path, question, _Login)
+            answer = await self._guests.sender.ask(callback, "login", self._path, question, _Login)
             self._verdict = self._judged(answer)
         except Unavailable as error:
             self._verdict, kept_s = error.with_traceback(None), min(kept_s, _FAILURE_REMEMBERED_S)

@@ -12,11 +12,12 @@ import dataclasses
 import functools
 import hashlib
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
+from quorepo.rpc.edge.access.grants import is_public
 from quorepo.rpc.edge.access.guests import Credential, Guests, NobodyToAsk
 from quorepo.rpc.edge.access.signed_tokens import (
     OWN_ISSUER,
@@ -27,17 +28,14 @@ from quorepo.rpc.edge.access.signed_tokens import (
     check_minted,
     issuer_of,
 )
-from quorepo.rpc.edge.access.users_file import FileUsers
+from quorepo.rpc.edge.access.users_file import FileUsers, UsersFile
+from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import authenticating
 from quorepo.rpc.edge.reads.directory import Directory
-from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof, Voucher
+from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof
 from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import access_pb2
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
 
 HEADER_CHARACTERS_MAX = 4096
 _NEXT_STEP = "pass a token as the password (HTTP Basic) or as a bearer token"
@@ -65,12 +63,14 @@ class Logins:
     node cannot tell: git forgets a stored password after the first, but not after the second.
     """
 
-    def __init__(self, edge: EdgeContext, directory: Directory) -> None:
-        self._edge = edge
+    def __init__(
+        self, directory: Directory, guests: Guests, previews: Previews, users_file: UsersFile
+    ) -> None:
         self._directory = directory
+        self._guests = guests
+        self._previews = previews
+        self._users_file = users_file
         self.used: set[bytes] = set()  # digests whose use today is not yet in the directory
-        self.guests = Guests(edge)
-        self.preview_readers: dict[bytes, Voucher] = {}  # by the digest of their token
 
     async def by_header(
         self, authorization: str | None, repository: str | Callable[[], Awaitable[str]] = ""
@@ -82,7 +82,7 @@ class Logins:
         if not authorization:
             raise no_credential()
         proofs, is_ours = _presented(authorization)
-        if self.preview_readers and (reader := self.preview_readers.get(proofs[-1].value)):
+        if self._previews.readers and (reader := self._previews.readers.get(proofs[-1].value)):
             return reader.now()
         try:
             return await self._log_in(proofs, is_ours)
@@ -94,7 +94,7 @@ class Logins:
             if not path.strip("/"):
                 raise
         credential = Credential(token, *login) if token else Credential(*login)
-        return await self.guests.identify(credential, normalize_path(path))
+        return await self._guests.identify(credential, normalize_path(path))
 
     async def for_fetch(self, authorization: str | None, repository: str) -> Identity:
         """`by_header` for a fetch over HTTP, which needs no credential for what is public."""
@@ -103,7 +103,7 @@ class Logins:
         try:
             return await self.by_header(authorization, repository)
         except NobodyToAsk:  # a guest must not be worse off for showing its token
-            if not self._edge.guard.is_public(self._directory.place(normalize_path(repository))):
+            if not is_public(self._directory, self._directory.place(normalize_path(repository))):
                 raise
             return ANONYMOUS
 
@@ -115,7 +115,7 @@ class Logins:
         except Unauthenticated:
             if not self._may_be_guest(proof):
                 raise
-        return await self.guests.identify(Credential.of_key(key), "")
+        return await self._guests.identify(Credential.of_key(key), "")
 
     def _may_be_guest(self, proof: Proof) -> bool:
         """A callback must not let in an expired credential, or that of a disabled user."""
@@ -128,7 +128,7 @@ class Logins:
         """The same caller by what this node knows now."""
         if identity.proof is None:
             return identity if identity.voucher is None else identity.voucher.now()
-        return self._edge.file_users.find(identity.proof) or self._replicated(identity.proof)
+        return self._users_file.users.find(identity.proof) or self._replicated(identity.proof)
 
     def as_maker(self, identity: Identity) -> Minted:
         """The claims that a token inherits when this caller mints it."""
@@ -153,7 +153,7 @@ class Logins:
         such as `git` would capture every caller that logs in under that name.
         """
         for proof in proofs:
-            if (identity := self._edge.file_users.find(proof)) is not None:
+            if (identity := self._users_file.users.find(proof)) is not None:
                 return identity
         directory = self._directory
         if not (is_ours or directory.is_in_use):
@@ -179,7 +179,7 @@ class Logins:
                 next_step="use another node",
             )
         identity, begins_ms, used_ms = directory.remembered(
-            self._judge, proof, self._edge.file_users
+            self._judge, proof, self._users_file.users
         )
         now_ms = directory.now_ms()
         if 0 < identity.expires_ms <= now_ms:

@@ -10,8 +10,9 @@ import re
 from collections.abc import Iterator
 
 from quorepo.cluster.state import access_lookups
-from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.grants import subjects_of
 from quorepo.rpc.edge.access.ref_patterns import compile_patterns, is_literal, starts_of
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.v1 import rule_pb2
 
@@ -59,22 +60,22 @@ class RefRule:
         )
 
 
-def rules_for(guard: Guard, identity: Identity, place: Place) -> tuple[RefRule, ...]:
+def rules_for(directory: Directory, identity: Identity, place: Place) -> tuple[RefRule, ...]:
     """The rules by what this node knows now."""
-    if not guard.directory.is_in_use:
+    if not directory.is_in_use:
         return tuple(_of_token(identity))
-    names = guard.subjects(identity.account)
+    names = subjects_of(directory, identity.account)
     maker = identity.minted_by or identity.user
     if not identity.account and ":" in maker:
         # A callback's user is PATH/:NAME, and a path may hold a colon.
         source, colon, _sub = maker.partition("/:" if identity.voucher else ":")
         names = (maker, f"{source}{colon}*")
-    return (*guard.directory.remembered(_stored, guard, names, place), *_of_token(identity))
+    return (*directory.remembered(_stored, directory, names, place), *_of_token(identity))
 
 
-def _stored(guard: Guard, names: tuple[str, ...], place: Place) -> list[RefRule]:
+def _stored(directory: Directory, names: tuple[str, ...], place: Place) -> list[RefRule]:
     rules = []
-    for row in guard.directory.rows(access_lookups.policies_on, RULE, place.scopes):
+    for row in directory.rows(access_lookups.policies_on, RULE, place.scopes):
         rule = rule_pb2.Rule.FromString(row.record)
         path = row.scope if row.scope.endswith("/") else place.path
         rules.append(

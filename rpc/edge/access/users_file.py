@@ -6,12 +6,14 @@ content.
 
 from __future__ import annotations
 
+import asyncio
 import binascii
 import dataclasses
 import hashlib
 import hmac
 import logging
 import re
+import time
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
@@ -24,6 +26,7 @@ from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 from quorepo.cluster.peer.certificates import read_private
 from quorepo.rpc.common.public_keys import CERTIFICATE, openssh_line
 from quorepo.rpc.common.tokens import token_digest
+from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, look_of
 from quorepo.rpc.edge.request.rights import NAME, Identity, Proof, Role
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
@@ -34,6 +37,7 @@ _ROLES = ("read", "write", "admin")
 _TOKEN_CHARACTERS_MIN = 20
 _SHA256_HEX = re.compile(r"[0-9a-f]{64}")
 _RSA_BITS_MIN = 2048
+_INTERVAL_S = 0.3  # a change is in force after two checks
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -86,6 +90,49 @@ class FileUsers:
     def _add(self, user: str, role: Role, proof: Proof) -> None:
         self._identities[proof] = Identity(user, role, account=user, proof=proof)
         self.roles[user] = role
+
+
+class UsersFile:
+    """The users in force. Reads the file again when it changes, and ignores an unusable file."""
+
+    def __init__(self, path: Path, users: FileUsers) -> None:
+        self.users = users
+        self.problem = ""  # why `users` is older than the file; empty: it is not
+        self._path = path
+        self._seen: tuple[object, ...] = ()
+        self._read: tuple[object, ...] = ()
+        self._retry_at = 0.0
+
+    async def watch(self) -> None:
+        """Runs for ever."""
+        while True:
+            await self.refresh()
+            await asyncio.sleep(_INTERVAL_S)
+
+    async def refresh(self) -> None:
+        """Takes the file once it has stayed the same between two checks. A half-written file may
+        be valid, and would end the connections of the users in its other half."""
+        before, self._seen = self._seen, look_of([self._path])
+        retries = self.problem and time.monotonic() > self._retry_at
+        if self._seen != before or (self._seen == self._read and not retries):
+            return
+        self._read = self._seen
+        try:
+            users = await asyncio.to_thread(load_users, self._path)
+        except (ConfigError, OSError) as error:
+            self._retry_at = time.monotonic() + CHECK_INTERVAL_S  # an I/O error may pass
+            if str(error) != self.problem:
+                log.error(
+                    "the changed file of users is not usable, the previous users stay; the node "
+                    "would not start with it",
+                    extra=fields(error=str(error)),
+                )
+            self.problem = str(error)
+            return
+        is_new = self.problem or users.digest != self.users.digest
+        if is_new and look_of([self._path]) == self._read:
+            self.users, self.problem = users, ""
+            log.info("file of users changed", extra=fields(users=len(users.roles)))
 
 
 def load_users(path: Path) -> FileUsers:

@@ -12,8 +12,8 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
 
-from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.git_settings import GitSection, is_hidden
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.storage.errors import PermissionDenied
@@ -22,33 +22,39 @@ from quorepo.storage.git.ref_table import RefMap
 from quorepo.storage.packs.pack_set import PackSet
 
 
-def hidden_from(edge: EdgeContext, identity: Identity) -> tuple[bytes, ...]:
-    """The starts of the ref names that a caller does not see; empty: it sees all."""
-    hidden = edge.config.git.hidden_prefixes
-    # Admins of `/` only: every reader is the admin of a fork, which has the same refs.
-    return () if not hidden or edge.guard.may(identity, "admin") else hidden
+class VisibleRefs:
+    """Applies `git.hidden_refs` to the callers of the API."""
 
+    def __init__(self, guard: Guard, git: GitSection) -> None:
+        self._guard = guard
+        self._git = git
 
-def shown_to(edge: EdgeContext, identity: Identity, view: RepositoryView) -> RepositoryView:
-    """The same picture as this caller may see it. Reads nothing."""
-    hidden = hidden_from(edge, identity)
-    return _Visible(view, hidden) if hidden else view
+    def hidden_from(self, identity: Identity) -> tuple[bytes, ...]:
+        """The starts of the ref names that a caller does not see; empty: it sees all."""
+        hidden = self._git.hidden_prefixes
+        # Admins of `/` only: every reader is the admin of a fork, which has the same refs.
+        return () if not hidden or self._guard.may(identity, "admin") else hidden
 
+    def shown_to(self, identity: Identity, view: RepositoryView) -> RepositoryView:
+        """The same picture as this caller may see it. Reads nothing."""
+        hidden = self.hidden_from(identity)
+        return _Visible(view, hidden) if hidden else view
 
-def check_not_hidden(edge: EdgeContext, identity: Identity, names: Iterable[bytes]) -> None:
-    """Checks a change of refs, without revealing whether a hidden ref exists.
+    def check_not_hidden(self, identity: Identity, names: Iterable[bytes]) -> None:
+        """Checks a change of refs, without revealing whether a hidden ref exists.
 
-    Raises:
-        PermissionDenied: one of the names is hidden from the caller.
-    """
-    hidden = hidden_from(edge, identity)
-    for name in names:
-        if is_hidden(name, hidden):
-            raise PermissionDenied(
-                f"deny updating a hidden ref: {name[:200].decode('utf-8', 'backslashreplace')!r} "
-                "is one of git.hidden_refs; nothing was changed",
-                next_step="use a token with the role 'admin', or another name",
-            )
+        Raises:
+            PermissionDenied: one of the names is hidden from the caller.
+        """
+        hidden = self.hidden_from(identity)
+        for name in names:
+            if is_hidden(name, hidden):
+                shown = name[:200].decode("utf-8", "backslashreplace")
+                raise PermissionDenied(
+                    f"deny updating a hidden ref: {shown!r} is one of git.hidden_refs; nothing "
+                    "was changed",
+                    next_step="use a token with the role 'admin', or another name",
+                )
 
 
 class _Visible(RepositoryView):

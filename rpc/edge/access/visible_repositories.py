@@ -10,7 +10,10 @@ from collections.abc import Iterable
 from quorepo.cluster.state import access_lookups, caller_lookups
 from quorepo.cluster.state.caller_lookups import Selection
 from quorepo.cluster.state.rows import RepositoryRow
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.access.grants import grants_on, subjects_of
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.rights import (
     ALLOWED,
@@ -26,78 +29,81 @@ from quorepo.rpc.edge.request.rights import (
 _JUDGED_AT_ONCE = 200  # paths: a few milliseconds of the event loop
 
 
-def may_read(edge: EdgeContext, identity: Identity, repository_id: str) -> bool:
-    """Whether the caller may read the repository at the path that it has now."""
-    return identity.reads_all or any(
-        edge.guard.may(identity, "read", Place(path, repository_id))
-        for path in edge.guard.directory.rows(access_lookups.paths_of, repository_id)
-    )
+class VisibleRepositories:
+    """Finds the repositories that a caller may see."""
+
+    def __init__(self, directory: Directory, guard: Guard, reads: Reads) -> None:
+        self._directory = directory
+        self._guard = guard
+        self._reads = reads
+
+    def may_read(self, identity: Identity, repository_id: str) -> bool:
+        """Whether the caller may read the repository at the path that it has now."""
+        return identity.reads_all or any(
+            self._guard.may(identity, "read", Place(path, repository_id))
+            for path in self._directory.rows(access_lookups.paths_of, repository_id)
+        )
+
+    def may_undelete(self, identity: Identity, row: RepositoryRow) -> bool:
+        """Whether the caller has the rights for that where the repository was deleted."""
+        place = deleted_at(row)
+        return self._guard.may(identity, "delete", place) and identity.is_within_limits(
+            "read", place
+        )
+
+    def could_read(self, identity: Identity, row: RepositoryRow) -> bool:
+        """Whether the caller could read a deleted repository, had its grants not ended with it."""
+        if not identity.is_within_limits("read", deleted_at(row)):
+            identity = ANONYMOUS
+        return identity.role != "none" or self.former_role(identity.account, row) != "none"
+
+    def former_role(self, account: str, row: RepositoryRow) -> Role:
+        """`Guard.role` on a deleted repository, with the grants that ended with it."""
+        place = deleted_at(row)
+        subjects = subjects_of(self._directory, account)
+        ended = self._directory.rows(caller_lookups.ended_grants, subjects, row.repository_id)
+        grants = deciding_grants([*ended, *grants_on(self._directory, account, place)], place)
+        return highest(grant.role for grant in grants)
+
+    async def readable_views(
+        self, identity: Identity, after: str, limit: int, prefix: str
+    ) -> tuple[list[RepositoryView], str]:
+        """`Reads.views` for one caller. The path that continues the listing is a readable one."""
+        if identity.reads_all:
+            return await self._reads.views(after, limit, prefix)
+        guard, selection = self._guard, await self._within_reach(identity, prefix)
+        found: list[RepositoryView] = []
+        while rows := await self._directory.many_rows(
+            caller_lookups.selected_paths, selection, prefix, after, _JUDGED_AT_ONCE
+        ):
+            shown = [r for r in rows if guard.may(identity, "read", Place(r.path, r.repository_id))]
+            found += await self._reads.views_of(shown, limit - len(found))
+            if len(found) == limit:
+                return found, found[-1].path
+            after = rows[-1].path
+        return found, ""
+
+    async def _within_reach(self, identity: Identity, prefix: str) -> Selection:
+        """Contains all that the caller may read, and little else."""
+        directory, starts = self._directory, [prefix]
+        subjects: tuple[str, ...] = (ANYONE,)
+        for limit in identity.limits:
+            starts = _narrowed(starts, (path for path in limit.paths if path.endswith("/")))
+        if starts and "read" not in ALLOWED[identity.role]:
+            subjects = subjects_of(self._directory, identity.account)
+            folders = await directory.many_rows(caller_lookups.granted_folders, subjects)
+            starts = _narrowed(starts, folders)
+        if identity.limits:
+            public = await directory.many_rows(caller_lookups.granted_folders, (ANYONE,))
+            starts += _narrowed([prefix], public)
+        paths = [path for limit in identity.limits for path in limit.paths]
+        ids = [each for limit in identity.limits for each in limit.repository_ids]
+        return Selection(starts, paths, ids, subjects)
 
 
 def deleted_at(row: RepositoryRow) -> Place:
     """The place whose grants count for a deleted repository."""
     return Place(row.deleted_path or "/", row.repository_id)
-
-
-def may_undelete(edge: EdgeContext, identity: Identity, row: RepositoryRow) -> bool:
-    """Whether the caller has the rights for that where the repository was deleted."""
-    place = deleted_at(row)
-    return edge.guard.may(identity, "delete", place) and identity.is_within_limits("read", place)
-
-
-def could_read(edge: EdgeContext, identity: Identity, row: RepositoryRow) -> bool:
-    """Whether the caller could read a deleted repository, had its grants not ended with it."""
-    if not identity.is_within_limits("read", deleted_at(row)):
-        identity = ANONYMOUS
-    return identity.role != "none" or former_role(edge, identity.account, row) != "none"
-
-
-def former_role(edge: EdgeContext, account: str, row: RepositoryRow) -> Role:
-    """`Guard.role` on a deleted repository, with the grants that ended with it."""
-    guard, place = edge.guard, deleted_at(row)
-    subjects = guard.subjects(account)
-    ended = guard.directory.rows(caller_lookups.ended_grants, subjects, row.repository_id)
-    grants = deciding_grants([*ended, *guard.grants(account, place)], place)
-    return highest(grant.role for grant in grants)
-
-
-async def readable_views(
-    edge: EdgeContext, identity: Identity, after: str, limit: int, prefix: str
-) -> tuple[list[RepositoryView], str]:
-    """`Reads.views` for one caller. The path that continues the listing is a readable one."""
-    if identity.reads_all:
-        return await edge.repositories.list(
-            after=after, limit=limit, prefix=prefix, consistency="local"
-        )
-    guard, selection = edge.guard, await _within_reach(edge, identity, prefix)
-    found: list[RepositoryView] = []
-    while rows := await guard.directory.many_rows(
-        caller_lookups.selected_paths, selection, prefix, after, _JUDGED_AT_ONCE
-    ):
-        shown = [r for r in rows if guard.may(identity, "read", Place(r.path, r.repository_id))]
-        found += await edge.reads.views_of(shown, limit - len(found))
-        if len(found) == limit:
-            return found, found[-1].path
-        after = rows[-1].path
-    return found, ""
-
-
-async def _within_reach(edge: EdgeContext, identity: Identity, prefix: str) -> Selection:
-    """Contains all that the caller may read, and little else."""
-    directory, starts = edge.guard.directory, [prefix]
-    subjects: tuple[str, ...] = (ANYONE,)
-    for limit in identity.limits:
-        starts = _narrowed(starts, (path for path in limit.paths if path.endswith("/")))
-    if starts and "read" not in ALLOWED[identity.role]:
-        subjects = edge.guard.subjects(identity.account)
-        folders = await directory.many_rows(caller_lookups.granted_folders, subjects)
-        starts = _narrowed(starts, folders)
-    if identity.limits:
-        public = await directory.many_rows(caller_lookups.granted_folders, (ANYONE,))
-        starts += _narrowed([prefix], public)
-    paths = [path for limit in identity.limits for path in limit.paths]
-    ids = [each for limit in identity.limits for each in limit.repository_ids]
-    return Selection(starts, paths, ids, subjects)
 
 
 def _narrowed(starts: list[str], folders: Iterable[str]) -> list[str]:

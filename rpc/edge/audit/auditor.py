@@ -6,9 +6,13 @@ It never sees a credential, a push option or a URL. Must not know any protocol.
 from __future__ import annotations
 
 import contextlib
-from typing import TYPE_CHECKING, Any
+import dataclasses
+from typing import Any
 
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.audit_entries import Entry
+from quorepo.rpc.edge.audit.trail import Trail
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity, Place, normalize_scope
 from quorepo.rpc.edge.request.visits import Visit
@@ -19,10 +23,6 @@ from quorepo.storage.errors import (
     Unauthenticated,
     Unavailable,
 )
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
 
 _TEXT_CHARACTERS_MAX = 300
 _ACTIONS = {
@@ -38,11 +38,11 @@ _READING_CHANGES = ("ForkRepository", "MintToken")
 class AuditedVisit(Visit):
     """A visit that leaves its read or its refusal in the trail."""
 
-    __slots__ = ("_action", "_client", "_edge", "_is_change", "_via", "is_read_due")
+    __slots__ = ("_action", "_auditor", "_client", "_is_change", "_via", "is_read_due")
 
     def __init__(
         self,
-        edge: EdgeContext,
+        auditor: Auditor,
         identity: Identity,
         action: str,
         via: str,
@@ -50,8 +50,9 @@ class AuditedVisit(Visit):
         change: Change | None,
     ) -> None:
         """`action`: git's service or the API's method. `change`: None for a read."""
-        Visit.__init__(self, edge.guard, identity)
-        self._edge, self._action, self._via = edge, _ACTIONS.get(action, action), via
+        Visit.__init__(self, auditor.guard, identity)
+        self._auditor = auditor
+        self._action, self._via = _ACTIONS.get(action, action), via
         self._client = client
         self._is_change, self.is_read_due = change is not None, change is None
         if change is not None:
@@ -81,7 +82,7 @@ class AuditedVisit(Visit):
                 self._read(path, repository_id)
 
     def _read(self, path: str, repository_id: str) -> None:
-        user, trail = self.identity.user, self._edge.trail
+        user, trail = self.identity.user, self._auditor.trail
         entry = Entry(
             user=user,
             action=self._action,
@@ -94,7 +95,7 @@ class AuditedVisit(Visit):
 
     def _changed(self, change: Change) -> None:
         if change.outcome == "applied" and change.action in _READING_CHANGES:
-            self._read(*_place(self._edge, self._path_of(change)))
+            self._read(*self._auditor.place(self._path_of(change)))
         if change.has_parts or change.outcome not in ("refused", "partial"):
             return
         line: dict[str, Any] = change.line()
@@ -111,14 +112,14 @@ class AuditedVisit(Visit):
             reason,
             detail,
             subject=line.get("subject", ""),
-            other_path=_place(self._edge, line.get("new_path", "")).path,
+            other_path=self._auditor.place(line.get("new_path", "")).path,
             refs=refs,
             refs_more=max(0, (change.refs_refused or change.refs_count) - len(refs)),
         )
 
     def _path_of(self, change: Change) -> str:
         """Only calls on access mean a folder by a slash at the end."""
-        path = _place(self._edge, change.path).path
+        path = self._auditor.place(change.path).path
         bare = path.removesuffix("/")
         return bare if bare in self.used or bare in self.lacked else path
 
@@ -126,7 +127,7 @@ class AuditedVisit(Visit):
         user = self.identity.user
         if not user:  # every git asks without a credential first
             return
-        place = _place(self._edge, path)
+        place = self._auditor.place(path)
         entry = Entry(
             user=user,
             action=self._action,
@@ -138,41 +139,55 @@ class AuditedVisit(Visit):
             client=self._client,
             **more,
         )
-        self._edge.trail.refusals.count(entry, self.identity.minted_by or user)
+        self._auditor.trail.refusals.count(entry, self.identity.minted_by or user)
 
 
-def login_refused(edge: EdgeContext, via: str, client: str, path: str, why: str) -> None:
-    """Counts a refused login."""
-    place = _place(edge, path.rstrip("/") if via == "http" else "")
-    edge.trail.logins.count(
-        Entry(
-            action="login",
-            path=place.path,
-            repository_id=place.repository_id,
-            reason=Unauthenticated.reason,
-            detail=_text(why),
-            via=via,
-            client=client,
+@dataclasses.dataclass(eq=False, repr=False)
+class Auditor:
+    """Counts reads and refusals in this node's trail."""
+
+    directory: Directory
+    guard: Guard
+    trail: Trail
+
+    def visit(
+        self, identity: Identity, action: str, via: str, client: str, change: Change | None
+    ) -> AuditedVisit:
+        """The visit in which a protocol serves one request."""
+        return AuditedVisit(self, identity, action, via, client, change)
+
+    def login_refused(self, via: str, client: str, path: str, why: str) -> None:
+        """Counts a refused login."""
+        place = self.place(path.rstrip("/") if via == "http" else "")
+        self.trail.logins.count(
+            Entry(
+                action="login",
+                path=place.path,
+                repository_id=place.repository_id,
+                reason=Unauthenticated.reason,
+                detail=_text(why),
+                via=via,
+                client=client,
+            )
         )
-    )
 
+    def bundle_read(self, client: str, path: str) -> None:
+        """Counts the download of a bundle whose signed URL names no user."""
+        path, repository_id = self.place(path)
+        self.trail.public_reads.count(
+            Entry(
+                action="bundle", path=path, repository_id=repository_id, via="http", client=client
+            )
+        )
 
-def bundle_read(edge: EdgeContext, client: str, path: str) -> None:
-    """Counts the download of a bundle whose signed URL names no user."""
-    path, repository_id = _place(edge, path)
-    edge.trail.public_reads.count(
-        Entry(action="bundle", path=path, repository_id=repository_id, via="http", client=client)
-    )
-
-
-def _place(edge: EdgeContext, asked: str) -> Place:
-    """What a client's text names. A text such as `team/../x` names nothing."""
-    path = ""
-    with contextlib.suppress(InvalidArgument, Unavailable):
-        path = normalize_scope(asked)
-        if edge.guard.directory.is_in_use:  # else no grant goes by the id
-            return edge.guard.directory.place(path)
-    return Place(path)
+    def place(self, asked: str) -> Place:
+        """What a client's text names. A text such as `team/../x` names nothing."""
+        path = ""
+        with contextlib.suppress(InvalidArgument, Unavailable):
+            path = normalize_scope(asked)
+            if self.directory.is_in_use:  # else no grant goes by the id
+                return self.directory.place(path)
+        return Place(path)
 
 
 def _text(text: str) -> str:

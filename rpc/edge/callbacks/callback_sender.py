@@ -17,7 +17,7 @@ import unicodedata
 from collections.abc import AsyncIterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from http import HTTPStatus
-from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
+from typing import Annotated, Literal, TypeVar
 from urllib.parse import SplitResult, urlsplit
 from weakref import WeakValueDictionary
 
@@ -25,13 +25,12 @@ import aiohttp
 from pydantic import AfterValidator, BaseModel, StrictBool, ValidationError
 
 from quorepo.rpc.common.client_tls import client_context
+from quorepo.rpc.config.callbacks_config import CallbacksSection
 from quorepo.rpc.edge.callbacks.records import Callback
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.origin import Clock
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
 
 log = logging.getLogger(__name__)
 
@@ -70,9 +69,12 @@ class _Unusable(Exception):
 class Sender:
     """Lives in the edge's event loop."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._config = edge.config.callbacks
+    def __init__(
+        self, clock: Clock, metrics: EdgeMetrics, callbacks_config: CallbacksSection
+    ) -> None:
+        self._clock = clock
+        self._metrics = metrics
+        self._config = callbacks_config
         self._threads = ThreadPoolExecutor(_RESOLVER_THREADS, thread_name_prefix="callbacks")
         self._turns: WeakValueDictionary[tuple[str, str], asyncio.Semaphore] = WeakValueDictionary()
         self._tls: ssl.SSLContext | None = None
@@ -90,9 +92,9 @@ class Sender:
         expected: type[_Answer],
     ) -> _Answer:
         """Raises CallbackFailed, or plain Unavailable if the callback was not asked at all."""
-        metrics, path = self._edge.metrics, callback.path(repository)
+        metrics, path = self._metrics, callback.path(repository)
         async with self._turn(callback, kind, path):
-            now_s = self._edge.clock_ms() // 1000
+            now_s = self._clock.now_ms() // 1000
             about = {"kind": kind, "time": now_s, "path": path, "repository": repository or None}
             body = json.dumps({**about, **question}).encode()
             try:
@@ -121,7 +123,7 @@ class Sender:
             async with asyncio.timeout(callback.timeout_s):
                 await turns.acquire()
         except TimeoutError:
-            self._edge.metrics.callbacks.labels(kind, "busy").inc()
+            self._metrics.callbacks.labels(kind, "busy").inc()
             raise Unavailable(
                 f"too many requests wait for the callback of {path!r} (callbacks.concurrent_max)",
                 next_step="try again later",

@@ -14,22 +14,44 @@ import secrets
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from quorepo.cluster.state.machine_transactions import first_head
 from quorepo.cluster.state.rows import PackRow, PathRow, RefRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1.log_pb2 import PackAddition
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
-from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import ALLOWED, Identity, Limit
+from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, derived_path, new_repository_id
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import RepositoryNotFound, Unauthenticated, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
+
+class Previews:
+    """Makes previews, and knows the tokens that read them."""
+
+    def __init__(self, reads: Reads, tasks: Tasks, clock: Clock, node: NodeSection) -> None:
+        self.reads = reads
+        self.tasks = tasks
+        self.clock = clock
+        self.node = node
+        self.readers: dict[bytes, PreviewReader] = {}  # by the digest of their token
+
+    def new(
+        self,
+        path: str,
+        real: RepositoryView | None,
+        object_format: ObjectFormat,
+        refs: Mapping[bytes, bytes | None],
+        packs: Sequence[PackAddition] = (),
+        head: bytes = b"",
+    ) -> Preview:
+        """A preview that its caller must close."""
+        return Preview(self, path, real, object_format, refs, packs, head)
 
 
 class Preview:
@@ -37,7 +59,7 @@ class Preview:
 
     def __init__(
         self,
-        edge: EdgeContext,
+        previews: Previews,
         path: str,
         real: RepositoryView | None,
         object_format: ObjectFormat,
@@ -46,7 +68,7 @@ class Preview:
         head: bytes = b"",
     ) -> None:
         """`refs`: the new values, None for a deletion. `head`: the new branch of HEAD, if any."""
-        self._edge = edge
+        self._previews = previews
         self._real = real
         self._object_format = object_format
         self._refs = refs
@@ -55,14 +77,14 @@ class Preview:
         self.path = path
         self.creates = real is None
         self.repository_id = new_repository_id()
-        self._folder = edge.config.node.data_dir / "tmp" / f"preview-{self.repository_id}"
+        self._folder = previews.node.data_dir / "tmp" / f"preview-{self.repository_id}"
         self._making: asyncio.Task[RepositoryView] | None = None
 
     @contextlib.contextmanager
     def token(self, actor: str) -> Iterator[str]:
         """A token that reads this preview on this node until the block ends."""
         token = f"{TOKEN_PREFIX}preview_{secrets.token_hex(24)}"
-        reader, readers = PreviewReader(self, actor), self._edge.guard.logins.preview_readers
+        reader, readers = PreviewReader(self, actor), self._previews.readers
         readers[token_digest(token)] = reader
         try:
             yield token
@@ -73,13 +95,15 @@ class Preview:
     async def view(self) -> RepositoryView:
         """Raises Unavailable if a pack has left this node."""
         if self._making is None:
-            self._making = self._edge.spawn(self._edge.reads.in_thread(self._make), "preview")
+            self._making = self._previews.tasks.spawn(
+                self._previews.reads.in_thread(self._make), "preview"
+            )
         return await asyncio.shield(self._making)
 
     def close(self) -> None:
         """Removes the folder, after all tokens have ended."""
         if self._making is not None:
-            self._edge.spawn(self._remove(self._making), "remove preview")
+            self._previews.tasks.spawn(self._remove(self._making), "remove preview")
 
     async def _remove(self, making: asyncio.Task[RepositoryView]) -> None:
         await asyncio.wait((making,))
@@ -87,9 +111,9 @@ class Preview:
 
     def _make(self) -> RepositoryView:
         self._folder.mkdir(mode=0o700)
-        real, reads = self._real, self._edge.reads
+        real, reads = self._real, self._previews.reads
         if real is None:
-            group, now_ms = GROUP_STORAGE, self._edge.clock_ms()
+            group, now_ms = GROUP_STORAGE, self._previews.clock.now_ms()
             row = RepositoryRow(
                 self.repository_id, 1, 0, self._object_format, b"", 0, b"", now_ms, None
             )

@@ -12,11 +12,11 @@ import uuid
 from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from typing import Literal
 
-from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.callbacks.callback_sender import Answer, CallbackFailed
+from quorepo.rpc.config.git_settings import GitSection, is_hidden
+from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.edge.callbacks.callback_sender import Answer, CallbackFailed, Sender
 from quorepo.rpc.edge.callbacks.previews import Preview
 from quorepo.rpc.edge.callbacks.records import Callback
-from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.request.origin import Origin
 
 _REASON_CHARACTERS_MAX = 300  # each refused ref repeats it
@@ -34,16 +34,74 @@ class RefQuestion:
     source: str | None = None  # of a fork or a rename
 
 
-async def refusal_by(
-    edge: EdgeContext, callbacks: Sequence[Callback], question: RefQuestion
-) -> str:
-    """Asks all callbacks at once and closes the preview. Returns the first no; empty: all agree.
+class Callbacks:
+    """Asks callbacks about changes."""
 
-    Raises:
-        Unavailable: no callback said no, and a callback could not tell.
-    """
-    with contextlib.closing(question.preview):
-        return await first_refusal(_ask(edge, callback, question) for callback in callbacks)
+    def __init__(self, sender: Sender, advertise: AdvertiseSection, git: GitSection) -> None:
+        self._sender = sender
+        self._advertise = advertise
+        self._git = git
+
+    async def refusal_by(self, callbacks: Sequence[Callback], question: RefQuestion) -> str:
+        """Asks all callbacks at once and closes the preview. Returns the first no; empty: all
+        agree.
+
+        Raises:
+            Unavailable: no callback said no, and a callback could not tell.
+        """
+        with contextlib.closing(question.preview):
+            return await first_refusal(self._ask(callback, question) for callback in callbacks)
+
+    async def _ask(self, callback: Callback, question: RefQuestion) -> str:
+        origin, preview = question.origin, question.preview
+        path = callback.path(preview.path)
+        # Hidden refs are for admins of `/`, and only these two kinds of callback must be theirs.
+        hidden = () if path == "/" or callback.authenticates else self._git.hidden_prefixes
+        refs = [
+            {"name": name.decode("utf-8", "backslashreplace"), "old": old, "new": new}
+            for name, old, new in question.refs
+            if not is_hidden(name, hidden)
+        ]
+        if not refs:
+            return ""
+        with preview.token(f"callback of {path}") as token:
+            told = {
+                "repository_id": question.repository_id,
+                "creates": preview.creates or bool(question.source),
+                "source": question.source,
+                "refs": refs,
+                "push_options": list(question.push_options),
+                "token": token,
+                "endpoint": self._advertise.grpc_address,
+            }
+            return await self.verdict_of(callback, "push", origin, preview.path, told)
+
+    async def verdict_of(
+        self,
+        callback: Callback,
+        kind: Literal["push", "rename"],
+        origin: Origin,
+        repository: str,
+        told: Mapping[str, object],
+    ) -> str:
+        """Asks one callback. Returns its no in words; empty: it agrees. Raises Unavailable."""
+        request_id = str(uuid.UUID(bytes=origin.asked_as or origin.request_id))
+        told = {**told, "user": origin.actor, "request_id": request_id}
+        try:
+            answer = await self._sender.ask(callback, kind, repository, told, Answer)
+        except CallbackFailed as error:
+            if not callback.fail_open:
+                raise
+            answer = Answer(allow=True, message=f"warning: {error.message}; going on without it")
+        message, visit = answer.message or "", origin.visit
+        if message and visit is not None and message not in visit.messages:
+            visit.messages += (message,)
+        if answer.allow:
+            return ""
+        why = " ".join(message.split())[:_REASON_CHARACTERS_MAX]
+        return f"declined by the callback of {callback.path(repository)!r}" + (
+            f": {why}" if why else ""
+        )
 
 
 async def first_refusal(verdicts: Iterable[Awaitable[str]]) -> str:
@@ -56,56 +114,3 @@ async def first_refusal(verdicts: Iterable[Awaitable[str]]) -> str:
         if isinstance(result, BaseException):
             raise result
     return ""
-
-
-async def _ask(edge: EdgeContext, callback: Callback, question: RefQuestion) -> str:
-    origin, preview = question.origin, question.preview
-    path = callback.path(preview.path)
-    # Hidden refs are for admins of `/`, and only these two kinds of callback must be theirs.
-    hidden = () if path == "/" or callback.authenticates else edge.config.git.hidden_prefixes
-    refs = [
-        {"name": name.decode("utf-8", "backslashreplace"), "old": old, "new": new}
-        for name, old, new in question.refs
-        if not is_hidden(name, hidden)
-    ]
-    if not refs:
-        return ""
-    with preview.token(f"callback of {path}") as token:
-        told = {
-            "repository_id": question.repository_id,
-            "creates": preview.creates or bool(question.source),
-            "source": question.source,
-            "refs": refs,
-            "push_options": list(question.push_options),
-            "token": token,
-            "endpoint": edge.config.advertise.grpc_address,
-        }
-        return await verdict_of(edge, callback, "push", origin, preview.path, told)
-
-
-async def verdict_of(
-    edge: EdgeContext,
-    callback: Callback,
-    kind: Literal["push", "rename"],
-    origin: Origin,
-    repository: str,
-    told: Mapping[str, object],
-) -> str:
-    """Asks one callback. Returns its no in words; empty: it agrees. Raises Unavailable."""
-    request_id = str(uuid.UUID(bytes=origin.asked_as or origin.request_id))
-    told = {**told, "user": origin.actor, "request_id": request_id}
-    try:
-        answer = await edge.callbacks.ask(callback, kind, repository, told, Answer)
-    except CallbackFailed as error:
-        if not callback.fail_open:
-            raise
-        answer = Answer(allow=True, message=f"warning: {error.message}; going on without it")
-    message, visit = answer.message or "", origin.visit
-    if message and visit is not None and message not in visit.messages:
-        visit.messages += (message,)
-    if answer.allow:
-        return ""
-    why = " ".join(message.split())[:_REASON_CHARACTERS_MAX]
-    return f"declined by the callback of {callback.path(repository)!r}" + (
-        f": {why}" if why else ""
-    )

@@ -23,11 +23,7 @@ from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, NEXT_STEP_KEY, NO_MAJO
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
 from quorepo.rpc.config.proposals_config import ProposalsSection
 from quorepo.rpc.edge.core_client.batches import ProposalBatches
-from quorepo.rpc.edge.core_client.rejections import (
-    MembersTooOld,
-    NeededAgain,
-    check_result,
-)
+from quorepo.rpc.edge.core_client.rejections import MembersTooOld, NeededAgain, check_result
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.storage.certainty import Certainty
 from quorepo.storage.errors import (
@@ -44,6 +40,7 @@ from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import current_work
 
 PROPOSE_TIMEOUT_S = 10.0  # for a command to be applied, where the caller has no deadline
+CORE_TIMEOUT_S = 4.0  # for a status; above what the core gives its peers
 _RETRY_PAUSE_S = 0.05
 _REPLACEMENT_PAUSE_S = 2.0
 _ANSWER_MARGIN_S = 0.5  # extra time for the core's answer after its deadline

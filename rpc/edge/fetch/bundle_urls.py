@@ -18,13 +18,16 @@ from cryptography.fernet import Fernet
 
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.levels import SINCE
-from quorepo.rpc.edge.access.access_changes import signing_key
-from quorepo.rpc.edge.access.visible_repositories import may_read
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.users_file import UsersFile
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Identity, Proof
 from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.storage.errors import PermissionDenied, Rejected
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 
 log = logging.getLogger(__name__)
@@ -34,58 +37,80 @@ _PURPOSE = b"bundle URLs"
 _NEW_KEY_S = 3.0  # how long a clone waits for the cluster's first key
 
 
-async def signed_query(edge: EdgeContext, repository_id: str, digest: str) -> dict[str, str] | None:
-    """The query for the current caller; None if the cluster has no key and cannot make one now, or
-    if another node could not judge the caller again, as with a guest of a private repository."""
-    visit = current_visit()
-    assert visit is not None, "every protocol serves its requests inside a visit"
-    proof = visit.identity.proof
-    if proof is None and not may_read(edge, ANONYMOUS, repository_id):
-        return None
-    query = {"expires": str(edge.clock_ms() // 1000 + int(edge.config.limits.bundle_url_s))}
-    try:
-        async with asyncio.timeout(_NEW_KEY_S):
-            secret = await signing_key(edge)
-    except MembersTooOld:
-        key = edge.file_users.derived_key(_PURPOSE)
-    except (Rejected, TimeoutError) as error:
-        log.info("no bundle is offered without a signing key", extra=fields(error=repr(error)))
-        return None
-    else:
-        key = _derived(secret, _PURPOSE)
-        if proof is not None:
-            sealed = _cipher(secret).encrypt(proof.kind.encode() + b" " + proof.value)
-            query["holder"] = sealed.decode()
-    return {**query, "signature": _signature(key, repository_id, digest, query)}
+class BundleUrls:
+    """Signs and checks the URLs of bundles."""
 
+    def __init__(
+        self,
+        access_changes: AccessChanges,
+        directory: Directory,
+        users_file: UsersFile,
+        visible_repositories: VisibleRepositories,
+        clock: Clock,
+        limits: StorageLimits,
+    ) -> None:
+        self._access_changes = access_changes
+        self._directory = directory
+        self._users_file = users_file
+        self._visible_repositories = visible_repositories
+        self._clock = clock
+        self._limits = limits
 
-def checked_holder(
-    edge: EdgeContext, repository_id: str, digest: str, query: Mapping[str, str]
-) -> Identity | None:
-    """The caller that got a URL, for `Logins.again`; None if the URL has the older form.
+    async def signed_query(self, repository_id: str, digest: str) -> dict[str, str] | None:
+        """The query for the current caller; None if the cluster has no key and cannot make one now,
+        or if another node could not judge the caller again, as with a guest of a private
+        repository."""
+        visit = current_visit()
+        assert visit is not None, "every protocol serves its requests inside a visit"
+        proof = visit.identity.proof
+        if proof is None and not self._visible_repositories.may_read(ANONYMOUS, repository_id):
+            return None
+        query = {"expires": str(self._clock.now_ms() // 1000 + int(self._limits.bundle_url_s))}
+        try:
+            async with asyncio.timeout(_NEW_KEY_S):
+                secret = await self._access_changes.signing_key()
+        except MembersTooOld:
+            key = self._users_file.users.derived_key(_PURPOSE)
+        except (Rejected, TimeoutError) as error:
+            log.info("no bundle is offered without a signing key", extra=fields(error=repr(error)))
+            return None
+        else:
+            key = _derived(secret, _PURPOSE)
+            if proof is not None:
+                sealed = _cipher(secret).encrypt(proof.kind.encode() + b" " + proof.value)
+                query["holder"] = sealed.decode()
+        return {**query, "signature": _signature(key, repository_id, digest, query)}
 
-    Raises PermissionDenied: the cluster did not give this URL, or its time is over.
-    """
-    directory = edge.guard.directory
-    secrets = directory.rows(access_lookups.signing_key)
-    keys = [_derived(secret, _PURPOSE) for secret in secrets]
-    if not keys and directory.level < SINCE["change_access"]:
-        keys = [edge.file_users.derived_key(_PURPOSE)]
-    given, expires = query.get("signature", ""), query.get("expires", "")
-    # Without these checks a line feed could move text from one signed part into another.
-    is_plain = f"{given}{expires}".isascii() and expires.isdigit() and digest.isalnum()
-    if not is_plain or not any(
-        hmac.compare_digest(_signature(key, repository_id, digest, query), given) for key in keys
-    ):
-        raise PermissionDenied("this bundle URL was not given by this cluster", next_step=NEXT_STEP)
-    if int(expires) * 1000 < edge.clock_ms():
-        raise PermissionDenied("the time of this bundle URL is over", next_step=NEXT_STEP)
-    if not secrets:
-        return None
-    if "holder" not in query:
-        return ANONYMOUS
-    kind, _, value = _cipher(secrets[0]).decrypt(query["holder"]).partition(b" ")
-    return Identity("", "none", proof=Proof(cast(Any, kind.decode()), value))
+    def checked_holder(
+        self, repository_id: str, digest: str, query: Mapping[str, str]
+    ) -> Identity | None:
+        """The caller that got a URL, for `Logins.again`; None if the URL has the older form.
+
+        Raises PermissionDenied: the cluster did not give this URL, or its time is over.
+        """
+        directory = self._directory
+        secrets = directory.rows(access_lookups.signing_key)
+        keys = [_derived(secret, _PURPOSE) for secret in secrets]
+        if not keys and directory.level < SINCE["change_access"]:
+            keys = [self._users_file.users.derived_key(_PURPOSE)]
+        given, expires = query.get("signature", ""), query.get("expires", "")
+        # Without these checks a line feed could move text from one signed part into another.
+        is_plain = f"{given}{expires}".isascii() and expires.isdigit() and digest.isalnum()
+        if not is_plain or not any(
+            hmac.compare_digest(_signature(key, repository_id, digest, query), given)
+            for key in keys
+        ):
+            raise PermissionDenied(
+                "this bundle URL was not given by this cluster", next_step=NEXT_STEP
+            )
+        if int(expires) * 1000 < self._clock.now_ms():
+            raise PermissionDenied("the time of this bundle URL is over", next_step=NEXT_STEP)
+        if not secrets:
+            return None
+        if "holder" not in query:
+            return ANONYMOUS
+        kind, _, value = _cipher(secrets[0]).decrypt(query["holder"]).partition(b" ")
+        return Identity("", "none", proof=Proof(cast(Any, kind.decode()), value))
 
 
 def _signature(key: bytes, repository_id: str, digest: str, query: Mapping[str, str]) -> str:

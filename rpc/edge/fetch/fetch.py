@@ -14,6 +14,7 @@ one fetch may reach different nodes).
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import dataclasses
 import logging
@@ -22,9 +23,11 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import TypeVar
 
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.fetch.bundles import bundle_uri
-from quorepo.rpc.edge.fetch.fetch_cache import Answer
+from quorepo.cluster.state.purge_lookups import last_purge_index
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.edge.fetch.bundles import Bundles
+from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
 from quorepo.rpc.edge.fetch.fetch_keys import (
     answer_key,
     has_digest,
@@ -33,22 +36,21 @@ from quorepo.rpc.edge.fetch.fetch_keys import (
     view_digest,
 )
 from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
-from quorepo.rpc.edge.fetch.small_replies import SmallReply
-from quorepo.rpc.edge.reads.forks import unreached
-from quorepo.rpc.edge.reads.opened import are_open
+from quorepo.rpc.edge.fetch.small_replies import SmallReplies, SmallReply
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, Advertisement, encoded_refs
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.reply import Liveness, Reply
+from quorepo.rpc.edge.request.slots import Slots
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Tell
-from quorepo.storage.errors import (
-    DamagedPack,
-    InvalidArgument,
-    NotFound,
-    QuorepoError,
-    Unavailable,
-)
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import DamagedPack, InvalidArgument, NotFound, QuorepoError, Unavailable
+from quorepo.storage.git.advertise import advertise_capabilities_v2, advertise_upload_pack_v0
 from quorepo.storage.git.base_bundle import bundle_uri_answer
 from quorepo.storage.git.fetch_answer import (
     KEEPALIVE,
@@ -61,12 +63,7 @@ from quorepo.storage.git.fetch_answer import (
     sends_pack,
     warning_frames,
 )
-from quorepo.storage.git.fetch_jobs import (
-    BuildPack,
-    BuiltPack,
-    Negotiate,
-    ObjectSizes,
-)
+from quorepo.storage.git.fetch_jobs import BuildPack, BuiltPack, Negotiate, ObjectSizes
 from quorepo.storage.git.fetch_parser import parse_v0_request, parse_v2_request
 from quorepo.storage.git.fetch_request import (
     BundleUriRequest,
@@ -86,9 +83,11 @@ from quorepo.storage.git.upload_pack import (
     ls_refs,
     resolve_wanted_refs,
 )
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
 from quorepo.storage.workers.jobs import Job
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 log = logging.getLogger(__name__)
 
@@ -98,121 +97,166 @@ _FORMER_WANTS_MAX = 1000  # searched for in history; a request with more is refu
 _T = TypeVar("_T")
 
 
-async def upload_pack(
-    edge: EdgeContext,
-    path: str,
-    version: int,
-    incoming: Incoming,
-    reply: Reply,
-    *,
-    has_url: bool = False,
-    may_be_old: bool = False,
-    warning: str = "",
-) -> RepositoryView:
-    """Serves the body of one upload-pack request; what goes wrong is part of the answer.
+@dataclasses.dataclass(eq=False, repr=False)
+class Fetches:
+    """Serves clones and fetches for every protocol."""
 
-    Args:
-        path: normalized.
-        version: of the protocol: 0, 1 or 2.
-        has_url: the client came over HTTP, where it finds bundles, too.
-        may_be_old: it is served without a majority, too (`StaleReads`).
-        warning: a line for its terminal, before the pack.
+    bundles: Bundles
+    disk: DiskReserve
+    fetch_cache: FetchCache
+    fetch_slots: Slots
+    fork_walks: ForkWalks
+    reads: Reads
+    small_replies: SmallReplies
+    stale_reads: StaleReads
+    workers: WorkerPool
+    failures: Failures
+    metrics: EdgeMetrics
+    git: GitSection
+    limits: StorageLimits
+    storage_config: StorageSection
 
-    Returns:
-        The repository as the answer shows it.
+    async def advertise(
+        self, path: str, version: int, preamble: bytes = b"", *, may_be_old: bool = False
+    ) -> Advertisement:
+        """The refs (protocol 0 and 1), or the capabilities (2: no preamble), for a fetch.
 
-    Raises:
-        NotFound: no such repository. Nothing was written to `reply`.
-        Unavailable: that can't be told now. Nothing was written to `reply`.
-        ConnectionError, CancelledError: the client is gone.
-    """
-    incoming.expect(edge.config.limits.request_bytes_per_s_min)
-    view = await edge.reads.find(path, consistency="local")
-    reads = edge.old_reads if may_be_old else edge.reads
-    if view is None:
-        view = await reads.open(path)
-    known: SmallReply | None = None
-    try:
-        limits = edge.config.limits
-        body = await incoming.read_all(
-            limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
-        )
-        # A cached reply, which other clients share, contains no warning.
-        asked: tuple[int, bytes] | None = None if warning else (version, body)
-        if asked and has_digest(view):
-            known = edge.small_replies.get((view_digest(view), version, body))
-        request = known.request if known else await _parse(edge, view, version, body)
-        if isinstance(request, LsRefsRequest):
-            view = await reads.open(path)
-            await reply.write_last(await _ls_refs(edge, request, view))
-            return view
-        if isinstance(request, ObjectInfoRequest):
-            await reply.write(await _object_info(edge, request, view))
-            return view
-        if isinstance(request, BundleUriRequest):
-            if not edge.config.git.bundle_uri:
-                raise InvalidArgument("invalid command 'bundle-uri'")
-            uri = await bundle_uri(edge, view) if has_url else None
-            await reply.write(bundle_uri_answer(uri))
-            return view
-        if request.want_refs:
-            # The client takes the answer for the refs' values: it must be as new as ls-refs.
-            view = await reads.open(path)
-            request = resolve_wanted_refs(request, view.resolve)
-            asked = None
-    except QuorepoError as error:
-        edge.metrics.errors.labels(error.reason).inc()
-        if not await incoming.drain(edge.config.limits.fetch_request_bytes_max):
-            reply.close_after()
-        await reply.write(error_packet(str(error)))
-        return view
-    return await _Fetch(edge, reads, view, request, reply, asked, warning).run(known)
+        `may_be_old`: the client is served without a majority, too (`StaleReads`).
 
-
-async def _parse(edge: EdgeContext, view: RepositoryView, version: int, body: bytes) -> V2Request:
-    limits = edge.config.limits
-    bounds = {
-        "lines_max": limits.negotiation_lines_max,
-        "filters_max": limits.filters_combined_max,
-    }
-
-    def parse() -> V2Request:
+        Raises:
+            NotFound, Unavailable
+        """
+        self.metrics.advertisements.labels(UPLOAD_PACK).inc()
+        view = await (self.stale_reads if may_be_old else self.reads).open(path)
         if version == 2:
-            return parse_v2_request(body, view.object_format, **bounds)
-        return parse_v0_request(body, view.object_format, version=version, **bounds)
-
-    if len(body) <= _PARSED_AT_ONCE_BYTES:
-        return parse()
-    return await edge.reads.in_thread(parse)
-
-
-async def _ls_refs(edge: EdgeContext, request: LsRefsRequest, view: RepositoryView) -> bytes:
-    edge.metrics.advertisements.labels("ls-refs").inc()
-
-    return await edge.reads.in_thread(lambda: ls_refs(request, view.git_view()))
-
-
-async def _object_info(
-    edge: EdgeContext, request: ObjectInfoRequest, view: RepositoryView
-) -> bytes:
-    with edge.fetch_slots.take():
-        tips = await edge.reads.in_thread(lambda: view.git_view().tips())
-        sizes = await edge.workers.run(
-            ObjectSizes(request.oids, tips), view.describe(), edge.config.limits.worker_timeout_s
+            bundle_uri = self.git.bundle_uri
+            capabilities = advertise_capabilities_v2(view.object_format, bundle_uri=bundle_uri)
+            return Advertisement(capabilities, view)
+        body = await encoded_refs(
+            self.reads,
+            view,
+            f"{UPLOAD_PACK} {version} {len(preamble)}",
+            lambda refs: preamble + advertise_upload_pack_v0(refs, version),
         )
-    return object_info_answer(request, sizes)
+        return Advertisement(body, view)
 
+    async def upload_pack(
+        self,
+        path: str,
+        version: int,
+        incoming: Incoming,
+        reply: Reply,
+        *,
+        has_url: bool = False,
+        may_be_old: bool = False,
+        warning: str = "",
+    ) -> RepositoryView:
+        """Serves the body of one upload-pack request; what goes wrong is part of the answer.
 
-async def _without_unreached(
-    edge: EdgeContext, view: RepositoryView, request: FetchRequest
-) -> FetchRequest:
-    """Leaves out the client's commits that only a fork's source had. An acknowledgement would
-    confirm such a commit, and a thin pack would name its files as the bases of deltas."""
-    withheld = await unreached(edge, view, request.haves)
-    if not withheld:
-        return request
-    haves = tuple(oid for oid in request.haves if oid not in withheld)
-    return dataclasses.replace(request, haves=haves)
+        Args:
+            path: normalized.
+            version: of the protocol: 0, 1 or 2.
+            has_url: the client came over HTTP, where it finds bundles, too.
+            may_be_old: it is served without a majority, too (`StaleReads`).
+            warning: a line for its terminal, before the pack.
+
+        Returns:
+            The repository as the answer shows it.
+
+        Raises:
+            NotFound: no such repository. Nothing was written to `reply`.
+            Unavailable: that can't be told now. Nothing was written to `reply`.
+            ConnectionError, CancelledError: the client is gone.
+        """
+        incoming.expect(self.limits.request_bytes_per_s_min)
+        view = await self.reads.find(path, consistency="local")
+        reads = self.stale_reads if may_be_old else self.reads
+        if view is None:
+            view = await reads.open(path)
+        known: SmallReply | None = None
+        try:
+            limits = self.limits
+            body = await incoming.read_all(
+                limits.fetch_request_bytes_max, "limits.fetch_request_bytes_max"
+            )
+            # A cached reply, which other clients share, contains no warning.
+            asked: tuple[int, bytes] | None = None if warning else (version, body)
+            if asked and has_digest(view):
+                known = self.small_replies.get((view_digest(view), version, body))
+            request = known.request if known else await self._parse(view, version, body)
+            if isinstance(request, LsRefsRequest):
+                view = await reads.open(path)
+                await reply.write_last(await self._ls_refs(request, view))
+                return view
+            if isinstance(request, ObjectInfoRequest):
+                await reply.write(await self._object_info(request, view))
+                return view
+            if isinstance(request, BundleUriRequest):
+                if not self.git.bundle_uri:
+                    raise InvalidArgument("invalid command 'bundle-uri'")
+                uri = await self.bundles.uri(view) if has_url else None
+                await reply.write(bundle_uri_answer(uri))
+                return view
+            if request.want_refs:
+                # The client takes the answer for the refs' values: it must be as new as ls-refs.
+                view = await reads.open(path)
+                request = resolve_wanted_refs(request, view.resolve)
+                asked = None
+        except QuorepoError as error:
+            self.metrics.errors.labels(error.reason).inc()
+            if not await incoming.drain(self.limits.fetch_request_bytes_max):
+                reply.close_after()
+            await reply.write(error_packet(str(error)))
+            return view
+        return await _Fetch(self, reads, view, request, reply, asked, warning).run(known)
+
+    async def drop_purged_answers(self) -> None:
+        """Runs for ever, as often as the core's sweep. Empties the caches after a purge, because
+        their keys do not tell the repository."""
+        known, doomed = 0, set[bytes]()
+        while True:
+            await asyncio.sleep(self.storage_config.sweep_interval_s)
+            try:
+                found = sum(
+                    await self.reads.in_every_group(lambda state: [last_purge_index(state)])
+                )
+            except Unavailable as error:
+                log.debug("purges are not known yet", extra=fields(error=str(error)))
+                continue
+            if found != known:
+                known, doomed = found, self.fetch_cache.keys()
+                self.small_replies.clear()
+            if doomed:
+                doomed = self.fetch_cache.drop_idle(doomed)
+
+    async def _parse(self, view: RepositoryView, version: int, body: bytes) -> V2Request:
+        limits = self.limits
+        bounds = {
+            "lines_max": limits.negotiation_lines_max,
+            "filters_max": limits.filters_combined_max,
+        }
+
+        def parse() -> V2Request:
+            if version == 2:
+                return parse_v2_request(body, view.object_format, **bounds)
+            return parse_v0_request(body, view.object_format, version=version, **bounds)
+
+        if len(body) <= _PARSED_AT_ONCE_BYTES:
+            return parse()
+        return await self.reads.in_thread(parse)
+
+    async def _ls_refs(self, request: LsRefsRequest, view: RepositoryView) -> bytes:
+        self.metrics.advertisements.labels("ls-refs").inc()
+
+        return await self.reads.in_thread(lambda: ls_refs(request, view.git_view()))
+
+    async def _object_info(self, request: ObjectInfoRequest, view: RepositoryView) -> bytes:
+        with self.fetch_slots.take():
+            tips = await self.reads.in_thread(lambda: view.git_view().tips())
+            sizes = await self.workers.run(
+                ObjectSizes(request.oids, tips), view.describe(), self.limits.worker_timeout_s
+            )
+        return object_info_answer(request, sizes)
 
 
 def _silence(_text: str) -> None:
@@ -222,7 +266,7 @@ def _silence(_text: str) -> None:
 class _Fetch:
     def __init__(
         self,
-        edge: EdgeContext,
+        fetches: Fetches,
         reads: Reads | StaleReads,
         view: RepositoryView,
         request: FetchRequest,
@@ -232,7 +276,7 @@ class _Fetch:
     ) -> None:
         """`asked`: version and bytes of the request, if they say all of it."""
         self._asked = asked
-        self._edge = edge
+        self._fetches = fetches
         self._reads = reads
         self._warning = warning
         self._view = view
@@ -254,16 +298,18 @@ class _Fetch:
             raise
         except QuorepoError as error:
             result = "failed"
-            self._edge.metrics.errors.labels(error.reason).inc()
+            self._fetches.metrics.errors.labels(error.reason).inc()
             await self._tell(str(error))
         except Exception as error:  # the client gets an answer  # noqa: BLE001
             result = "failed"
-            await self._tell(self._edge.failed(log, "fetch failed", self._view.path, error))
+            await self._tell(
+                self._fetches.failures.report(log, "fetch failed", self._view.path, error)
+            )
         finally:
             if self._answering:
                 seconds = time.monotonic() - started
-                self._edge.metrics.fetches.labels(kind, result).inc()
-                self._edge.metrics.fetch_seconds.observe(seconds)
+                self._fetches.metrics.fetches.labels(kind, result).inc()
+                self._fetches.metrics.fetch_seconds.observe(seconds)
                 log.info(
                     kind,
                     extra=fields(
@@ -281,8 +327,8 @@ class _Fetch:
     async def _send_small(self, reply: SmallReply, source: str) -> int:
         self._answering = True
         await self._reply.write_last(reply.data)
-        self._edge.metrics.answers.labels(source).inc()
-        self._edge.metrics.answer_bytes.labels(source).inc(reply.pack_bytes)
+        self._fetches.metrics.answers.labels(source).inc()
+        self._fetches.metrics.answer_bytes.labels(source).inc(reply.pack_bytes)
         return reply.pack_bytes
 
     async def _answer(self) -> int:
@@ -302,14 +348,14 @@ class _Fetch:
         except DamagedPack:
             # Packs are replaced now and then; what was negotiated holds for their successors. If
             # the packs are unchanged, the cached answer itself may be damaged.
-            view = await self._edge.reads.open(self._view.path, consistency="local")
+            view = await self._fetches.reads.open(self._view.path, consistency="local")
             self._view = view
-            seen = await self._edge.reads.in_thread(lambda: view_digest(view))
+            seen = await self._fetches.reads.in_thread(lambda: view_digest(view))
             return await self._send(seen, negotiation)
 
     async def _send(self, seen: bytes, negotiation: Negotiation) -> int:
         """Raises DamagedPack when nothing but the preamble was written yet, if that."""
-        request, cache = self._request, self._edge.fetch_cache
+        request, cache = self._request, self._fetches.fetch_cache
         key = await self._off_loop(lambda: answer_key(seen, request, negotiation))
         answer = cache.get(key)
         source = "hit" if answer else "shared" if cache.is_building(key) else "built"
@@ -320,7 +366,7 @@ class _Fetch:
             return await self._send_small(reply, source)
         if source == "built" and not self._answering:
             # A node that is busy says so in an ERR packet, as long as that can be.
-            with self._edge.fetch_slots.take():
+            with self._fetches.fetch_slots.take():
                 pass
         self._answering = True
         if answer is None:
@@ -334,9 +380,9 @@ class _Fetch:
                         seen, small, answer.pack_bytes, is_whole=bool(preamble)
                     )
                     return await self._send_small(reply, source)
-                self._edge.metrics.answers.labels(source).inc()
+                self._fetches.metrics.answers.labels(source).inc()
                 await send_pack(self._reply, request, answer, preamble)
-                self._edge.metrics.answer_bytes.labels(source).inc(answer.pack_bytes)
+                self._fetches.metrics.answer_bytes.labels(source).inc(answer.pack_bytes)
             except DamagedPack:
                 self._preamble = preamble
                 cache.drop(key)
@@ -353,7 +399,7 @@ class _Fetch:
         a preamble that was sent earlier to report progress."""
         reply = SmallReply(self._request, data, pack_bytes)
         if is_whole and self._asked is not None:
-            self._edge.small_replies.put((seen, *self._asked), reply)
+            self._fetches.small_replies.put((seen, *self._asked), reply)
         return reply
 
     def _pack_at_once(self, negotiation: Negotiation) -> bytes | None:
@@ -362,7 +408,7 @@ class _Fetch:
         is_plain = not (request.filter or request.deepens or request.client_shallow)
         if not (is_plain and negotiation.common and is_at_hand(view, request)):
             return None
-        if not are_open(self._edge, view, with_graph=True):
+        if not self._fetches.reads.are_open(view, with_graph=True):
             return None
 
         def make() -> bytes:
@@ -391,18 +437,18 @@ class _Fetch:
             return await self._negotiate_with(self._view)
         except NotFound:
             if not (former := await self._former_tips()):
-                if self._edge.old_reads.age_ms is not None:
+                if self._fetches.stale_reads.age_ms is not None:
                     # others may have it, and this node cannot tell
-                    await self._edge.reads.confirm()
+                    await self._fetches.reads.confirm()
                 raise
             return await self._negotiate_with(self._view, former)
 
     async def _former_tips(self) -> list[bytes]:
         """Wants that were branch tips before a forced push. A client may have seen them earlier, or
         a job was queued for them. They exist until a prune removes them."""
-        grace_s = self._edge.config.storage.prune_grace_s
+        grace_s = self._fetches.storage_config.prune_grace_s
         others = set(self._request.wants[:_FORMER_WANTS_MAX])
-        return await self._edge.reads.named_before(self._view, others, grace_s)
+        return await self._fetches.reads.named_before(self._view, others, grace_s)
 
     async def _negotiate_with(
         self, view: RepositoryView, former: Sequence[bytes] = ()
@@ -421,21 +467,21 @@ class _Fetch:
             return found or Negotiate(request, tips, excluded_tips(request, refs))
 
         async def ask() -> Negotiation:
-            own = await _without_unreached(self._edge, view, request)
+            own = await self._without_unreached(view, request)
             found = await self._off_loop(lambda: find(own))
             if isinstance(found, Negotiation):
                 return found
             return await self._run(found, view, _silence)
 
         seen, key = await self._off_loop(keys)
-        return seen, await self._edge.fetch_cache.negotiation(key, ask)
+        return seen, await self._fetches.fetch_cache.negotiation(key, ask)
 
     async def _off_loop(self, function: Callable[[], _T]) -> _T:
         """The result of work on the view and the request; in a thread unless it is quick."""
         if is_at_hand(self._view, self._request):
             with contextlib.suppress(TooMuchWork):
                 return at_once(function, Patience())
-        return await self._edge.reads.in_thread(function)
+        return await self._fetches.reads.in_thread(function)
 
     async def _build(self, key: bytes, negotiation: Negotiation) -> Answer:
         """Builds the answer, and reports the progress to the client."""
@@ -448,16 +494,16 @@ class _Fetch:
 
         async def build(out: Path, tell: Tell) -> BuiltPack:
             job = await self._off_loop(lambda: prepare(out))
-            with self._edge.metrics.build_seconds.time():
+            with self._fetches.metrics.build_seconds.time():
                 work = self._run(job, view, tell)
-                return await self._edge.fetch_cache.within_reserve(self._edge.disk, out, work)
+                return await self._fetches.fetch_cache.within_reserve(self._fetches.disk, out, work)
 
         keepalive = KEEPALIVE if request.side_band else b""
         # The preamble is sent with the pack, unless that takes long: one packet, not three.
         async with Liveness(self._reply, keepalive, before=self._take_preamble) as alive:
             # A worker may wait in the queue, or derive a missing file, before it counts anything.
             alive.say(progress_frames(request, "Enumerating objects: 0\r"))
-            return await self._edge.fetch_cache.build(
+            return await self._fetches.fetch_cache.build(
                 key,
                 view.object_format,
                 build,
@@ -466,9 +512,9 @@ class _Fetch:
 
     async def _run(self, job: Job[_T], view: RepositoryView, tell: Tell) -> _T:
         # Only requests that need a worker take a slot: a hundred clients may wait for one build.
-        with self._edge.fetch_slots.take():
-            return await self._edge.workers.run(
-                job, view.describe(), self._edge.config.limits.worker_timeout_s, tell
+        with self._fetches.fetch_slots.take():
+            return await self._fetches.workers.run(
+                job, view.describe(), self._fetches.limits.worker_timeout_s, tell
             )
 
     async def _tell(self, message: str) -> None:
@@ -478,3 +524,12 @@ class _Fetch:
             await self._reply.write(self._take_preamble() + frames)
         else:
             self._reply.abort()
+
+    async def _without_unreached(self, view: RepositoryView, request: FetchRequest) -> FetchRequest:
+        """Leaves out the client's commits that only a fork's source had. An acknowledgement would
+        confirm such a commit, and a thin pack would name its files as the bases of deltas."""
+        withheld = await self._fetches.fork_walks.unreached(view, request.haves)
+        if not withheld:
+            return request
+        haves = tuple(oid for oid in request.haves if oid not in withheld)
+        return dataclasses.replace(request, haves=haves)

@@ -11,17 +11,21 @@ from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.access_lookups import GrantRow
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.internal.v1.access_pb2 import AccessResult, ChangeAccess
-from quorepo.rpc.edge.access.access_changes import new_key, nodes_behind, propose
-from quorepo.rpc.edge.access.minting import Minting, checked_ttl_s
+from quorepo.rpc.edge.access.access_changes import AccessChanges, new_key
+from quorepo.rpc.edge.access.grants import grants_on, role_on
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.minting import Minter, checked_ttl_s
 from quorepo.rpc.edge.access.remaining_grants import reaching
 from quorepo.rpc.edge.access.signed_tokens import OPERATIONS, OWN_ISSUER, public_key
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.access.users_file import UsersFile
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, telling_request_id
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.rights import (
     ANYONE,
     ROLES,
@@ -49,50 +53,95 @@ class _Request(Protocol):
     request_id: str
 
 
-async def commit(
-    edge: EdgeContext, request: _Request, context: Context, change: ChangeAccess
-) -> tuple[access_pb2.AccessChange, AccessResult]:
-    """Makes the caller's change, and waits until every node that answers has it."""
-    request_id = request_uuid(request.request_id)
-    with telling_request_id(request_id):
-        origin = edge.origin(caller().user, request_id.bytes)
-        result = await propose(edge, change, origin, time_left_s(context, PROPOSE_TIMEOUT_S))
-        behind = await nodes_behind(edge, result.log_index)
-    return access_pb2.AccessChange(nodes_behind=behind), result
+class AccessCalls:
+    """The steps that the services for grants, users, rules and callbacks share."""
 
+    def __init__(
+        self,
+        access_changes: AccessChanges,
+        directory: Directory,
+        users_file: UsersFile,
+        origins: Origins,
+    ) -> None:
+        self._access_changes = access_changes
+        self._directory = directory
+        self._users_file = users_file
+        self._origins = origins
 
-async def commit_removal(
-    edge: EdgeContext,
-    request: _Request,
-    context: Context,
-    change: ChangeAccess,
-    subject: str,
-    remaining: Callable[[Connection], list[tuple[GrantRow, str]]],
-) -> access_pb2.AccessChange:
-    """`commit` for a change that takes a right away. The answer names what the subject keeps."""
-    request.request_id = str(request_id := request_uuid(request.request_id))
-    answer, result = await commit(edge, request, context, change)
-    with telling_request_id(request_id):
-        try:
-            rows = await edge.guard.directory.many_rows(remaining)
-        except Unavailable as error:  # as it is, this would say that nothing happened
-            raise OutcomeUnknown(
-                f"the change is made, but what {subject!r} keeps is not known ({error.message})",
-                next_step="repeat it with the same request id",
-            ) from error
-    for grant, path in rows[:_REMAINING_MAX]:
-        answer.remaining.add(subject=grant.subject, role=role_message(grant.role), path=path)
-    answer.remaining_count, answer.revoked_count = len(rows), result.revoked
-    answer.in_users_file = subject in edge.file_users.roles
-    return answer
+    async def commit(
+        self, request: _Request, context: Context, change: ChangeAccess
+    ) -> tuple[access_pb2.AccessChange, AccessResult]:
+        """Makes the caller's change, and waits until every node that answers has it."""
+        request_id = request_uuid(request.request_id)
+        with telling_request_id(request_id):
+            origin = self._origins.new(caller().user, request_id.bytes)
+            result = await self._access_changes.propose(
+                change, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
+            )
+            behind = await self._access_changes.nodes_behind(result.log_index)
+        return access_pb2.AccessChange(nodes_behind=behind), result
+
+    async def commit_removal(
+        self,
+        request: _Request,
+        context: Context,
+        change: ChangeAccess,
+        subject: str,
+        remaining: Callable[[Connection], list[tuple[GrantRow, str]]],
+    ) -> access_pb2.AccessChange:
+        """`commit` for a change that takes a right away. The answer names what the subject
+        keeps."""
+        request.request_id = str(request_id := request_uuid(request.request_id))
+        answer, result = await self.commit(request, context, change)
+        with telling_request_id(request_id):
+            try:
+                rows = await self._directory.many_rows(remaining)
+            except Unavailable as error:  # as it is, this would say that nothing happened
+                raise OutcomeUnknown(
+                    f"the change is made, but what {subject!r} keeps is not known "
+                    f"({error.message})",
+                    next_step="repeat it with the same request id",
+                ) from error
+        for grant, path in rows[:_REMAINING_MAX]:
+            answer.remaining.add(subject=grant.subject, role=role_message(grant.role), path=path)
+        answer.remaining_count, answer.revoked_count = len(rows), result.revoked
+        answer.in_users_file = subject in self._users_file.users.roles
+        return answer
+
+    def unknown_subject(self, subject: str) -> str:
+        """A warning if there is no such user or group; else empty."""
+        directory = self._directory
+        if subject.startswith("@"):
+            exists = subject == ANYONE or directory.rows(access_lookups.users, subject, "", 1)
+            return "" if exists else f"group {subject!r} does not exist, because it has no member"
+        if subject in self._users_file.users.roles or directory.rows(access_lookups.user, subject):
+            return ""
+        is_group = directory.rows(access_lookups.users, f"@{subject}", "", 1)
+        return f"user {subject!r} does not exist" + (
+            f"; the group is '@{subject}'" if is_group else ""
+        )
 
 
 class AccessService(access_pb2_grpc.AccessServiceServicer):
     """See protos/quorepo/v1/access.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._guard = edge.guard
+    def __init__(
+        self,
+        access_calls: AccessCalls,
+        core: Core,
+        directory: Directory,
+        guard: Guard,
+        minter: Minter,
+        reads: Reads,
+        users_file: UsersFile,
+    ) -> None:
+        self._access_calls = access_calls
+        self._core = core
+        self._directory = directory
+        self._guard = guard
+        self._minter = minter
+        self._reads = reads
+        self._users_file = users_file
 
     async def SetGrant(
         self, request: access_pb2.SetGrantRequest, context: Context
@@ -100,7 +149,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         """Replaces the subject's grant on the same path."""
         place = await self._guard.administered(caller(), request.path)
         grant = self._grant(request.subject, place, role_of(request.role))
-        warning = unknown_subject(self._edge, grant.subject)
+        warning = self._access_calls.unknown_subject(grant.subject)
         answer = await self._commit(request, context, ChangeAccess(set_grant=grant))
         answer.warnings.extend(filter(None, [warning]))
         return answer
@@ -119,7 +168,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         """A call of its own, because an older node would ignore a flag and revoke one grant."""
         place = await self._guard.administered(caller(), request.path)
         subject, folder = checked_subject(request.subject), f"{place.path}/"
-        if place.repository_id and await self._guard.directory.many_rows(
+        if place.repository_id and await self._directory.many_rows(
             access_lookups.grants_below, folder, subject, ("", ""), 1
         ):
             raise InvalidArgument(
@@ -138,7 +187,9 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         place: Place,
     ) -> access_pb2.AccessChange:
         left = partial(reaching, subject=request.subject, places=[place])
-        return await commit_removal(self._edge, request, context, change, request.subject, left)
+        return await self._access_calls.commit_removal(
+            request, context, change, request.subject, left
+        )
 
     def _grant(self, subject: str, place: Place, role: str) -> entries.SetGrant:
         """An empty role removes the grant."""
@@ -147,13 +198,15 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         return entries.SetGrant(subject=subject, scope=place.scopes[0], role=role)
 
     def _check_public(self, place: Place, role: str) -> None:
-        guard, (scope, *above) = self._guard, place.scopes
-        old = guard.role("", place)
-        new = role or (guard.role("", Place(above[0])) if above else "none")
-        if role == old and all(grant.scope != scope for grant in guard.grants("", place)):
+        scope, *above = place.scopes
+        old = role_on(self._directory, "", place)
+        new = role or (role_on(self._directory, "", Place(above[0])) if above else "none")
+        if role == old and all(
+            grant.scope != scope for grant in grants_on(self._directory, "", place)
+        ):
             old = "none"  # a copy of the grant above would outlast that grant
         what = f"{'set' if role else 'revoke'} this grant on {place.path!r}"
-        guard.require_no_more_public(caller(), old, new, what)
+        self._guard.require_no_more_public(caller(), old, new, what)
 
     async def ListGrants(
         self, request: access_pb2.ListGrantsRequest, context: Context
@@ -163,7 +216,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         key = PageKey("grants", place.path, request.subject)
         subject, _, scope = key.key(request.page_token).decode(errors="replace").partition(" ")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        rows = await self._guard.directory.many_rows(
+        rows = await self._directory.many_rows(
             access_lookups.grants_below, place.path, request.subject, (subject, scope), size + 1
         )
         answer = access_pb2.ListGrantsResponse()
@@ -184,15 +237,15 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
             place = self._guard.as_seen(identity, place)
             is_self = name == identity.account and not identity.limits
             self._guard.require(identity, "read" if is_self else "admin", place)
-        users = self._guard.directory.rows(access_lookups.user, name)
-        file_role = self._edge.file_users.roles.get(name)
+        users = self._directory.rows(access_lookups.user, name)
+        file_role = self._users_file.users.roles.get(name)
         if not (users or file_role or name.startswith("@")):
             raise NotFound(f"user {name!r} does not exist", next_step="see quorepo user list")
         answer = access_pb2.CheckAccessResponse(disabled=any(user.disabled for user in users))
-        for grant in sorted(self._guard.grants(name, place)):
+        for grant in sorted(grants_on(self._directory, name, place)):
             path = grant.scope if grant.scope.endswith("/") else place.path
             answer.grants.add(subject=grant.subject, role=role_message(grant.role), path=path)
-        granted = "none" if answer.disabled else self._guard.role(name, place)
+        granted = "none" if answer.disabled else role_on(self._directory, name, place)
         answer.role = role_message(highest((granted, file_role or "none")))
         if file_role:
             answer.file_role = role_message(file_role)
@@ -203,7 +256,7 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     ) -> access_pb2.MintedToken:
         """A token for one repository goes by its id, as a grant does."""
         place = self._guard.as_seen(caller(), await self._guard.named(request.path))
-        minting = await Minting.prepare(self._edge, caller(), place, request.options)
+        minting = await self._minter.prepare(caller(), place, request.options)
         self._guard.require_existing(place)
         return minting.token(place)
 
@@ -213,11 +266,11 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
         """Stores the issuer with its defaults filled in."""
         await self._guard.authorize("admin")
         issuer = _checked_issuer(request.issuer)
-        if issuer.name in (OWN_ISSUER, "node") or issuer.name in self._edge.file_users.roles:
+        if issuer.name in (OWN_ISSUER, "node") or issuer.name in self._users_file.users.roles:
             raise AlreadyExists(f"the name {issuer.name!r} is taken", next_step="use another name")
         if not issuer.audience:
-            await self._edge.reads.confirm()  # a node that is still joining has no cluster id
-            status = await self._edge.core.status(CORE_TIMEOUT_S, this_node_only=True)
+            await self._reads.confirm()  # a node that is still joining has no cluster id
+            status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
             issuer.audience = f"{OWN_ISSUER}:{status.cluster_id}"
         stored = entries.SetIssuer(
             name=issuer.name,
@@ -233,8 +286,8 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     ) -> access_pb2.ListIssuersResponse:
         """All in one answer."""
         await self._guard.authorize("admin")
-        await self._edge.reads.confirm()
-        records = await self._guard.directory.many_rows(access_lookups.issuers)
+        await self._reads.confirm()
+        records = await self._directory.many_rows(access_lookups.issuers)
         return access_pb2.ListIssuersResponse(issuers=map(access_pb2.Issuer.FromString, records))
 
     async def RevokeIssued(
@@ -265,25 +318,13 @@ class AccessService(access_pb2_grpc.AccessServiceServicer):
     async def _commit(
         self, request: _Request, context: Context, change: ChangeAccess
     ) -> access_pb2.AccessChange:
-        return (await commit(self._edge, request, context, change))[0]
+        return (await self._access_calls.commit(request, context, change))[0]
 
 
 def checked_subject(subject: str) -> str:
     """A user, `@group` or `@anyone`. Raises InvalidArgument."""
     checked_name(subject.removeprefix("@"), "a user or a group")
     return subject
-
-
-def unknown_subject(edge: EdgeContext, subject: str) -> str:
-    """A warning if there is no such user or group; else empty."""
-    directory = edge.guard.directory
-    if subject.startswith("@"):
-        exists = subject == ANYONE or directory.rows(access_lookups.users, subject, "", 1)
-        return "" if exists else f"group {subject!r} does not exist, because it has no member"
-    if subject in edge.file_users.roles or directory.rows(access_lookups.user, subject):
-        return ""
-    is_group = directory.rows(access_lookups.users, f"@{subject}", "", 1)
-    return f"user {subject!r} does not exist" + (f"; the group is '@{subject}'" if is_group else "")
 
 
 def role_message(role: str) -> access_pb2.Role.ValueType:

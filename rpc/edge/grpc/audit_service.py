@@ -6,20 +6,21 @@ from __future__ import annotations
 import asyncio
 import functools
 
-from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import group_cut
 from quorepo.cluster.state.rows import NodeRow
-from quorepo.rpc.edge.access.visible_refs import hidden_from
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.audit.audit_entries import Query
 from quorepo.rpc.edge.audit.history_entries import scan_changes
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.audit.trail import Trail
 from quorepo.rpc.edge.grpc.audit_pages import Page
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.workers.shares import Places
 from quorepo.v1 import audit_pb2_grpc
@@ -34,30 +35,36 @@ _WAITING_MAX = 64
 class AuditService(audit_pb2_grpc.AuditServiceServicer):
     """See protos/quorepo/v1/audit.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._peers = PeerChannels(edge.config)
-        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
-        self._groups = {GROUP_STORAGE: StateReader(edge.reads.layout(GROUP_STORAGE))}
+    def __init__(
+        self,
+        guard: Guard,
+        peers: PeerChannels,
+        reads: Reads,
+        trail: Trail,
+        visible_refs: VisibleRefs,
+        node: NodeSection,
+    ) -> None:
+        self._guard = guard
+        self._peers = peers
+        self._reads = reads
+        self._trail = trail
+        self._visible_refs = visible_refs
+        self._node = node
+        self._directory = reads.reader(GROUP_DIRECTORY)
+        self._groups = {GROUP_STORAGE: reads.reader(GROUP_STORAGE)}
         # A scan competes with the event loop for the interpreter.
         self._scans = Places(1, _WAITING_MAX, "audits wait", extra=0, patience_s=0)
-
-    async def close(self) -> None:
-        """Closes the state files and the channels to the other nodes."""
-        await self._peers.close()
-        for reader in (self._directory, *self._groups.values()):
-            reader.close()
 
     async def ListAuditRecords(
         self, request: ListAuditRecordsRequest, context: Context
     ) -> ListAuditRecordsResponse:
         """Also for a path whose repository is gone."""
-        edge, identity = self._edge, caller()
-        place = await edge.guard.named(request.path or "/")
-        administers = functools.cache(functools.partial(edge.guard.administers, identity))
+        identity = caller()
+        place = await self._guard.named(request.path or "/")
+        administers = functools.cache(functools.partial(self._guard.administers, identity))
         if not administers(place):
-            edge.guard.require(identity, "admin", place)
-        hidden = hidden_from(edge, identity)
+            self._guard.require(identity, "admin", place)
+        hidden = self._visible_refs.hidden_from(identity)
         page = Page(request, administers, hidden)
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE)
         query = Query(page.after, size, place.path, place.repository_id, request.user, hidden)
@@ -70,20 +77,20 @@ class AuditService(audit_pb2_grpc.AuditServiceServicer):
             if wants_files:
                 await self._add_files(page, query)
         if is_first and wants_files:
-            nodes = await edge.reads.in_thread(self._directory.nodes)
-            others = [node for node in nodes if node.name != edge.config.node.name]
+            nodes = await self._reads.in_thread(self._directory.nodes)
+            others = [node for node in nodes if node.name != self._node.name]
             await asyncio.gather(*(self._ask(node, page, request, context) for node in others))
         answer = page.answer(size)
         if is_first and "change" in page.kinds:
-            cut_ms = max(await edge.reads.in_every_group(lambda state: [group_cut(state)[1]]))
+            cut_ms = max(await self._reads.in_every_group(lambda state: [group_cut(state)[1]]))
             if cut_ms and cut_ms // 1000 >= request.since.seconds:
                 answer.cut_time.FromMilliseconds(cut_ms)
         return answer
 
     async def _add_files(self, page: Page, query: Query) -> None:
-        trail = self._edge.trail
+        trail = self._trail
         await trail.write()
-        node = AuditNode(name=self._edge.config.node.name, problem=trail.problem)
+        node = AuditNode(name=self._node.name, problem=trail.problem)
         node.answered = node.name not in page.silent
         for name, tally in trail.tallies.items():
             if tally.kind in page.kinds:

@@ -10,12 +10,14 @@ import time
 from collections.abc import Callable
 
 from quorepo.cluster.backup.archiver.backup_status import backup_reports, backup_status
+from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.internal.v1 import archiver_pb2, core_pb2
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.v1 import backup_pb2, backup_pb2_grpc
 
@@ -27,26 +29,27 @@ _SAME_URL = "set the same backup.url on every node, and restart them one at a ti
 class BackupService(backup_pb2_grpc.BackupServiceServicer):
     """See protos/quorepo/v1/backup.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
+    def __init__(self, core: Core, guard: Guard, backup: BackupSection, config: NodeConfig) -> None:
+        self._core = core
+        self._guard = guard
+        self._backup = backup
+        self._config = config
 
     async def GetBackupStatus(
         self, request: backup_pb2.GetBackupStatusRequest, context: Context
     ) -> backup_pb2.GetBackupStatusResponse:
-        guard = self._edge.guard
+        guard = self._guard
         await guard.authorize("read")
         if guard.may(caller(), "admin"):
             return backup_pb2.GetBackupStatusResponse(status=await self._surveyed(context))
-        status = await self._edge.core.status(time_left_s(context, CORE_TIMEOUT_S))
-        return backup_pb2.GetBackupStatusResponse(
-            status=backup_status(status, self._edge.config.backup)
-        )
+        status = await self._core.status(time_left_s(context, CORE_TIMEOUT_S))
+        return backup_pb2.GetBackupStatusResponse(status=backup_status(status, self._backup))
 
     async def BackupNow(
         self, request: backup_pb2.BackupNowRequest, context: Context
     ) -> backup_pb2.BackupNowResponse:
-        await self._edge.guard.authorize("admin")
-        config = self._edge.config
+        await self._guard.authorize("admin")
+        config = self._config
         if not config.backup.url:
             raise Rejected(f"{config.node.name} has no backup.url", next_step=_SAME_URL)
         wish = archiver_pb2.BackupWish(id=secrets.token_bytes(8), archive=True, base=request.base)
@@ -69,7 +72,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         if known is None or wait_s >= _SURVEY_WAIT_S:
             wish = archiver_pb2.BackupWish(id=secrets.token_bytes(8))
             known = await self._repeat(wish, _is_surveyed, wait_s)
-        return backup_status(known, self._edge.config.backup, for_admin=True)
+        return backup_status(known, self._backup, for_admin=True)
 
     async def _repeat(
         self,
@@ -80,7 +83,7 @@ class BackupService(backup_pb2_grpc.BackupServiceServicer):
         ends, pause_s = time.monotonic() + timeout_s, _POLL_S_MIN
         while True:
             asked = time.monotonic()
-            status = await self._edge.core.status(CORE_TIMEOUT_S, backup_wish=wish)
+            status = await self._core.status(CORE_TIMEOUT_S, backup_wish=wish)
             now = time.monotonic()
             if is_done(status, wish.id) or now + pause_s + 2 * (now - asked) >= ends:
                 return status

@@ -7,8 +7,9 @@ import hashlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.grpc.conversions import PageKey, open_view, page_size, revision_message
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, revision_message
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.message_groups import INLINE_BYTES_MAX, Group
 from quorepo.rpc.edge.grpc.read_messages import (
@@ -18,9 +19,10 @@ from quorepo.rpc.edge.grpc.read_messages import (
     read_timeout_s,
     tree_start,
 )
-from quorepo.rpc.edge.grpc.views import open_page
+from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
@@ -45,26 +47,27 @@ _Response = blob_pb2.BatchGetBlobsResponse
 class BlobService(blob_pb2_grpc.BlobServiceServicer):
     """See protos/quorepo/v1/blob.proto."""
 
-    def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
-        self._edge = edge
+    def __init__(
+        self, guard: Guard, history: HistoryReads, reads: Reads, views: Views, api: ApiSection
+    ) -> None:
+        self._guard = guard
         self._history = history
+        self._reads = reads
+        self._views = views
+        self._api = api
         self._large = Places(
-            _LARGE_STREAMS_MAX,
-            2 * edge.config.api.calls_max,
-            "large blobs wait",
-            extra=2,
-            patience_s=5,
+            _LARGE_STREAMS_MAX, 2 * api.calls_max, "large blobs wait", extra=2, patience_s=5
         )
 
     async def GetBlob(
         self, request: blob_pb2.GetBlobRequest, context: Context
     ) -> blob_pb2.GetBlobResponse:
         """A small blob."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
 
-        at_most = self._edge.config.api.unary_bytes_max
+        at_most = self._api.unary_bytes_max
 
         def read() -> blob_pb2.GetBlobResponse:
             size = objects.blob_size(view, oid)
@@ -81,17 +84,17 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                 revision=revision_message(view),
             )
 
-        return await self._edge.reads.in_thread(read)
+        return await self._reads.in_thread(read)
 
     async def ReadBlob(
         self, request: blob_pb2.ReadBlobRequest, context: Context
     ) -> AsyncIterator[blob_pb2.ReadBlobResponse]:
         """A blob in chunks; writing waits for the client, so a slow one costs one blob of
         memory."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
-        size = await self._edge.reads.in_thread(lambda: objects.blob_size(view, oid))
+        size = await self._reads.in_thread(lambda: objects.blob_size(view, oid))
         yield blob_pb2.ReadBlobResponse(
             header=blob_pb2.ReadBlobResponse.Header(
                 oid=oid.hex(), size=size, revision=revision_message(view)
@@ -109,8 +112,8 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self, request: blob_pb2.BatchGetBlobsRequest, context: Context
     ) -> AsyncIterator[blob_pb2.BatchGetBlobsResponse]:
         """Small blobs are read in groups, a large one by itself; all within one bound."""
-        await self._edge.guard.authorize("read", request.repository)
-        api = self._edge.config.api
+        await self._guard.authorize("read", request.repository)
+        api = self._api
         if len(request.items) > api.batch_objects_max:
             raise LimitExceeded(
                 f"{len(request.items)} items, api.batch_objects_max is {api.batch_objects_max}",
@@ -120,7 +123,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         for item in request.items:
             if bool(item.oid) == bool(item.path):
                 raise InvalidArgument("each item needs an oid or a path, and not both")
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
         batch = await self._history.read(view, lambda history: _Batch(history, view, request))
         yield _Response(
             header=_Response.Header(items=len(request.items), revision=revision_message(view))
@@ -129,7 +132,7 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         left = api.batch_bytes_max
         group: Group[_Response.Blob] = Group()
         while batch.position < len(request.items):
-            for blob in await self._edge.reads.in_thread(batch.next_blobs):
+            for blob in await self._reads.in_thread(batch.next_blobs):
                 sent = not (blob.missing or blob.content_left_out)
                 left -= blob.size if sent else 0
                 if left < 0:
@@ -159,13 +162,13 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         self, request: blob_pb2.ListBlobsRequest, context: Context
     ) -> blob_pb2.ListBlobsResponse:
         """A page of files with their sizes."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         flags = str(request.lfs_pointers_only)
         key = PageKey("blobs", request.repository, request.commit, folder, flags)
         token = decoded_page(key, request.page_token, ("tree", "after", "commit"))
-        size = page_size(request.page_size, _PAGE_SIZE, self._edge.config.api.page_size_max)
-        view = await open_page(self._edge, context, request.repository, request.consistency, token)
+        size = page_size(request.page_size, _PAGE_SIZE, self._api.page_size_max)
+        view = await self._views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
         def prepare(history: History) -> questions.Blobs:
@@ -192,13 +195,13 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.Blobs, prepare, finish, timeout_s)
 
     async def _chunks(self, view: RepositoryView, oid: bytes, size: int) -> AsyncIterator[bytes]:
         is_large = size > _LARGE_BYTES
         async with self._large.place(user_served()) if is_large else contextlib.nullcontext():
-            content = await self._edge.reads.in_thread(lambda: objects.read_blob(view, oid))
+            content = await self._reads.in_thread(lambda: objects.read_blob(view, oid))
             for start in range(0, size, _CHUNK_BYTES):
                 yield content[start : start + _CHUNK_BYTES]
 

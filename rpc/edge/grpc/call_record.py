@@ -9,8 +9,7 @@ import functools
 from typing import Any
 from urllib.parse import unquote
 
-from quorepo.rpc.edge.request.record import REFS_MAX, Change
-from quorepo.rpc.edge.writes.push_checks import Change as RefChange
+from quorepo.rpc.edge.request.record import REFS_MAX, Change, RefChange
 from quorepo.storage.logs import request_text
 from quorepo.v1 import (
     callback_pb2,
@@ -98,8 +97,7 @@ def answered(change: Change, response: Any) -> None:
     elif isinstance(response, operation_pb2.RebaseResponse):
         change.forced = response.commits_replayed > 0  # the commits before went
     elif isinstance(
-        response,
-        repository_pb2.OptimizeRepositoryResponse | repository_pb2.PruneRepositoryResponse,
+        response, repository_pb2.OptimizeRepositoryResponse | repository_pb2.PruneRepositoryResponse
     ):
         if not response.change.packs_removed:
             change.settle("unchanged")

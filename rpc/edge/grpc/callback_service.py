@@ -7,13 +7,14 @@ from urllib.parse import urlsplit
 from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
 from quorepo.rpc.config.callbacks_config import CallbacksSection
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.callbacks.records import KIND, callbacks_on, record_of
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.grpc.access_service import commit
+from quorepo.rpc.edge.grpc.access_service import AccessCalls
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.imports.fetching import check_url
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.storage.errors import InvalidArgument, PermissionDenied
 from quorepo.v1 import access_pb2, callback_pb2, callback_pb2_grpc
 
@@ -26,16 +27,24 @@ _FLAGS = ("fail_open", "authenticates", "renames")
 class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
     """See protos/quorepo/v1/callback.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._guard = edge.guard
+    def __init__(
+        self,
+        access_calls: AccessCalls,
+        directory: Directory,
+        guard: Guard,
+        callbacks_config: CallbacksSection,
+    ) -> None:
+        self._access_calls = access_calls
+        self._directory = directory
+        self._guard = guard
+        self._callbacks_config = callbacks_config
 
     async def SetCallback(
         self, request: callback_pb2.SetCallbackRequest, context: Context
     ) -> access_pb2.AccessChange:
         """Sends no request: the address is judged at each use."""
         policy = await self._policy(request.callback.path, request.callback.authenticates)
-        callback = _checked(request.callback, policy.scope, self._edge.config.callbacks)
+        callback = _checked(request.callback, policy.scope, self._callbacks_config)
         if not _SECRET_CHARACTERS_MIN <= len(request.secret) <= _SECRET_CHARACTERS_MAX:
             raise InvalidArgument(
                 f"a secret has {_SECRET_CHARACTERS_MIN} to {_SECRET_CHARACTERS_MAX} characters",
@@ -44,18 +53,22 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
         flags = [name for name in _FLAGS if getattr(callback, name)]
         policy.summary = ", ".join([callback.url, *flags])
         policy.record = record_of(callback, request.secret)
-        return (await commit(self._edge, request, context, ChangeAccess(set_policy=policy)))[0]
+        return (await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy)))[
+            0
+        ]
 
     async def RemoveCallback(
         self, request: callback_pb2.RemoveCallbackRequest, context: Context
     ) -> access_pb2.AccessChange:
         """Fails if there is no such callback, so that a mistyped path is noticed."""
         policy = await self._policy(request.path, authenticates=False)
-        return (await commit(self._edge, request, context, ChangeAccess(set_policy=policy)))[0]
+        return (await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy)))[
+            0
+        ]
 
     async def _policy(self, path: str, authenticates: bool) -> SetPolicy:
         scope = (await self._guard.administered(caller(), path)).scopes[0]
-        former = callbacks_on(self._guard.directory, (scope,))
+        former = callbacks_on(self._directory, (scope,))
         sees_tokens = authenticates or any(callback.authenticates for callback in former)
         if sees_tokens and not self._guard.may(caller(), "admin"):
             raise PermissionDenied("only an admin of '/' manages a callback that authenticates")
@@ -69,7 +82,7 @@ class CallbackService(callback_pb2_grpc.CallbackServiceServicer):
         key = PageKey("callbacks", place.path)
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        rows = await self._guard.directory.many_rows(
+        rows = await self._directory.many_rows(
             access_lookups.policies_around,
             KIND,
             place.path,

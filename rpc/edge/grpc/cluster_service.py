@@ -8,13 +8,15 @@ import time
 from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
 from quorepo.cluster.state.members import ChangeRow
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.call_record import TOKEN_ID_CHARACTERS
 from quorepo.rpc.edge.grpc.conversions import timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
+from quorepo.rpc.edge.health.cluster_status import ClusterStatus
+from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.members.member_changes import MemberRequest, Members
 from quorepo.rpc.edge.members.member_views import (
     change_message,
@@ -22,8 +24,11 @@ from quorepo.rpc.edge.members.member_views import (
     join_token_message,
     verification_message,
 )
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.record import current_change
-from quorepo.rpc.edge.upkeep.history_cuts import cut_history
+from quorepo.rpc.edge.request.tasks import Tasks
+from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
 from quorepo.storage.errors import InvalidArgument, NotFound, Unavailable
 from quorepo.v1 import cluster_pb2, cluster_pb2_grpc
 
@@ -42,30 +47,44 @@ _Change = (
 class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     """See protos/quorepo/v1/cluster.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._members = Members(edge)
-
-    def close(self) -> None:
-        """Closes the readers."""
-        self._members.close()
+    def __init__(
+        self,
+        cluster_status: ClusterStatus,
+        core: Core,
+        directory: Directory,
+        guard: Guard,
+        history_cuts: HistoryCuts,
+        members: Members,
+        own_status: OwnStatus,
+        tasks: Tasks,
+        origins: Origins,
+    ) -> None:
+        self._cluster_status = cluster_status
+        self._core = core
+        self._directory = directory
+        self._guard = guard
+        self._history_cuts = history_cuts
+        self._members = members
+        self._own_status = own_status
+        self._tasks = tasks
+        self._origins = origins
 
     async def GetStatus(
         self, request: cluster_pb2.GetStatusRequest, context: Context
     ) -> cluster_pb2.GetStatusResponse:
         """The cluster as this node sees it. Works without a leader, and without a core."""
-        await self._edge.guard.authorize("read")
+        await self._guard.authorize("read")
         return await self._status(context, this_node_only=request.this_node_only)
 
     async def _status(
         self, context: Context, *, this_node_only: bool
     ) -> cluster_pb2.GetStatusResponse:
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
-        status = await self._edge.picture.take(timeout_s, this_node_only=this_node_only)
-        guard, identity = self._edge.guard, caller()
+        status = await self._cluster_status.take(timeout_s, this_node_only=this_node_only)
+        guard, identity = self._guard, caller()
         for node in () if identity.reads_all else status.nodes:
             for run in list(node.serving.upkeep):  # "prune team/app"
-                if not guard.may(identity, "read", guard.directory.place(run.partition(" ")[2])):
+                if not guard.may(identity, "read", self._directory.place(run.partition(" ")[2])):
                     node.serving.upkeep.remove(run)
         return status
 
@@ -74,9 +93,9 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.CreateJoinTokenResponse:
         """The token is in the answer and nowhere else."""
         identity = caller()
-        await self._edge.guard.authorize("admin")
-        self._edge.origin(identity.user)  # a new request in the lines about it
-        made = await self._edge.core.create_join_token(
+        await self._guard.authorize("admin")
+        self._origins.new(identity.user)  # a new request in the lines about it
+        made = await self._core.create_join_token(
             request.node,
             float(request.lifetime_s),
             identity.user,
@@ -97,7 +116,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def ListJoinTokens(
         self, request: cluster_pb2.ListJoinTokensRequest, context: Context
     ) -> cluster_pb2.ListJoinTokensResponse:
-        await self._edge.guard.authorize("admin")
+        await self._guard.authorize("admin")
         rows = await self._members.join_tokens()
         now_ms = time.time_ns() // 1_000_000
         return cluster_pb2.ListJoinTokensResponse(
@@ -107,7 +126,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def RevokeJoinToken(
         self, request: cluster_pb2.RevokeJoinTokenRequest, context: Context
     ) -> cluster_pb2.RevokeJoinTokenResponse:
-        await self._edge.guard.authorize("admin")
+        await self._guard.authorize("admin")
         row = await self._members.revoke(
             request.id, MemberRequest(caller().user, request.request_id)
         )
@@ -119,7 +138,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def ListNodes(
         self, request: cluster_pb2.ListNodesRequest, context: Context
     ) -> cluster_pb2.ListNodesResponse:
-        await self._edge.guard.authorize("read")
+        await self._guard.authorize("read")
         status = await self._status(context, this_node_only=False)
         response = cluster_pb2.ListNodesResponse(nodes=status.nodes, level=status.level)
         with contextlib.suppress(Unavailable):  # no state yet
@@ -132,7 +151,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def GetNode(
         self, request: cluster_pb2.GetNodeRequest, context: Context
     ) -> cluster_pb2.GetNodeResponse:
-        await self._edge.guard.authorize("read")
+        await self._guard.authorize("read")
         status = await self._status(context, this_node_only=False)
         node = next((node for node in status.nodes if node.name == request.node), None)
         if node is None:
@@ -184,14 +203,14 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def GetMembershipChange(
         self, request: cluster_pb2.GetMembershipChangeRequest, context: Context
     ) -> cluster_pb2.MembershipChange:
-        await self._edge.guard.authorize("read")
+        await self._guard.authorize("read")
         row = await self._members.change(_change_id(request.change_id))
         return change_message(row, None if row.ended else await self._core_status(context))
 
     async def ListMembershipChanges(
         self, request: cluster_pb2.ListMembershipChangesRequest, context: Context
     ) -> cluster_pb2.ListMembershipChangesResponse:
-        await self._edge.guard.authorize("read")
+        await self._guard.authorize("read")
         limit = min(request.limit or _HISTORY_DEFAULT, HISTORY_ROWS_MAX)
         rows, found = await self._members.history(limit)
         return cluster_pb2.ListMembershipChangesResponse(
@@ -202,7 +221,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def CancelMembershipChange(
         self, request: cluster_pb2.CancelMembershipChangeRequest, context: Context
     ) -> cluster_pb2.MembershipChange:
-        await self._edge.guard.authorize("admin")
+        await self._guard.authorize("admin")
         asked = MemberRequest(caller().user, request.request_id)
         row = await self._members.cancel(_change_id(request.change_id), asked)
         return change_message(row, await self._core_status(context))
@@ -224,7 +243,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         *,
         draining: bool,
     ) -> cluster_pb2.DrainNodeResponse:
-        await self._edge.guard.authorize("admin")
+        await self._guard.authorize("admin")
         asked = MemberRequest(caller().user, request.request_id, request.dry_run)
         plan = await self._members.drain(request.node, draining, asked)
         status = await self._status(context, this_node_only=False)
@@ -234,7 +253,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def TransferLeader(
         self, request: cluster_pb2.TransferLeaderRequest, context: Context
     ) -> cluster_pb2.TransferLeaderResponse:
-        await self._edge.guard.authorize("admin")
+        await self._guard.authorize("admin")
         groups = [request.group] if request.HasField("group") else []
         asked = MemberRequest(caller().user, dry_run=request.dry_run)
         plan, transfers = await self._members.transfer(groups, request.to_node, asked)
@@ -243,26 +262,26 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
     async def Verify(
         self, request: cluster_pb2.VerifyRequest, context: Context
     ) -> cluster_pb2.VerifyResponse:
-        await self._edge.guard.authorize("admin")
+        await self._guard.authorize("admin")
         timeout_s = time_left_s(context, CORE_TIMEOUT_S)
-        return verification_message(await self._edge.core.verify(request.start, timeout_s))
+        return verification_message(await self._core.verify(request.start, timeout_s))
 
     async def CutHistory(
         self, request: cluster_pb2.CutHistoryRequest, context: Context
     ) -> cluster_pb2.CutHistoryResponse:
         """Goes on when the client goes away."""
-        await self._edge.guard.authorize("admin")
+        await self._guard.authorize("admin")
         wanted_ms = request.before.seconds * 1000 + request.before.nanos // 1_000_000
         if not 0 < wanted_ms < 2**63:
             raise InvalidArgument("CutHistory needs `before`, a time after 1970")
-        work = cut_history(self._edge, self._edge.origin(caller().user), wanted_ms)
-        rows, before_ms = await self._edge.finish(work, "cut history")
+        work = self._history_cuts.cut(self._origins.new(caller().user), wanted_ms)
+        rows, before_ms = await self._tasks.finish(work, "cut history")
         return cluster_pb2.CutHistoryResponse(
             rows=rows, before=timestamp(before_ms) if before_ms else None
         )
 
     async def _asked(self, request: _Change) -> MemberRequest:
-        await self._edge.guard.authorize("admin")
+        await self._guard.authorize("admin")
         return MemberRequest(
             caller().user,
             request.request_id,
@@ -279,7 +298,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         return cluster_pb2.MembershipResponse(plan=plan, change=change)
 
     async def _core_status(self, context: Context) -> core_pb2.CoreStatus:
-        return await self._edge.picture.core_status(time_left_s(context, CORE_TIMEOUT_S))
+        return await self._own_status.core_status(time_left_s(context, CORE_TIMEOUT_S))
 
 
 def _change_id(text: str) -> bytes:

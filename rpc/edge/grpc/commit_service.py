@@ -6,10 +6,11 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.grpc.blame_stream import blame_messages
 from quorepo.rpc.edge.grpc.commit_signatures import split_commit, split_tag
-from quorepo.rpc.edge.grpc.conversions import PageKey, open_view, page_size, revision_message
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, revision_message
 from quorepo.rpc.edge.grpc.diff_service import comparison_of
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.read_messages import (
@@ -29,7 +30,7 @@ from quorepo.rpc.edge.grpc.read_messages import (
     tree_start,
     unhexed,
 )
-from quorepo.rpc.edge.grpc.views import open_page
+from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.forks import NeedsLongWalk
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, resolve, tree_of
@@ -59,16 +60,18 @@ _PASSED_BY_ONE, _PASSED_BY_EACH = 10_000, 4
 class CommitService(commit_pb2_grpc.CommitServiceServicer):
     """Has the calls in the order of protos/quorepo/v1/commit.proto."""
 
-    def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
-        self._edge = edge
+    def __init__(self, guard: Guard, history: HistoryReads, views: Views, api: ApiSection) -> None:
+        self._guard = guard
         self._history = history
+        self._views = views
+        self._api = api
 
     async def GetCommit(
         self, request: commit_pb2.GetCommitRequest, context: Context
     ) -> commit_pb2.GetCommitResponse:
         """One commit."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.GetCommitResponse:
             oid = commit_named(history, view, request.commit)
@@ -81,8 +84,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetTagRequest, context: Context
     ) -> commit_pb2.GetTagResponse:
         """One annotated tag."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.GetTagResponse:
             tag = tag_message(history, _tag_named(history, view, request.tag))
@@ -94,9 +97,9 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetSignedBytesRequest, context: Context
     ) -> commit_pb2.GetSignedBytesResponse:
         """Never truncates: the caller could not verify a part."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
-        at_most = self._edge.config.api.unary_bytes_max
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
+        at_most = self._api.unary_bytes_max
 
         def content(oid: bytes) -> bytes:
             size = view.packs.object_size(oid)
@@ -125,16 +128,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.ListTreeRequest, context: Context
     ) -> commit_pb2.ListTreeResponse:
         """Returns a page of entries. The token names the tree, because the branch may move."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         flags = f"{request.recursive}{request.with_folders}{request.with_last_commit}"
         key = PageKey("tree", request.repository, request.commit, folder, flags)
         token = decoded_page(key, request.page_token, ("tree", "after", "commit"))
-        at_most = self._edge.config.api.page_size_max
+        at_most = self._api.page_size_max
         if request.with_last_commit:
             at_most = min(at_most, _LAST_COMMITS_MAX)
         size = page_size(request.page_size, _PAGE_SIZE, at_most)
-        view = await open_page(self._edge, context, request.repository, request.consistency, token)
+        view = await self._views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
         def prepare(history: History) -> questions.Tree:
@@ -162,7 +165,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         response = await self._history.ask(view, questions.Tree, prepare, finish, timeout_s)
         if request.with_last_commit and response.entries:
             await self._add_last_commits(view, start["commit"], response, timeout_s)
@@ -172,14 +175,14 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetTreeEntryRequest, context: Context
     ) -> commit_pb2.GetTreeEntryResponse:
         """Returns the entry at a path, with its content if that is small enough."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         if request.data_bytes_max > ANSWER_BYTES_MAX:
             raise InvalidArgument(
                 f"data_bytes_max is {request.data_bytes_max}, at most {ANSWER_BYTES_MAX} is "
                 "allowed",
                 next_step="use BlobService.ReadBlob",
             )
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.GetTreeEntryResponse:
             root = tree_of(history, view, request.commit, b"")[1]
@@ -201,8 +204,8 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.ListCommitsRequest, context: Context
     ) -> commit_pb2.ListCommitsResponse:
         """Returns a page of the log. The token holds the commits that the log began with."""
-        await self._edge.guard.authorize("read", request.repository)
-        api = self._edge.config.api
+        await self._guard.authorize("read", request.repository)
+        api = self._api
         paths = self._log_paths(request)
         if request.order not in commit_pb2.CommitOrder.values():
             raise InvalidArgument(f"order {request.order} is unknown")
@@ -213,7 +216,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         key = PageKey("log", question.SerializeToString(deterministic=True))
         token = decoded_page(key, request.page_token, ("tips", "exclusions"), ("offset",))
         size = page_size(request.page_size, _PAGE_SIZE, api.page_size_max)
-        view = await open_page(self._edge, context, request.repository, request.consistency, token)
+        view = await self._views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {"offset": 0}
 
         def prepare(history: History) -> questions.Log:
@@ -252,17 +255,17 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.Log, prepare, finish, timeout_s)
 
     async def CountCommits(
         self, request: commit_pb2.CountCommitsRequest, context: Context
     ) -> commit_pb2.CountCommitsResponse:
         """How many commits a log has."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         paths = self._log_paths(request)
         _check_count_max(request.count_max)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> questions.Count:
             tips, exclusions = _log_ends(history, view, request)
@@ -279,16 +282,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         def finish(history: History, found: int) -> commit_pb2.CountCommitsResponse:
             return commit_pb2.CountCommitsResponse(count=found, revision=revision_message(view))
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.Count, prepare, finish, timeout_s)
 
     async def CountDivergingCommits(
         self, request: commit_pb2.CountDivergingCommitsRequest, context: Context
     ) -> commit_pb2.CountDivergingCommitsResponse:
         """Counts the commits that only one of two histories has."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         _check_count_max(request.count_max)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> questions.Diverging:
             return questions.Diverging(
@@ -301,20 +304,18 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             history: History, found: tuple[int, int]
         ) -> commit_pb2.CountDivergingCommitsResponse:
             return commit_pb2.CountDivergingCommitsResponse(
-                left_count=found[0],
-                right_count=found[1],
-                revision=revision_message(view),
+                left_count=found[0], right_count=found[1], revision=revision_message(view)
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.Diverging, prepare, finish, timeout_s)
 
     async def IsAncestor(
         self, request: commit_pb2.IsAncestorRequest, context: Context
     ) -> commit_pb2.IsAncestorResponse:
         """Whether one commit leads to another."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> questions.IsAncestor:
             return questions.IsAncestor(
@@ -325,16 +326,16 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         def finish(history: History, found: bool) -> commit_pb2.IsAncestorResponse:
             return commit_pb2.IsAncestorResponse(is_ancestor=found, revision=revision_message(view))
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.IsAncestor, prepare, finish, timeout_s)
 
     async def GetLastCommitForPath(
         self, request: commit_pb2.GetLastCommitForPathRequest, context: Context
     ) -> commit_pb2.GetLastCommitForPathResponse:
         """The newest commit that changed a path."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         path = objects.normal_path(request.path)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> questions.LastCommits:
             tip = commit_named(history, view, request.commit)
@@ -351,21 +352,21 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 commit=commits[0] if commits else None, revision=revision_message(view)
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.LastCommits, prepare, finish, timeout_s)
 
     async def Blame(
         self, request: commit_pb2.BlameRequest, context: Context
     ) -> AsyncIterator[commit_pb2.BlameResponse]:
         """Streams hunks. Each commit is sent once, with its first hunk."""
-        await self._edge.guard.authorize("read", request.repository)
-        api = self._edge.config.api
+        await self._guard.authorize("read", request.repository)
+        api = self._api
         path = objects.normal_path(request.path)
         if request.last_line and request.last_line < request.first_line:
             raise InvalidArgument(
                 f"last_line {request.last_line} is before first_line {request.first_line}"
             )
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> streams.Blame:
             commit = commit_named(history, view, request.commit)
@@ -382,7 +383,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 blame_file_bytes_max=api.blame_file_bytes_max,
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
 
         async def read_commits(oids: Sequence[bytes]) -> Sequence[commit_pb2.Commit]:
             return await self._history.read(
@@ -400,14 +401,14 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.GetCommitStatsRequest, context: Context
     ) -> commit_pb2.GetCommitStatsResponse:
         """Counts the changes between a commit and its first parent."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
         heads: list[str] = []
 
         def prepare(history: History) -> questions.Stats:
             diff_range = diff_pb2.DiffRange(head=request.commit)
             ends, comparison = comparison_of(
-                history, view, self._edge.config.api, diff_range, diff_pb2.DiffOptions()
+                history, view, self._api, diff_range, diff_pb2.DiffOptions()
             )
             heads.append(ends.head.hex())
             return questions.Stats(comparison)
@@ -424,22 +425,22 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.Stats, prepare, finish, timeout_s)
 
     async def CheckObjectsExist(
         self, request: commit_pb2.CheckObjectsExistRequest, context: Context
     ) -> commit_pb2.CheckObjectsExistResponse:
         """Resolves each name. A name that matches no object is not an error."""
-        await self._edge.guard.authorize("read", request.repository)
-        at_most = self._edge.config.api.batch_objects_max
+        await self._guard.authorize("read", request.repository)
+        at_most = self._api.batch_objects_max
         if len(request.revisions) > at_most:
             raise LimitExceeded(
                 f"{len(request.revisions)} revisions, api.batch_objects_max is {at_most}",
                 limit="api.batch_objects_max",
                 next_step="ask in several requests",
             )
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def read(history: History) -> commit_pb2.CheckObjectsExistResponse:
             names = request.revisions
@@ -452,8 +453,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
             if undecided:
                 raise NeedsLongWalk(undecided)
             return commit_pb2.CheckObjectsExistResponse(
-                objects=[found[name] for name in names],
-                revision=revision_message(view),
+                objects=[found[name] for name in names], revision=revision_message(view)
             )
 
         small = len(request.revisions) <= _CHECKED_AT_ONCE_MAX
@@ -472,13 +472,13 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.ListFilesRequest, context: Context
     ) -> commit_pb2.ListFilesResponse:
         """A page of paths."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         folder = objects.normal_path(request.path)
         key = PageKey("files", request.repository, request.commit, folder)
         token = decoded_page(key, request.page_token, ("tree", "after", "commit"))
-        at_most = self._edge.config.api.page_size_max
+        at_most = self._api.page_size_max
         size = page_size(request.page_size, min(_FILES_PAGE_SIZE, at_most), at_most)
-        view = await open_page(self._edge, context, request.repository, request.consistency, token)
+        view = await self._views.open_page(context, request.repository, request.consistency, token)
         start: dict[str, Any] = {}
 
         def prepare(history: History) -> questions.Tree:
@@ -504,15 +504,15 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.Tree, prepare, finish, timeout_s)
 
     async def SearchContent(
         self, request: commit_pb2.SearchContentRequest, context: Context
     ) -> commit_pb2.SearchContentResponse:
         """Searches in a worker, because a pattern can take very long."""
-        await self._edge.guard.authorize("read", request.repository)
-        api = self._edge.config.api
+        await self._guard.authorize("read", request.repository)
+        api = self._api
         paths = normal_paths(api, request.paths)
         if request.matches_max < 0:
             raise InvalidArgument(f"matches_max must not be negative, got {request.matches_max}")
@@ -522,7 +522,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 f"{api.search_matches_max}",
                 limit="api.search_matches_max",
             )
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
         commits: list[str] = []
 
         def prepare(history: History) -> questions.Search:
@@ -558,7 +558,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.Search, prepare, finish, timeout_s)
 
     async def _add_last_commits(
@@ -590,7 +590,7 @@ class CommitService(commit_pb2_grpc.CommitServiceServicer):
         self, request: commit_pb2.ListCommitsRequest | commit_pb2.CountCommitsRequest
     ) -> list[bytes]:
         """Checks the limits of a log request and returns its normalized paths."""
-        api = self._edge.config.api
+        api = self._api
         check_count(api, len(request.revisions), "revisions")
         check_count(api, len(request.exclusions), "exclusions")
         return normal_paths(api, request.paths)

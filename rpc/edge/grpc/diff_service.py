@@ -8,8 +8,8 @@ from collections.abc import AsyncIterator
 from typing import Any
 
 from quorepo.rpc.config.api_config import ApiSection
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.grpc.conversions import PageKey, open_view, page_size, revision_message
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, revision_message
 from quorepo.rpc.edge.grpc.diff_stream import diff_messages
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.read_messages import (
@@ -21,7 +21,7 @@ from quorepo.rpc.edge.grpc.read_messages import (
     read_timeout_s,
     unhexed,
 )
-from quorepo.rpc.edge.grpc.views import open_page
+from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads.history import HistoryReads, resolve
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument
@@ -77,20 +77,22 @@ def comparison_of(
 class DiffService(diff_pb2_grpc.DiffServiceServicer):
     """See protos/quorepo/v1/diff.proto."""
 
-    def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
-        self._edge = edge
+    def __init__(self, guard: Guard, history: HistoryReads, views: Views, api: ApiSection) -> None:
+        self._guard = guard
         self._history = history
+        self._views = views
+        self._api = api
 
     async def Diff(
         self, request: diff_pb2.DiffRequest, context: Context
     ) -> AsyncIterator[diff_pb2.DiffResponse]:
         """The changes one by one."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         kind = _FORMATS.get(request.format)
         if kind is None:
             raise InvalidArgument(f"format {request.format} is unknown")
-        api = self._edge.config.api
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        api = self._api
+        view = await self._views.open(context, request.repository, request.consistency)
         diff_range = await self._plain(context, view, request.range)
         header = diff_pb2.DiffResponse.Header(revision=revision_message(view))
 
@@ -107,7 +109,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 diff_bytes_max=api.diff_bytes_max,
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         async with contextlib.aclosing(
             self._history.stream(view, streams.Diff, prepare, timeout_s)
         ) as parts:
@@ -118,14 +120,14 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         self, request: diff_pb2.ListChangedPathsRequest, context: Context
     ) -> diff_pb2.ListChangedPathsResponse:
         """A page. The token holds the trees of the first one."""
-        await self._edge.guard.authorize("read", request.repository)
-        api = self._edge.config.api
+        await self._guard.authorize("read", request.repository)
+        api = self._api
         question = request.options.SerializeToString(deterministic=True)
         asked = request.range.SerializeToString(deterministic=True)
         key = PageKey("changes", request.repository, asked, question)
         token = decoded_page(key, request.page_token, ("old", "new"), ("offset",))
         size = page_size(request.page_size, _PAGE_SIZE, api.page_size_max)
-        view = await open_page(self._edge, context, request.repository, request.consistency, token)
+        view = await self._views.open_page(context, request.repository, request.consistency, token)
         diff_range = request.range
         if token is None:
             diff_range = await self._plain(context, view, request.range)
@@ -154,14 +156,14 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.Changes, prepare, finish, timeout_s)
 
     async def GetDiffStats(
         self, request: diff_pb2.GetDiffStatsRequest, context: Context
     ) -> diff_pb2.GetDiffStatsResponse:
         """The numbers alone."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         view, ends, comparison = await self._start(context, request, request.range, request.options)
         applied = comparison.applies_attributes if request.options.apply_attributes else None
 
@@ -177,7 +179,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 revision=revision_message(view),
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(
             view, questions.Stats, lambda history: questions.Stats(comparison), finish, timeout_s
         )
@@ -189,13 +191,10 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
         diff_range: diff_pb2.DiffRange,
         options: diff_pb2.DiffOptions,
     ) -> tuple[RepositoryView, Ends, questions.Comparison]:
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
         diff_range = await self._plain(context, view, diff_range)
         ends, comparison = await self._history.read(
-            view,
-            lambda history: comparison_of(
-                history, view, self._edge.config.api, diff_range, options
-            ),
+            view, lambda history: comparison_of(history, view, self._api, diff_range, options)
         )
         return view, ends, comparison
 
@@ -219,7 +218,7 @@ class DiffService(diff_pb2_grpc.DiffServiceServicer):
                 raise InvalidArgument("base and head have no common history")
             return diff_pb2.DiffRange(base=found[0].hex().encode(), head=diff_range.head)
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.MergeBases, prepare, finish, timeout_s)
 
 

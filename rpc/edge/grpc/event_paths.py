@@ -16,8 +16,10 @@ from quorepo.cluster.state.lookups import repository_in
 from quorepo.cluster.state.path_lookups import PathChange, first_change, release_after
 from quorepo.cluster.state.path_schema import has_path_tables, is_temporary
 from quorepo.cluster.state.rows import RepositoryRow, TransactionRow
-from quorepo.rpc.edge.access.visible_repositories import could_read
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.access.grants import subjects_of
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.request.rights import Identity, Place
 
 
@@ -63,48 +65,62 @@ def whereabouts(
     return Whereabouts(place, tombstone, shown_from, is_filled_here, release)
 
 
-def paths_shown(
-    edge: EdgeContext, identity: Identity, change: TransactionRow | PathChange, now: Whereabouts
-) -> Paths | None:
-    """None if the caller is not told of the change."""
-    key = change.repository_id
-    is_deletion = isinstance(change, TransactionRow) and change.kind == "delete"
+class EventPaths:
+    """Judges an event's paths by the watcher's rights."""
 
-    def may_read(path: str) -> bool:
-        if identity.reads_all:
-            return True
-        place = Place(path or "/", key)
-        if now.tombstone is not None:
-            if not could_read(edge, identity, replace(now.tombstone, deleted_path=path)):
-                return False
-            if is_deletion:  # nobody can revoke a grant that has ended, so it shows no more
+    def __init__(
+        self, directory: Directory, guard: Guard, visible_repositories: VisibleRepositories
+    ) -> None:
+        self._directory = directory
+        self._guard = guard
+        self._visible_repositories = visible_repositories
+
+    def shown(
+        self, identity: Identity, change: TransactionRow | PathChange, now: Whereabouts
+    ) -> Paths | None:
+        """None if the caller is not told of the change."""
+        key = change.repository_id
+        is_deletion = isinstance(change, TransactionRow) and change.kind == "delete"
+
+        def may_read(path: str) -> bool:
+            if identity.reads_all:
                 return True
-        return edge.guard.may(identity, "read", place)
+            place = Place(path or "/", key)
+            if now.tombstone is not None:
+                if not self._visible_repositories.could_read(
+                    identity, replace(now.tombstone, deleted_path=path)
+                ):
+                    return False
+                if is_deletion:  # nobody can revoke a grant that has ended, so it shows no more
+                    return True
+            return self._guard.may(identity, "read", place)
 
-    def named(path: str, log_index: int = 0) -> str:
-        """A path that the repository had at an entry of the directory, if the caller may know."""
-        if not path or is_temporary(path) or not may_read(path):
-            return ""
-        is_known = path == now.place.path or _was_reader(edge, identity, path, key, log_index)
-        return path if is_known else ""
+        def named(path: str, log_index: int = 0) -> str:
+            """A path that the repository had at an entry of the directory, if the caller may
+            know."""
+            if not path or is_temporary(path) or not may_read(path):
+                return ""
+            is_known = path == now.place.path or self._was_reader(identity, path, key, log_index)
+            return path if is_known else ""
 
-    paths = Paths("" if now.tombstone else named(now.place.path))
-    if isinstance(change, PathChange) and not now.is_filled_here:
-        old, new = (named(path, change.log_index) for path in (change.old_path, change.new_path))
-        paths = Paths(paths.path, old, new)
-    elif is_deletion and not paths.path:
-        last = now.release
-        paths = Paths(named(last.old_path, last.log_index) if last else named(now.place.path))
-    return paths if any(paths) or may_read(now.place.path) else None
+        paths = Paths("" if now.tombstone else named(now.place.path))
+        if isinstance(change, PathChange) and not now.is_filled_here:
+            old, new = (
+                named(path, change.log_index) for path in (change.old_path, change.new_path)
+            )
+            paths = Paths(paths.path, old, new)
+        elif is_deletion and not paths.path:
+            last = now.release
+            paths = Paths(named(last.old_path, last.log_index) if last else named(now.place.path))
+        return paths if any(paths) or may_read(now.place.path) else None
 
-
-def _was_reader(edge: EdgeContext, identity: Identity, path: str, key: str, log_index: int) -> bool:
-    """A right on one repository follows it to every path. It must not uncover the paths that the
-    repository had before the right was given."""
-    guard, bare = edge.guard, Place(path)
-    if guard.may(identity, "read", bare):
-        return True
-    if not all(limit.allows("read", bare) for limit in identity.limits):
-        return False
-    subjects = guard.subjects(identity.account)
-    return not guard.directory.rows(caller_lookups.granted_since, subjects, key, log_index)
+    def _was_reader(self, identity: Identity, path: str, key: str, log_index: int) -> bool:
+        """A right on one repository follows it to every path. It must not uncover the paths that
+        the repository had before the right was given."""
+        bare = Place(path)
+        if self._guard.may(identity, "read", bare):
+            return True
+        if not all(limit.allows("read", bare) for limit in identity.limits):
+            return False
+        subjects = subjects_of(self._directory, identity.account)
+        return not self._directory.rows(caller_lookups.granted_since, subjects, key, log_index)

@@ -18,29 +18,26 @@ from typing import TypeVar
 
 from quorepo.cluster.state.lookups import applied_index_in
 from quorepo.cluster.state.path_lookups import PathChange, renames_after, renames_cut
-from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import group_cut
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
+from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.access.visible_refs import hidden_from
-from quorepo.rpc.edge.access.visible_repositories import may_read
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.event_cursors import WHOLE, Cursor, Mark, check_kept, start_of
 from quorepo.rpc.edge.grpc.event_history import PAGE, creates, filled_with, in_order
-from quorepo.rpc.edge.grpc.event_paths import Paths, paths_shown, whereabouts
+from quorepo.rpc.edge.grpc.event_paths import EventPaths, Paths, whereabouts
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.applied_feed import AppliedFeed
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.request.visits import user_served
-from quorepo.storage.errors import (
-    LimitExceeded,
-    RepositoryNotFound,
-    Unavailable,
-)
+from quorepo.storage.errors import LimitExceeded, RepositoryNotFound, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
 from quorepo.storage.workers.shares import has_room
@@ -69,26 +66,36 @@ _WITH_DETAILS = (event_pb2.Event.KIND_REPOSITORY_FORKED, event_pb2.Event.KIND_HE
 class EventService(event_pb2_grpc.EventServiceServicer):
     """See protos/quorepo/v1/event.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
-        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
-        self._feed = AppliedFeed(self._applied, lambda: edge.stopping)
-        edge.metrics.watchers.set_function(lambda: self._feed.watchers)
-        edge.metrics.watch_lag_entries.set_function(self._feed.lag_entries)
-
-    def close(self) -> None:
-        """Closes the connections to the state."""
-        self._storage.close()
-        self._directory.close()
+    def __init__(
+        self,
+        event_paths: EventPaths,
+        guard: Guard,
+        reads: Reads,
+        visible_refs: VisibleRefs,
+        visible_repositories: VisibleRepositories,
+        stopping: asyncio.Event,
+        metrics: EdgeMetrics,
+        api: ApiSection,
+    ) -> None:
+        self._event_paths = event_paths
+        self._guard = guard
+        self._reads = reads
+        self._visible_refs = visible_refs
+        self._visible_repositories = visible_repositories
+        self._stopping = stopping
+        self._metrics = metrics
+        self._api = api
+        self._feed = AppliedFeed(self._applied, lambda: stopping.is_set())
+        metrics.watchers.set_function(lambda: self._feed.watchers)
+        metrics.watch_lag_entries.set_function(self._feed.lag_entries)
 
     async def Watch(
         self, request: event_pb2.WatchRequest, context: Context
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """Until the client leaves, or the node stops."""
         if request.repository:
-            await self._edge.guard.authorize("read", request.repository)
-        at_most = self._edge.config.api.watchers_max
+            await self._guard.authorize("read", request.repository)
+        at_most = self._api.watchers_max
         if not has_room(at_most, self._feed.watchers, self._feed.users.count(user_served())):
             raise LimitExceeded(
                 f"this node serves {at_most} watchers already (api.watchers_max)",
@@ -100,10 +107,10 @@ class EventService(event_pb2_grpc.EventServiceServicer):
         sent = 0
         with self._feed.watching(user_served()) as key:
             try:
-                await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
                 async for response in self._watch(request, key):
                     if response.HasField("event"):
-                        self._edge.metrics.watch_events.inc()
+                        self._metrics.watch_events.inc()
                         sent += 1
                     yield response
             finally:
@@ -111,23 +118,30 @@ class EventService(event_pb2_grpc.EventServiceServicer):
 
     async def _applied(self) -> int:
         """The entries of both logs count."""
-        return sum((await self._edge.reads.applied()).values())
+        return sum((await self._reads.applied()).values())
 
     async def _watch(
         self, request: event_pb2.WatchRequest, key: object
     ) -> AsyncIterator[event_pb2.WatchResponse]:
-        reads, only = self._edge.reads, ""
+        reads, only = self._reads, ""
         if request.repository:
             path = normalize_path(request.repository)
             only = (await reads.open(path, consistency="local")).repository_id
-        stream = _Stream(self._edge, self._storage, self._directory, request, only)
+        stream = _Stream(
+            self._event_paths,
+            self._reads,
+            self._visible_refs,
+            self._visible_repositories,
+            request,
+            only,
+        )
         await stream.begin()
         self._feed.told(key, stream.cursor.transactions.done + stream.directory_index)
         yield stream.progress()
         loop = asyncio.get_running_loop()
-        heartbeat_s = self._edge.config.api.watch_heartbeat_s
+        heartbeat_s = self._api.watch_heartbeat_s
         said = loop.time()
-        while not self._edge.stopping:
+        while not self._stopping.is_set():
             async for response in stream.next_page():
                 yield response
                 said = loop.time()
@@ -147,14 +161,20 @@ class _Stream:
 
     def __init__(
         self,
-        edge: EdgeContext,
-        storage: StateReader,
-        directory: StateReader,
+        event_paths: EventPaths,
+        reads: Reads,
+        visible_refs: VisibleRefs,
+        visible_repositories: VisibleRepositories,
         request: event_pb2.WatchRequest,
         only: str,
     ) -> None:
         """`only`: the id of the one repository that is watched; empty: all."""
-        self._edge, self._storage, self._directory = edge, storage, directory
+        self._event_paths = event_paths
+        self._reads = reads
+        self._visible_refs = visible_refs
+        self._visible_repositories = visible_repositories
+        self._storage = reads.reader(GROUP_STORAGE)
+        self._directory = reads.reader(GROUP_DIRECTORY)
         self._request, self._only = request, only
         self._timelines: dict[int, dict[int, int]] = {}  # `timeline_starts`, by group
         self._time_ms = 0
@@ -164,7 +184,7 @@ class _Stream:
 
     async def begin(self) -> None:
         """Raises what `start_of` raises."""
-        reads = self._edge.reads
+        reads = self._reads
         self.cursor = await self._read(partial(start_of, self._request))
         for group in (GROUP_DIRECTORY, GROUP_STORAGE):
             self._timelines[group] = await reads.in_group(group, timeline_starts)
@@ -176,7 +196,7 @@ class _Stream:
         return event_pb2.WatchResponse(cursor=self.cursor.packed(), progress=progress)
 
     async def next_page(self) -> AsyncIterator[event_pb2.WatchResponse]:
-        reads, mark = self._edge.reads, self.cursor.transactions
+        reads, mark = self._reads, self.cursor.transactions
         rows, reached, self._time_ms = await reads.in_thread(self._transactions)
         if any(self._only in ("", row.repository_id) for row in rows):
             await reads.confirm()  # renames, paths and grants must be as new as the transactions
@@ -205,7 +225,7 @@ class _Stream:
 
     async def _read(self, function: Callable[[Connection, Connection], _T]) -> _T:
         """What `function(storage, directory)` reads, in a reader thread."""
-        return await self._edge.reads.in_thread(
+        return await self._reads.in_thread(
             lambda: self._storage.read(lambda s: self._directory.read(partial(function, s)))
         )
 
@@ -226,7 +246,7 @@ class _Stream:
         now = await self._read(partial(whereabouts, change))
         if isinstance(change, TransactionRow) and change.counter < now.shown_from:
             return
-        paths = paths_shown(self._edge, caller(), change, now)
+        paths = self._event_paths.shown(caller(), change, now)
         if paths is None:
             if self._only:
                 raise RepositoryNotFound(normalize_path(self._request.repository))
@@ -252,9 +272,7 @@ class _Stream:
         self, change: PathChange, paths: Paths
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """An import or a restore got its path: it is told like a push that creates a repository."""
-        refs, request_id = await self._edge.reads.in_group(
-            GROUP_STORAGE, partial(filled_with, change)
-        )
+        refs, request_id = await self._reads.in_group(GROUP_STORAGE, partial(filled_with, change))
 
         async def page(start: int) -> list[_RefChange]:
             part = refs[start : start + _CHANGES_PER_MESSAGE + 1]
@@ -271,7 +289,7 @@ class _Stream:
     async def _transaction(
         self, row: TransactionRow, paths: Paths
     ) -> AsyncIterator[event_pb2.WatchResponse]:
-        reads, mark = self._edge.reads, self.cursor.transactions
+        reads, mark = self._reads, self.cursor.transactions
 
         def read(start: int) -> list[_RefChange]:
             key, limit = row.repository_id, _CHANGES_PER_MESSAGE + 1
@@ -298,7 +316,11 @@ class _Stream:
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """The messages of an event, without the ref changes that were handled before `mark`."""
         handled = mark.position if mark.log_index == whole.index else 0
-        prefix, hidden, more = self._request.ref_prefix, hidden_from(self._edge, caller()), True
+        prefix, hidden, more = (
+            self._request.ref_prefix,
+            self._visible_refs.hidden_from(caller()),
+            True,
+        )
         while more:
             changes = await page(handled)
             more = len(changes) > _CHANGES_PER_MESSAGE
@@ -315,14 +337,12 @@ class _Stream:
 
     async def _add_details(self, event: event_pb2.Event) -> None:
         """What is no change of a ref, from the repository as it is now."""
-        row = await self._edge.reads.in_thread(
-            lambda: self._storage.repository(event.repository_id)
-        )
+        row = await self._reads.in_thread(lambda: self._storage.repository(event.repository_id))
         if row is None:
             return
-        hidden = hidden_from(self._edge, caller())
+        hidden = self._visible_refs.hidden_from(caller())
         if event.kind == event_pb2.Event.KIND_REPOSITORY_FORKED:
-            if row.forked_from and may_read(self._edge, caller(), row.forked_from):
+            if row.forked_from and self._visible_repositories.may_read(caller(), row.forked_from):
                 event.source_repository_id = row.forked_from
         elif row.detached_head is None and not is_hidden(row.head, hidden):
             event.head = row.head

@@ -9,6 +9,8 @@ import asyncio
 import contextlib
 import importlib
 import logging
+import sys
+from collections.abc import Sequence
 from typing import cast
 
 import grpc
@@ -17,61 +19,13 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.grpc.access_service import AccessService
-from quorepo.rpc.edge.grpc.audit_service import AuditService
-from quorepo.rpc.edge.grpc.backup_service import BackupService
-from quorepo.rpc.edge.grpc.blob_service import BlobService
-from quorepo.rpc.edge.grpc.callback_service import CallbackService
-from quorepo.rpc.edge.grpc.cluster_service import ClusterService
-from quorepo.rpc.edge.grpc.commit_service import CommitService
-from quorepo.rpc.edge.grpc.diff_service import DiffService
-from quorepo.rpc.edge.grpc.event_service import EventService
-from quorepo.rpc.edge.grpc.import_service import ImportService
+from quorepo.rpc.common.methods import PACKAGE
+from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.edge.grpc.interceptor import Methods
-from quorepo.rpc.edge.grpc.operation_service import OperationService
-from quorepo.rpc.edge.grpc.ref_service import RefService
-from quorepo.rpc.edge.grpc.repository_service import RepositoryService
-from quorepo.rpc.edge.grpc.rule_service import RuleService
 from quorepo.rpc.edge.grpc.transfer_service import TransferService
-from quorepo.rpc.edge.grpc.user_service import UserService
-from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
-from quorepo.v1 import (
-    access_pb2,
-    access_pb2_grpc,
-    audit_pb2,
-    audit_pb2_grpc,
-    backup_pb2,
-    backup_pb2_grpc,
-    blob_pb2,
-    blob_pb2_grpc,
-    callback_pb2,
-    callback_pb2_grpc,
-    cluster_pb2,
-    cluster_pb2_grpc,
-    commit_pb2,
-    commit_pb2_grpc,
-    diff_pb2,
-    diff_pb2_grpc,
-    event_pb2,
-    event_pb2_grpc,
-    import_pb2,
-    import_pb2_grpc,
-    operation_pb2,
-    operation_pb2_grpc,
-    ref_pb2,
-    ref_pb2_grpc,
-    repository_pb2,
-    repository_pb2_grpc,
-    rule_pb2,
-    rule_pb2_grpc,
-    transfer_pb2,
-    transfer_pb2_grpc,
-    user_pb2,
-    user_pb2_grpc,
-)
 
 log = logging.getLogger(__name__)
 
@@ -102,28 +56,32 @@ class GrpcServer:
     """Serves quorepo.v1 on one address, in the running event loop."""
 
     def __init__(
-        self, edge: EdgeContext, address: str, tls: grpc.ServerCredentials | None = None
+        self,
+        methods: Methods,
+        services: Sequence[object],
+        transfers: TransferService,
+        readiness: Readiness,
+        api: ApiSection,
+        address: str,
+        tls: grpc.ServerCredentials | None,
     ) -> None:
-        """`address` is HOST:PORT; without `tls` a loopback one (rpc/config/listener_config.py)."""
-        self._edge = edge
+        """`services` are the servicers of quorepo.v1, and `transfers` is one of them.
+
+        `address` is HOST:PORT; without `tls` a loopback one (rpc/config/listener_config.py).
+        """
+        self._transfers = transfers
+        self._readiness = readiness
         self._address = address
         self._tls = tls
         self._health = health_aio.HealthServicer()
-        self._cluster = ClusterService(edge)
-        self._repositories = RepositoryService(edge, history := HistoryReads(edge))
-        self._operations = OperationService(edge, history)
-        self._events = EventService(edge)
-        self._audit = AuditService(edge)
-        self._transfers = TransferService(edge)
-        self._imports = ImportService(edge)
         self._watcher: asyncio.Task[None] | None = None
         self._server = grpc.aio.server(
             options=_OPTIONS,
             # `Methods` shares api.calls_max between users. This bounds the calls that it has not
             # judged yet, or is refusing.
-            maximum_concurrent_rpcs=2 * edge.config.api.calls_max + _UNJUDGED_CALLS,
+            maximum_concurrent_rpcs=2 * api.calls_max + _UNJUDGED_CALLS,
         )
-        self._add_services(history)
+        self._add_services(methods, services, api)
 
     async def start(self) -> None:
         """Listens, and from then on tells health what the core says.
@@ -151,11 +109,6 @@ class GrpcServer:
         if grace_s:
             await self._transfers.finish(_TRANSFER_GRACE_S)
         await self._server.stop(grace_s)
-        self._cluster.close()
-        self._repositories.close()
-        self._events.close()
-        await self._imports.close()
-        await self._audit.close()
 
     async def _bind(self) -> None:
         """Waits a little for a predecessor whose end the kernel has not completed yet."""
@@ -184,10 +137,10 @@ class GrpcServer:
         caught up."""
         known: bool | None = None
         while True:
-            if known and self._edge.readiness.was_away():
+            if known and self._readiness.was_away():
                 await self._tell(ready=False)  # until it is known what happened meanwhile
                 known = False
-            ready = await self._edge.readiness.look()
+            ready = await self._readiness.look()
             if ready != known:
                 log.info("readiness", extra=fields(ready=ready))
                 known = ready
@@ -198,51 +151,12 @@ class GrpcServer:
         for service in ("", READINESS):
             await self._health.set(service, _SERVING if ready else _NOT_SERVING)
 
-    def _add_services(self, history: HistoryReads) -> None:
-        edge, methods = self._edge, Methods(self._edge)
+    def _add_services(self, methods: Methods, services: Sequence[object], api: ApiSection) -> None:
         server = cast(grpc.aio.Server, methods)  # as generated code sees it
-        refs, commits = RefService(edge, history), CommitService(edge, history)
-        blobs, diffs = BlobService(edge, history), DiffService(edge, history)
-        repository_pb2_grpc.add_RepositoryServiceServicer_to_server(self._repositories, server)
-        ref_pb2_grpc.add_RefServiceServicer_to_server(refs, server)
-        commit_pb2_grpc.add_CommitServiceServicer_to_server(commits, server)
-        blob_pb2_grpc.add_BlobServiceServicer_to_server(blobs, server)
-        diff_pb2_grpc.add_DiffServiceServicer_to_server(diffs, server)
-        operation_pb2_grpc.add_OperationServiceServicer_to_server(self._operations, server)
-        event_pb2_grpc.add_EventServiceServicer_to_server(self._events, server)
-        audit_pb2_grpc.add_AuditServiceServicer_to_server(self._audit, server)
-        backup_pb2_grpc.add_BackupServiceServicer_to_server(BackupService(edge), server)
-        import_pb2_grpc.add_ImportServiceServicer_to_server(self._imports, server)
-        transfer_pb2_grpc.add_TransferServiceServicer_to_server(self._transfers, server)
-        cluster_pb2_grpc.add_ClusterServiceServicer_to_server(self._cluster, server)
-        callback_pb2_grpc.add_CallbackServiceServicer_to_server(CallbackService(edge), server)
-        rule_pb2_grpc.add_RuleServiceServicer_to_server(RuleService(edge), server)
-        user_pb2_grpc.add_UserServiceServicer_to_server(UserService(edge), server)
-        access_pb2_grpc.add_AccessServiceServicer_to_server(AccessService(edge), server)
+        names = [_add_service(service, server) for service in services]
         health_pb2_grpc.add_HealthServicer_to_server(self._health, server)
-        names = [
-            module.DESCRIPTOR.services_by_name[name].full_name
-            for module, name in (
-                (repository_pb2, "RepositoryService"),
-                (ref_pb2, "RefService"),
-                (commit_pb2, "CommitService"),
-                (blob_pb2, "BlobService"),
-                (diff_pb2, "DiffService"),
-                (operation_pb2, "OperationService"),
-                (event_pb2, "EventService"),
-                (audit_pb2, "AuditService"),
-                (backup_pb2, "BackupService"),
-                (transfer_pb2, "TransferService"),
-                (import_pb2, "ImportService"),
-                (cluster_pb2, "ClusterService"),
-                (callback_pb2, "CallbackService"),
-                (rule_pb2, "RuleService"),
-                (user_pb2, "UserService"),
-                (access_pb2, "AccessService"),
-                (health_pb2, "Health"),
-            )
-        ]
-        if edge.config.api.channelz:  # behind authentication, as every service but health
+        names.append(health_pb2.DESCRIPTOR.services_by_name["Health"].full_name)
+        if api.channelz:  # behind authentication, as every service but health
             channelz = importlib.import_module("grpc_channelz.v1.channelz")
             channelz_grpc = importlib.import_module("grpc_channelz.v1.channelz_pb2_grpc")
             channelz_grpc.add_ChannelzServicer_to_server(channelz.aio.ChannelzServicer(), server)
@@ -250,3 +164,11 @@ class GrpcServer:
             reflected = reflection.aio.ReflectionServicer([*names, reflection.SERVICE_NAME])
             reflection_pb2_grpc.add_ServerReflectionServicer_to_server(reflected, server)
         self._server.add_generic_rpc_handlers((methods,))
+
+
+def _add_service(service: object, server: grpc.aio.Server) -> str:
+    """Registers a servicer through the module of its generated base class. Returns the service's
+    full name."""
+    (base,) = type(service).__bases__
+    getattr(sys.modules[base.__module__], f"add_{base.__name__}_to_server")(service, server)
+    return f"{PACKAGE}.{base.__name__.removesuffix('Servicer')}"

@@ -10,8 +10,8 @@ from typing import Any, cast
 
 from google.protobuf.message import Message
 
-from quorepo.cluster.state.reader import StateReader
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.grpc.byte_streams import ByteRequest
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import (
@@ -27,12 +27,15 @@ from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.imports.fetching import Source
 from quorepo.rpc.edge.imports.running import Imports, Operation
 from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
-from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories, telling_the_end
+from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.bundle_header import BundleHeaderParser
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2, import_pb2, import_pb2_grpc
 
@@ -54,19 +57,30 @@ _STATES = {
 class ImportService(import_pb2_grpc.ImportServiceServicer):
     """See protos/quorepo/v1/import.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._new = NewRepositories(edge)
-        self._imports = Imports(edge, self._new)
-        self._peers = PeerChannels(edge.config)
-        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
-
-    async def close(self) -> None:
-        """Ends the imports that run, and closes the connections."""
-        await self._imports.close()
-        await self._peers.close()
-        self._directory.close()
-        self._new.close()
+    def __init__(
+        self,
+        disk: DiskReserve,
+        guard: Guard,
+        imports: Imports,
+        new_repositories: NewRepositories,
+        peers: PeerChannels,
+        reads: Reads,
+        origins: Origins,
+        metrics: EdgeMetrics,
+        limits: StorageLimits,
+        node: NodeSection,
+    ) -> None:
+        self._disk = disk
+        self._guard = guard
+        self._imports = imports
+        self._peers = peers
+        self._reads = reads
+        self._origins = origins
+        self._metrics = metrics
+        self._limits = limits
+        self._node = node
+        self._new = new_repositories
+        self._directory = reads.reader(GROUP_DIRECTORY)
 
     async def CreateRepositoryFromBundle(
         self, requests: AsyncIterator[PB.CreateRepositoryFromBundleRequest], context: Context
@@ -77,14 +91,14 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         identity = caller()
         with telling_request_id(request_id := request_uuid(header.request_id)):
             path = normalize_path(header.path)
-            await self._edge.guard.authorize("create", path)
-            origin = self._edge.origin(identity.user, request_id.bytes)
-            with telling_the_end(self._edge, "bundle", path) as told:
+            await self._guard.authorize("create", path)
+            origin = self._origins.new(identity.user, request_id.bytes)
+            with self._new.telling_the_end("bundle", path) as told:
                 made = await self._new.made_before(path, origin)
                 if made is None:
                     self._new.check_room()
-                    on_bytes = self._edge.metrics.bytes_received.labels("bundle").inc
-                    idle_s = self._edge.config.limits.request_idle_s
+                    on_bytes = self._metrics.bytes_received.labels("bundle").inc
+                    idle_s = self._limits.request_idle_s
                     incoming = Incoming(request.chunks(), idle_s, on_bytes)
                     made = await self._from_bundle(path, origin, incoming)
                     told["bytes"] = incoming.received_bytes
@@ -93,7 +107,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         )
 
     async def _from_bundle(self, path: str, origin: Origin, incoming: Incoming) -> Made:
-        limits = self._edge.config.limits
+        limits = self._limits
         parser = BundleHeaderParser(
             refs_max=limits.refs_per_push_max, ref_name_bytes_max=limits.ref_name_bytes_max
         )
@@ -107,7 +121,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         is_empty = not parser.refs and parser.head_id is None
         if not is_empty:
             await self._new.check_refs(content)
-        async with Upload(self._edge.reads.layout(GROUP_STORAGE), self._edge.disk) as upload:
+        async with Upload(self._reads.layout(GROUP_STORAGE), self._disk) as upload:
             await upload.receive(incoming, limits.push_bytes_max)
             if (
                 is_empty
@@ -123,11 +137,11 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         identity = caller()
         with telling_request_id(request_id := request_uuid(request.request_id)):
             path = normalize_path(request.path)
-            await self._edge.guard.authorize("create", path)
+            await self._guard.authorize("create", path)
             operation = await self._imports.start(
                 path,
                 Source(request.url, request.authorization),
-                self._edge.origin(identity.user, request_id.bytes),
+                self._origins.new(identity.user, request_id.bytes),
             )
         return PB.ImportRepositoryResponse(
             operation=_message(operation), revision=_revision(operation)
@@ -183,7 +197,7 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
     ) -> PB.CancelOperationResponse:
         """Stops it, unless it is over or proposed."""
         if caller().reads_all:  # other callers find only the running imports that they may cancel
-            await self._edge.guard.authorize("create")
+            await self._guard.authorize("create")
         answer, why = await self._elsewhere(
             "CancelOperation", request, PB.CancelOperationResponse, context, _WAIT_S_MAX
         )
@@ -200,9 +214,9 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         """The answer of the node that runs the operation, when that is another one; else why
         there is none, to go on a sentence."""
         node = self._imports.node_of(request.name)
-        if node == self._edge.config.node.name or was_passed_on(context):
+        if node == self._node.name or was_passed_on(context):
             return None, ""
-        rows = await self._edge.reads.in_thread(self._directory.nodes)
+        rows = await self._reads.in_thread(self._directory.nodes)
         address = next((row.grpc_address for row in rows if row.name == node), "")
         if not address:
             return None, f": {node} is no member"

@@ -21,16 +21,24 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from quorepo.rpc.common.methods import PACKAGE, method_named
-from quorepo.rpc.edge.audit.auditor import AuditedVisit
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.grpc.applied_before import judged
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.audit.auditor import AuditedVisit, Auditor
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.call_record import address_of, answered, describe
 from quorepo.rpc.edge.grpc.error_status import Context, abort
 from quorepo.rpc.edge.grpc.named_repository import Requests, named_repository
-from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
+from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.slots import Slots
 from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.storage.errors import (
     FatalError,
@@ -91,10 +99,36 @@ class Methods(grpc.GenericRpcHandler):
     these tasks twice per call.
     """
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        auditor: Auditor,
+        directory: Directory,
+        guard: Guard,
+        logins: Logins,
+        push_slots: Slots,
+        reads: Reads,
+        refused_logins: RefusedLogins,
+        repeats: Repeats,
+        failures: Failures,
+        stopping: asyncio.Event,
+        metrics: EdgeMetrics,
+        api: ApiSection,
+        config: NodeConfig,
+    ) -> None:
+        self._auditor = auditor
+        self._directory = directory
+        self._guard = guard
+        self._logins = logins
+        self._push_slots = push_slots
+        self._reads = reads
+        self._refused_logins = refused_logins
+        self._repeats = repeats
+        self._failures = failures
+        self._stopping = stopping
+        self._metrics = metrics
+        self._config = config
         self._handlers: dict[str, Any] = {}
-        self._calls = Shares(edge.config.api.calls_max)
+        self._calls = Shares(api.calls_max)
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> Any:
         """The handler of a call."""
@@ -139,7 +173,7 @@ class Methods(grpc.GenericRpcHandler):
         """For channelz, which is not our code and so checks no right."""
 
         async def call(request: Any, context: Context) -> Any:
-            await self._edge.guard.authorize("read")
+            await self._guard.authorize("read")
             return await behaviour(request, context)
 
         return call
@@ -150,10 +184,7 @@ class Methods(grpc.GenericRpcHandler):
             if received is _all_decoded:
                 request = Requests(request)
             try:
-                with (
-                    await self._admit(request, context, facts, change),
-                    _CallPlace(self._calls),
-                ):
+                with await self._admit(request, context, facts, change), _CallPlace(self._calls):
                     response = await behaviour(received(request, change), context)
                 if change is not None:
                     answered(change, response)
@@ -210,33 +241,32 @@ class Methods(grpc.GenericRpcHandler):
     async def _admit(
         self, request: Any, context: Context, facts: _Facts, change: Change | None
     ) -> AuditedVisit:
-        if self._edge.stopping:
+        if self._stopping.is_set():
             raise Unavailable("this node is stopping", next_step="use another node")
         authorization = dict(context.invocation_metadata() or ()).get("authorization")
         text = authorization if isinstance(authorization, str) else None
-        guard = self._edge.guard
         try:
-            identity = await guard.logins.by_header(text, lambda: named_repository(request))
-            if change is not None and identity.is_replicated and guard.directory.is_cut_off:
+            identity = await self._logins.by_header(text, lambda: named_repository(request))
+            if change is not None and identity.is_replicated and self._directory.is_cut_off:
                 # A proposal could outwait the cut, and with it a revocation that this node missed.
-                await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-                identity = guard.logins.again(identity)
+                await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                identity = self._logins.again(identity)
         except Unauthenticated:
             why = "wrong credential" if text else "no credential"
-            self._edge.refused_logins.tell("grpc", address_of(context.peer()), why=why)
+            self._refused_logins.tell("grpc", address_of(context.peer()), why=why)
             raise
         if change is not None:
             change.identity = identity
         if facts.needs_open_slots:
-            self._edge.push_slots.check_open()
+            self._push_slots.check_open()
         client = address_of(context.peer())
-        visit = AuditedVisit(self._edge, identity, facts.action, "grpc", client, change)
+        visit = self._auditor.visit(identity, facts.action, "grpc", client, change)
         if not facts.audited_as_read:
             visit.is_read_due = False
         return visit
 
     def _cancelled(self, name: str, change: Change | None, error: asyncio.CancelledError) -> None:
-        self._edge.metrics.cancelled_calls.labels(name).inc()
+        self._metrics.cancelled_calls.labels(name).inc()
         if change is not None:
             change.failed(error)
 
@@ -244,18 +274,18 @@ class Methods(grpc.GenericRpcHandler):
         self, context: Context, error: Exception | FatalError, change: Change | None
     ) -> NoReturn:
         if isinstance(error, FatalError):
-            self._edge.on_fatal(error)
+            self._failures.on_fatal(error)
             error = QuorepoError(f"this node has to stop: {error}")
         if not isinstance(error, QuorepoError):
             log.exception("call failed", exc_info=error)
             error = QuorepoError("internal error; the node's log has the details")
         if change is not None:
-            error = await judged(self._edge, error, change.identity, change.request)
+            error = await self._repeats.final_error(error, change.identity, change.request)
             change.failed(error)
-        self._edge.metrics.errors.labels(error.reason).inc()
+        self._metrics.errors.labels(error.reason).inc()
         if isinstance(error, _TooManyCalls):  # as gRPC's own refusal, which clients try again
             await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, error.message)
-        await abort(context, error, self._edge.config)
+        await abort(context, error, self._config)
 
 
 class _TooManyCalls(Unavailable):

@@ -11,14 +11,14 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.visible_refs import check_not_hidden, shown_to
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.commit_stream import CommitStream
 from quorepo.rpc.edge.grpc.conversions import (
     branch_name,
-    open_view,
     ref_name,
     request_uuid,
     revision_message,
@@ -33,13 +33,17 @@ from quorepo.rpc.edge.grpc.error_status import (
 )
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.read_messages import fitting, read_timeout_s
+from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, resolve
 from quorepo.rpc.edge.reads.objects import parse_oid
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.server_commits import Built, Done, Operations
 from quorepo.rpc.edge.writes.verification import pack_addition
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
@@ -48,6 +52,7 @@ from quorepo.storage.errors import (
     Rejected,
     Unavailable,
 )
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 from quorepo.storage.operations import merging
 from quorepo.storage.operations.operation_jobs import CommitFiles, MakeTag, Operation, Refused
@@ -99,7 +104,7 @@ def _counted(method: _Method) -> _Method:
             outcome = "cancelled"
             raise
         finally:
-            seconds, metrics = time.monotonic() - started, service._edge.metrics
+            seconds, metrics = time.monotonic() - started, service._metrics
             # After the answer is on its way.
             asyncio.get_running_loop().call_soon(_count, metrics, operation, outcome, seconds)
 
@@ -109,34 +114,55 @@ def _counted(method: _Method) -> _Method:
 class OperationService(operation_pb2_grpc.OperationServiceServicer):
     """Has the calls in the order of protos/quorepo/v1/operation.proto."""
 
-    def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        disk: DiskReserve,
+        guard: Guard,
+        history: HistoryReads,
+        operations: Operations,
+        reads: Reads,
+        views: Views,
+        visible_refs: VisibleRefs,
+        origins: Origins,
+        clock: Clock,
+        metrics: EdgeMetrics,
+        api: ApiSection,
+        limits: StorageLimits,
+    ) -> None:
+        self._disk = disk
+        self._guard = guard
         self._history = history
-        self._operations = Operations(edge)
+        self._operations = operations
+        self._reads = reads
+        self._views = views
+        self._visible_refs = visible_refs
+        self._origins = origins
+        self._clock = clock
+        self._metrics = metrics
+        self._api = api
+        self._limits = limits
 
     @_counted
     async def CommitFiles(
         self, requests: AsyncIterator[Any], context: Context
     ) -> PB.CommitFilesResponse:
         """Spools the content, builds in a worker, moves the branch."""
-        stream = CommitStream(requests, self._edge.config.api)
+        stream = CommitStream(requests, self._api)
         header = await stream.header()
         branch = self._branch(header.branch)
         with telling_request_id(request_id := request_uuid(header.request_id)):
-            await self._edge.guard.authorize("write", header.repository)
+            await self._guard.authorize("write", header.repository)
             author, committer = self._people(header.author, header.committer)
             message = _message(header.message)
             left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
             async with self._operations.confirming(left_s) as confirmed:
-                view = await self._edge.reads.find(
+                view = await self._reads.find(
                     normalize_path(header.repository), consistency="local"
-                ) or await open_view(
-                    self._edge, context, header.repository, common_pb2.Consistency()
-                )
-                async with Upload(view.layout, self._edge.disk) as spool:
-                    limits = self._edge.config.limits
+                ) or await self._views.open(context, header.repository, common_pb2.Consistency())
+                async with Upload(view.layout, self._disk) as spool:
+                    limits = self._limits
                     incoming = Incoming(stream.content(view.object_format), limits.request_idle_s)
-                    with self._edge.metrics.operation_phase("receive"):
+                    with self._metrics.operation_phase("receive"):
                         await spool.receive(incoming, limits.push_bytes_max, _HELD_BYTES_MAX)
 
                     async def build(view: RepositoryView) -> Built:
@@ -212,12 +238,12 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         self, request: PB.CreateTagRequest, context: Context
     ) -> PB.CreateTagResponse:
         """Creates an annotated tag if the request has a message, else a lightweight tag."""
-        tag = ref_name(request.tag, _TAGS, self._edge.config.limits, is_new=True)
+        tag = ref_name(request.tag, _TAGS, self._limits, is_new=True)
         tagger = self._person(request.tagger, "tagger") if request.message else b""
         message = _message(request.message)
 
         async def build(view: RepositoryView) -> Built:
-            seen = shown_to(self._edge, caller(), view)
+            seen = self._visible_refs.shown_to(caller(), view)
             target = await self._history.read(
                 seen, lambda history: resolve(history, seen, request.target), small=True
             )
@@ -239,7 +265,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         self, request: PB.DeleteTagRequest, context: Context
     ) -> PB.DeleteTagResponse:
         """Deletes the ref. A tag object stays until a prune."""
-        tag = ref_name(request.tag, _TAGS, self._edge.config.limits)
+        tag = ref_name(request.tag, _TAGS, self._limits)
 
         async def build(view: RepositoryView) -> Built:
             return _deletion(view, tag, request.expected)
@@ -296,13 +322,13 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         self, request: PB.MergeCheckRequest, context: Context
     ) -> PB.MergeCheckResponse:
         """Tries a merge and writes nothing."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
         ours = await self._commit(
-            view, _as_branch(shown_to(self._edge, caller(), view), request.target)
+            view, _as_branch(self._visible_refs.shown_to(caller(), view), request.target)
         )
         theirs = await self._commit(view, request.source)
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         found = await self._operations.check_merge(
             view, ours, theirs, timeout_s, allow_unrelated=request.allow_unrelated_histories
         )
@@ -358,7 +384,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         async def build(view: RepositoryView) -> Built:
             onto = await self._commit(view, request.onto)
             upstream = await self._commit(view, request.upstream) if request.upstream else onto
-            commits_max = self._edge.config.api.rebase_commits_max
+            commits_max = self._api.rebase_commits_max
             spec = merging.Rebase(_tip(view, branch), onto, upstream, committer, commits_max)
             return await self._build_on_tip(view, branch, spec, request.expected)
 
@@ -384,7 +410,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         return await self._commit(view, header.start or b"HEAD")
 
     async def _commit(self, view: RepositoryView, name: bytes) -> bytes:
-        view = shown_to(self._edge, caller(), view)
+        view = self._visible_refs.shown_to(caller(), view)
         return await self._history.read(
             view, lambda history: commit_named(history, view, name), small=True
         )
@@ -394,7 +420,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         expected: PB.BranchExpectation | None = None,
     ) -> Done:  # fmt: skip
         with telling_request_id(request_id := request_uuid(request.request_id)):
-            await self._edge.guard.authorize("write", request.repository)
+            await self._guard.authorize("write", request.repository)
             # Without an expectation of the client's a creation expects nothing to be there.
             wanted = PB.BranchExpectation(oid="") if expected is None else expected
             left_s = time_left_s(context, PROPOSE_TIMEOUT_S)
@@ -407,11 +433,11 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         self, path: str, ref: bytes, request_id: bytes, build: _Build,
         expected: PB.BranchExpectation, context: Context, confirmed: asyncio.Task[None],
     ) -> Done:  # fmt: skip
-        check_not_hidden(self._edge, caller(), [ref])
+        self._visible_refs.check_not_hidden(caller(), [ref])
         done: Done = await self._operations.run(
             normalize_path(path),
             ref,
-            self._edge.origin(caller().user, request_id),
+            self._origins.new(caller().user, request_id),
             build,
             again=expected.WhichOneof("kind") != "oid",
             confirmed=confirmed,
@@ -421,7 +447,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         return done
 
     def _branch(self, name: bytes, *, is_new: bool = False) -> bytes:
-        return branch_name(name, self._edge.config.limits, is_new=is_new)
+        return branch_name(name, self._limits, is_new=is_new)
 
     def _people(
         self, author: commit_pb2.Signature, committer: commit_pb2.Signature
@@ -438,7 +464,7 @@ class OperationService(operation_pb2_grpc.OperationServiceServicer):
         if abs(offset) > _OFFSET_MINUTES_MAX:
             raise InvalidArgument(f"{what}: utc_offset_minutes is {offset}")
         has_time = person.HasField("time")
-        seconds = person.time.seconds if has_time else self._edge.clock_ms() // 1000
+        seconds = person.time.seconds if has_time else self._clock.now_ms() // 1000
         # `git log` dies of a time that is before 1970 in its own zone.
         if min(seconds, seconds + offset * 60) < 0 or seconds >= _YEAR_10000_S:
             raise InvalidArgument(
@@ -545,10 +571,7 @@ def _conflict_message(found: merging.Conflicts) -> errors_pb2.MergeConflict:
 
 
 def _expected_value(
-    view: RepositoryView,
-    ref: bytes,
-    actual: bytes | None,
-    expected: PB.BranchExpectation,
+    view: RepositoryView, ref: bytes, actual: bytes | None, expected: PB.BranchExpectation
 ) -> bytes | None:
     """Returns the old value that apply must compare again. Raises ReferencesMismatch."""
     if expected.WhichOneof("kind") != "oid":
@@ -565,9 +588,7 @@ def _mismatch(ref: bytes, wanted: bytes | None, actual: bytes | None) -> Referen
     return ReferencesMismatch(
         [
             errors_pb2.ReferenceMismatch.Mismatch(
-                name=ref,
-                expected_oid=(wanted or b"").hex(),
-                actual_oid=(actual or b"").hex(),
+                name=ref, expected_oid=(wanted or b"").hex(), actual_oid=(actual or b"").hex()
             )
         ]
     )

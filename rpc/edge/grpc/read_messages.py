@@ -13,7 +13,6 @@ from typing import Any
 from dulwich.objects import Commit
 
 from quorepo.rpc.config.api_config import ApiSection
-from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.edge.grpc.conversions import PageKey
@@ -58,9 +57,9 @@ _TAGGER = re.compile(rb"\ntagger ([^>\n]*>?) *([0-9]{0,20}) *([+-][0-9]{4})?")
 _SECONDS_MIN, _SECONDS_MAX = -62_135_596_800, 253_402_300_799
 
 
-def read_timeout_s(edge: EdgeContext, context: Context) -> float:
+def read_timeout_s(api: ApiSection, context: Context) -> float:
     """How long a read may keep a worker: the client's deadline, at most api.read_timeout_s."""
-    return time_left_s(context, edge.config.api.read_timeout_s)
+    return time_left_s(context, api.read_timeout_s)
 
 
 def check_count(api: ApiSection, count: int, what: str) -> None:

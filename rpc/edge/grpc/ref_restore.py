@@ -13,14 +13,12 @@ from quorepo.cluster.state.history_lookups import ref_changes
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.access.visible_refs import check_not_hidden, hidden_from
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import (
-    open_view,
-    refuse_lost,
     request_uuid,
     revision_of,
     telling_request_id,
@@ -31,13 +29,16 @@ from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.read_messages import fitting
 from quorepo.rpc.edge.grpc.ref_log import full_name
 from quorepo.rpc.edge.grpc.ref_updates import raise_refusal
+from quorepo.rpc.edge.grpc.views import Views, refuse_lost
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin, Origins
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryWasCut
-from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.rpc.edge.writes.ref_parts import Room
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
-from quorepo.rpc.edge.writes.transactions import Target, Transactions, Verified
+from quorepo.rpc.edge.writes.transactions import Transactions
+from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,
@@ -48,6 +49,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.history.revisions import shown
+from quorepo.storage.limits import StorageLimits
 from quorepo.v1.common_pb2 import Consistency
 from quorepo.v1.ref_pb2 import RestoreRefsRequest, RestoreRefsResponse
 
@@ -58,22 +60,36 @@ _NAMED_MAX = 10  # refs in the text of an error
 class RefRestores:
     """See protos/quorepo/v1/ref.proto, RestoreRefs."""
 
-    def __init__(self, edge: EdgeContext, transactions: Transactions) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        guard: Guard,
+        reads: Reads,
+        room: Room,
+        transactions: Transactions,
+        views: Views,
+        visible_refs: VisibleRefs,
+        origins: Origins,
+        limits: StorageLimits,
+    ) -> None:
+        self._guard = guard
+        self._reads = reads
+        self._room = room
         self._transactions = transactions
-        self._room = Room.of(edge.config)
+        self._views = views
+        self._visible_refs = visible_refs
+        self._origins = origins
+        self._limits = limits
 
     async def run(self, request: RestoreRefsRequest, context: Context) -> RestoreRefsResponse:
         """Answers one call."""
-        edge = self._edge
-        await edge.guard.authorize("write", request.repository)
+        await self._guard.authorize("write", request.repository)
         request_id = request_uuid(request.request_id)
-        origin = edge.origin(caller().user, request_id.bytes)
+        origin = self._origins.new(caller().user, request_id.bytes)
         with telling_request_id(request_id):
             names = self._names(request)
             # The view comes first, so that a repeat never plans against its own effect.
-            view = await open_view(edge, context, request.repository, Consistency())
-            kept = await edge.reads.kept(view.group, origin.request_id, view.repository_id)
+            view = await self._views.open(context, request.repository, Consistency())
+            kept = await self._reads.kept(view.group, origin.request_id, view.repository_id)
             if kept is not None:
                 return await self._first_answer(view, check_result(kept).transaction)
             changes = await self._plan(view, request, names)
@@ -90,16 +106,16 @@ class RefRestores:
         if b"HEAD" in request.names:
             raise InvalidArgument("a restore does not move HEAD", next_step="name the branch")
         self._room.check_count(len(request.names), "names")
-        names = {full_name(self._edge, name) for name in request.names}
-        check_not_hidden(self._edge, caller(), names)
+        names = {full_name(self._limits, name) for name in request.names}
+        self._visible_refs.check_not_hidden(caller(), names)
         return names
 
     async def _plan(
         self, view: RepositoryView, request: RestoreRefsRequest, names: Set[bytes]
-    ) -> list[Change]:
-        left_alone = (b"HEAD", *hidden_from(self._edge, caller()))
+    ) -> list[RefChange]:
+        left_alone = (b"HEAD", *self._visible_refs.hidden_from(caller()))
 
-        def read(connection: Connection) -> list[Change]:
+        def read(connection: Connection) -> list[RefChange]:
             then, now = _counter(connection, view, request), view.row.counter
             former = undo_lookups.former_values(connection, view.repository_id, then, now)
             for name in sorted(names):
@@ -109,13 +125,13 @@ class RefRestores:
                         missing="ref",
                     )
             return [
-                Change(name, oid, view.refs.get(name))
+                RefChange(name, oid, view.refs.get(name))
                 for name, oid in former.items()
                 if (name in names if names else not is_hidden(name, left_alone))
                 and oid != view.refs.get(name)
             ]
 
-        changes = await self._edge.reads.in_group(view.group, read)
+        changes = await self._reads.in_group(view.group, read)
         if not self._room.fits(changes):
             is_count = len(changes) > self._room.refs_max
             limit = self._room.refs_key if is_count else "raft.command_bytes_max"
@@ -124,17 +140,17 @@ class RefRestores:
                 limit=limit,
                 next_step="restore them by name, in several requests",
             )
-        await self._edge.reads.in_thread(lambda: _check_objects(view, changes))
+        await self._reads.in_thread(lambda: _check_objects(view, changes))
         return changes
 
     async def _commit(
-        self, view: RepositoryView, changes: Sequence[Change], origin: Origin, context: Context
+        self, view: RepositoryView, changes: Sequence[RefChange], origin: Origin, context: Context
     ) -> RestoreRefsResponse:
         async def verify(target: Target) -> Verified:
             after_prune = target.view
             if after_prune is None or after_prune.repository_id != view.repository_id:
                 raise RepositoryNotFound(target.path)
-            await self._edge.reads.in_thread(lambda: _check_objects(after_prune, changes))
+            await self._reads.in_thread(lambda: _check_objects(after_prune, changes))
             return Verified(target)
 
         answer = json.dumps({"restore": _digest(view, changes)}).encode("ascii")
@@ -163,7 +179,7 @@ class RefRestores:
             was_refused = any(ref.status != log_pb2.REF_STATUS_OK for ref in result.refs)
             why = REFUSED_BEFORE if was_refused else "the request id belongs to another request"
             raise Rejected(f"{why}; nothing was changed", next_step="use a new request id")
-        reads, counter = self._edge.reads, result.revision.counter
+        reads, counter = self._reads, result.revision.counter
         try:
             if counter > view.row.counter:
                 await reads.confirm()
@@ -175,8 +191,10 @@ class RefRestores:
                 f"the answer cannot be given now ({error.message})",
                 next_step="repeat it with the same request id",
             ) from error
-        hidden = hidden_from(self._edge, caller())
-        changes = [Change(name, new, old) for name, old, new in rows if not is_hidden(name, hidden)]
+        hidden = self._visible_refs.hidden_from(caller())
+        changes = [
+            RefChange(name, new, old) for name, old, new in rows if not is_hidden(name, hidden)
+        ]
         return _response(view, result.revision, changes)
 
 
@@ -212,7 +230,7 @@ def _counter(connection: Connection, view: RepositoryView, request: RestoreRefsR
     return counter
 
 
-def _check_objects(view: RepositoryView, changes: Sequence[Change]) -> None:
+def _check_objects(view: RepositoryView, changes: Sequence[RefChange]) -> None:
     """A stored object brings all that it refers to (storage/DESIGN.md, invariant 3)."""
     lost = [
         f"{shown(c.name)} ({c.new.hex()})" for c in changes if c.new and c.new not in view.packs
@@ -226,13 +244,13 @@ def _check_objects(view: RepositoryView, changes: Sequence[Change]) -> None:
         )
 
 
-def _digest(view: RepositoryView, changes: Sequence[Change]) -> str:
+def _digest(view: RepositoryView, changes: Sequence[RefChange]) -> str:
     plan = [(c.name, c.expected, c.new) for c in changes]
     return hashlib.sha256(repr((view.repository_id, plan)).encode()).hexdigest()[:24]
 
 
 def _response(
-    view: RepositoryView, revision: log_pb2.Revision, changes: Sequence[Change]
+    view: RepositoryView, revision: log_pb2.Revision, changes: Sequence[RefChange]
 ) -> RestoreRefsResponse:
     response = RestoreRefsResponse(
         revision=revision_of(revision), change_count=len(changes), plan=_digest(view, changes)

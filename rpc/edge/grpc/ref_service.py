@@ -7,16 +7,15 @@ with its own effect.
 from __future__ import annotations
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.visible_refs import check_not_hidden
-from quorepo.rpc.edge.callbacks.beside_the_gate import ask_about_head
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import Reverify, check_result
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import (
     PageKey,
     branch_name,
-    open_view,
     page_size,
     ref_name,
     request_uuid,
@@ -33,7 +32,7 @@ from quorepo.rpc.edge.grpc.read_messages import (
     fitting,
     read_timeout_s,
 )
-from quorepo.rpc.edge.grpc.ref_log import list_ref_log
+from quorepo.rpc.edge.grpc.ref_log import RefLog
 from quorepo.rpc.edge.grpc.ref_pages import (
     Page,
     left_by_date,
@@ -44,16 +43,20 @@ from quorepo.rpc.edge.grpc.ref_pages import (
 )
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
 from quorepo.rpc.edge.grpc.ref_updates import RefUpdates
-from quorepo.rpc.edge.grpc.views import open_page
-from quorepo.rpc.edge.reads.forks import unusable
+from quorepo.rpc.edge.grpc.views import Views
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of, resolve
 from quorepo.rpc.edge.reads.objects import parse_oid
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.writes.push_checks import Change, require_usable_name
+from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.writes.push_checks import require_usable_name
 from quorepo.rpc.edge.writes.ref_parts import Room
-from quorepo.rpc.edge.writes.repository_rules import check_head
+from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.rpc.edge.writes.rule_checks import RefsRefused
-from quorepo.rpc.edge.writes.transactions import Target, Transactions, Verified
+from quorepo.rpc.edge.writes.transactions import Transactions
+from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
@@ -64,6 +67,7 @@ from quorepo.storage.errors import (
 from quorepo.storage.history import questions
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.packfile import COMMIT
 from quorepo.v1 import common_pb2, ref_pb2, ref_pb2_grpc
 
@@ -74,19 +78,48 @@ _ATTEMPTS_MAX = 4  # SetHead tries again when a prune comes between its check an
 class RefService(ref_pb2_grpc.RefServiceServicer):
     """Has the calls in the order of protos/quorepo/v1/ref.proto."""
 
-    def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        core: Core,
+        fork_walks: ForkWalks,
+        guard: Guard,
+        history: HistoryReads,
+        reads: Reads,
+        ref_log: RefLog,
+        ref_restores: RefRestores,
+        ref_updates: RefUpdates,
+        repository_rules: RepositoryRules,
+        room: Room,
+        transactions: Transactions,
+        views: Views,
+        visible_refs: VisibleRefs,
+        origins: Origins,
+        api: ApiSection,
+        limits: StorageLimits,
+    ) -> None:
+        self._core = core
+        self._fork_walks = fork_walks
+        self._guard = guard
         self._history = history
-        self._transactions = Transactions(edge)
-        self._updates = RefUpdates(edge, self._transactions)
-        self._restores = RefRestores(edge, self._transactions)
+        self._reads = reads
+        self._ref_log = ref_log
+        self._repository_rules = repository_rules
+        self._room = room
+        self._transactions = transactions
+        self._views = views
+        self._visible_refs = visible_refs
+        self._origins = origins
+        self._api = api
+        self._limits = limits
+        self._updates = ref_updates
+        self._restores = ref_restores
 
     async def ListRefs(
         self, request: ref_pb2.ListRefsRequest, context: Context
     ) -> ref_pb2.ListRefsResponse:
         """Returns a page of refs. The next page continues after the last ref, whatever was
         written meanwhile (by date: see `left_by_date`)."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         key = PageKey(
             *("refs", request.repository, request.prefix, request.pointing_at),
             *(request.containing, f"{request.order}{request.descending}"),
@@ -95,7 +128,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
         if request.order not in ref_pb2.RefOrder.values():
             raise InvalidArgument(f"order {request.order} is unknown")
-        view = await open_page(self._edge, context, request.repository, request.consistency, token)
+        view = await self._views.open_page(context, request.repository, request.consistency, token)
         start = token or await self._start(view, request)
         after, first, target = (bytes.fromhex(start[name]) for name in ("after", "first", "target"))
         containing = None
@@ -139,8 +172,8 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.GetRefRequest, context: Context
     ) -> ref_pb2.GetRefResponse:
         """Finds one ref by its full name, or `HEAD`."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
         is_head = request.name == b"HEAD"
         if is_head and view.row.detached_head is not None:
             detached = ref_pb2.Ref(name=b"HEAD", oid=view.row.detached_head.hex())
@@ -149,7 +182,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         if view.knows_refs:
             row = view.refs_view().table.find(name)
         else:
-            row = await self._edge.reads.in_thread(lambda: view.refs_view().table.find(name))
+            row = await self._reads.in_thread(lambda: view.refs_view().table.find(name))
         if row is None:
             raise NotFound(
                 f"ref {shown(request.name)} of {view.path!r} does not exist", missing="ref"
@@ -163,10 +196,10 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.CheckRefExistsRequest, context: Context
     ) -> ref_pb2.CheckRefExistsResponse:
         """Whether there is such a ref; HEAD exists when its branch does."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         if not request.name:
             raise InvalidArgument("name must not be empty")
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
         exists = request.name in view.refs
         if request.name == b"HEAD":
             exists = head_of(view) is not None
@@ -176,24 +209,22 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.GetDefaultBranchRequest, context: Context
     ) -> ref_pb2.GetDefaultBranchResponse:
         """Returns the branch that HEAD points to."""
-        await self._edge.guard.authorize("read", request.repository)
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        await self._guard.authorize("read", request.repository)
+        view = await self._views.open(context, request.repository, request.consistency)
         oid = head_of(view)
         return ref_pb2.GetDefaultBranchResponse(
-            name=view.head or b"",
-            oid=oid.hex() if oid else "",
-            revision=revision_message(view),
+            name=view.head or b"", oid=oid.hex() if oid else "", revision=revision_message(view)
         )
 
     async def FindMergeBase(
         self, request: ref_pb2.FindMergeBaseRequest, context: Context
     ) -> ref_pb2.FindMergeBaseResponse:
         """All best common ancestors."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         if len(request.commits) < 2:
             raise InvalidArgument(f"a merge base needs two commits, got {len(request.commits)}")
-        check_count(self._edge.config.api, len(request.commits), "commits")
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        check_count(self._api, len(request.commits), "commits")
+        view = await self._views.open(context, request.repository, request.consistency)
 
         def prepare(history: History) -> questions.MergeBases:
             commits = [commit_named(history, view, name) for name in request.commits]
@@ -204,20 +235,20 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
                 oids=[oid.hex() for oid in found], revision=revision_message(view)
             )
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(view, questions.MergeBases, prepare, finish, timeout_s)
 
     async def ListRefsContaining(
         self, request: ref_pb2.ListRefsContainingRequest, context: Context
     ) -> ref_pb2.ListRefsContainingResponse:
         """A page of the refs that reach a commit."""
-        await self._edge.guard.authorize("read", request.repository)
+        await self._guard.authorize("read", request.repository)
         key = PageKey("containing", request.repository, request.commit, request.prefix)
         token = key.key(request.page_token)
-        size = page_size(request.page_size, _PAGE_SIZE, self._edge.config.api.page_size_max)
+        size = page_size(request.page_size, _PAGE_SIZE, self._api.page_size_max)
         if not request.commit:
             raise InvalidArgument("commit must not be empty")
-        view = await open_view(self._edge, context, request.repository, request.consistency)
+        view = await self._views.open(context, request.repository, request.consistency)
         # The token holds the commit, and the last name: a branch that moves changes nothing.
         width = view.object_format.hash_bytes
         if token and len(token) <= width:
@@ -271,18 +302,16 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     ) -> ref_pb2.DeleteRefsResponse:
         """Deletes the refs in one transaction, whatever their values are."""
         identity = caller()
-        await self._edge.guard.authorize("write", request.repository)
+        await self._guard.authorize("write", request.repository)
         request_id = request_uuid(request.request_id)
-        limits = self._edge.config.limits
+        limits = self._limits
         with telling_request_id(request_id):
             if not request.names:
                 raise InvalidArgument("names must not be empty")
-            Room.of(self._edge.config).check_count(len(request.names), "names")
+            self._room.check_count(len(request.names), "names")
             names = dict.fromkeys(ref_name(name, b"refs/", limits) for name in request.names)
-            check_not_hidden(self._edge, identity, names)
-            view = await open_view(
-                self._edge, context, request.repository, common_pb2.Consistency()
-            )
+            self._visible_refs.check_not_hidden(identity, names)
+            view = await self._views.open(context, request.repository, common_pb2.Consistency())
 
             async def verify(target: Target) -> Verified:
                 if target.view is None:
@@ -291,9 +320,9 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
 
             result = await self._transactions.commit(
                 await verify(Target(view.path, view, view.object_format)),
-                [Change(name, None, None, any_old=True) for name in names],
+                [RefChange(name, None, None, any_old=True) for name in names],
                 atomic=True,
-                origin=self._edge.origin(identity.user, request_id.bytes),
+                origin=self._origins.new(identity.user, request_id.bytes),
                 verify=verify,
                 timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
             )
@@ -303,7 +332,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.SetDefaultBranchRequest, context: Context
     ) -> ref_pb2.SetDefaultBranchResponse:
         """Points HEAD to a branch without checking its old value."""
-        head = branch_name(request.branch, self._edge.config.limits)
+        head = branch_name(request.branch, self._limits)
         answer = await self.SetHead(
             ref_pb2.SetHeadRequest(
                 request_id=request.request_id, repository=request.repository, branch=head
@@ -317,23 +346,23 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
     ) -> ref_pb2.SetHeadResponse:
         """Points HEAD to a branch or detaches it."""
         identity = caller()
-        await self._edge.guard.authorize("write", request.repository)
+        await self._guard.authorize("write", request.repository)
         request_id = request_uuid(request.request_id)
-        origin = self._edge.origin(identity.user, request_id.bytes)
+        origin = self._origins.new(identity.user, request_id.bytes)
         with telling_request_id(request_id):
             if request.WhichOneof("target") is None:
                 raise InvalidArgument("SetHead needs a branch or an oid")
             for _attempt in range(_ATTEMPTS_MAX):
-                view = await open_view(
-                    self._edge, context, request.repository, common_pb2.Consistency()
-                )
+                view = await self._views.open(context, request.repository, common_pb2.Consistency())
                 head = await self._head(view, request)
                 try:
-                    check_head(self._edge, view, head)
-                    await ask_about_head(self._edge, origin, view, head)
-                    check_head(self._edge, view, head)  # rights and rules may have changed
+                    self._repository_rules.check_head(view, head)
+                    await self._repository_rules.ask_about_head(origin, view, head)
+                    self._repository_rules.check_head(
+                        view, head
+                    )  # rights and rules may have changed
                 except RefsRefused:
-                    reads = self._edge.reads
+                    reads = self._reads
                     kept = await reads.kept(view.group, origin.request_id, view.repository_id)
                     if kept is None:
                         raise
@@ -343,9 +372,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
                 command.set_head.CopyFrom(head)
                 timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
                 try:
-                    result = check_result(
-                        await self._edge.core.propose(view.group, command, timeout_s)
-                    )
+                    result = check_result(await self._core.propose(view.group, command, timeout_s))
                 except Reverify:
                     continue
                 return ref_pb2.SetHeadResponse(revision=revision_of(result.repository.revision))
@@ -355,7 +382,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
         self, request: ref_pb2.ListRefLogRequest, context: Context
     ) -> ref_pb2.ListRefLogResponse:
         """Returns a page of the changes of refs."""
-        return await list_ref_log(self._edge, self._history, request, context)
+        return await self._ref_log.page(request, context)
 
     async def RestoreRefs(
         self, request: ref_pb2.RestoreRefsRequest, context: Context
@@ -391,7 +418,7 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             tips = [oid for oid in ends if history.objects.object_type(oid) == COMMIT]
             return questions.Containing(target=target, tips=tips)
 
-        timeout_s = read_timeout_s(self._edge, context)
+        timeout_s = read_timeout_s(self._api, context)
         return await self._history.ask(
             view, questions.Containing, prepare, lambda _, tips: tips, timeout_s
         )
@@ -401,14 +428,14 @@ class RefService(ref_pb2_grpc.RefServiceServicer):
             repository_id=view.repository_id, prune_epoch=view.row.prune_epoch
         )
         if request.WhichOneof("target") == "branch":
-            limits = self._edge.config.limits
+            limits = self._limits
             command.branch = branch_name(request.branch, limits)
-            check_not_hidden(self._edge, caller(), [command.branch])
+            self._visible_refs.check_not_hidden(caller(), [command.branch])
             require_usable_name(command.branch, view.refs)
         else:
             oid = command.detached_oid = parse_oid(view, request.oid, "oid")
-            withheld = await unusable(self._edge, view, [oid])
-            await self._edge.reads.in_thread(lambda: _check_commit(view, oid, withheld))
+            withheld = await self._fork_walks.unusable(view, [oid])
+            await self._reads.in_thread(lambda: _check_commit(view, oid, withheld))
         match request.WhichOneof("expectation"):
             case None:
                 command.any_old = True

@@ -15,25 +15,28 @@ import uuid
 from collections.abc import Container, Iterable, Sequence
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.visible_refs import check_not_hidden
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.grpc.applied_before import judged
+from quorepo.rpc.config.node_config import NodeConfig, WorkersSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.grpc.conversions import request_uuid, telling_request_id
 from quorepo.rpc.edge.grpc.error_status import NameConflict, ReferencesMismatch, to_status
 from quorepo.rpc.edge.grpc.interceptor import caller, end_after_answer
 from quorepo.rpc.edge.grpc.read_messages import ANSWER_BYTES_MAX
-from quorepo.rpc.edge.reads.forks import unusable
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.objects import parse_oid
-from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.record import Change, current_change
+from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.visits import note_repository
 from quorepo.rpc.edge.shared_rounds import Rounds
-from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.rpc.edge.writes.ref_parts import Room
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
-from quorepo.rpc.edge.writes.transactions import Target, Transactions, Verified
+from quorepo.rpc.edge.writes.transactions import Transactions
+from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,
@@ -44,7 +47,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.git.refnames import check_ref_name
-from quorepo.storage.limits import exceeded_by_name
+from quorepo.storage.limits import StorageLimits, exceeded_by_name
 from quorepo.storage.logs import work_for
 from quorepo.storage.names import normalize_path
 from quorepo.storage.packs.packfile import COMMIT
@@ -82,10 +85,34 @@ class _Ready:
 class RefUpdates:
     """See protos/quorepo/v1/ref.proto, UpdateRefs and BatchUpdateRefs."""
 
-    def __init__(self, edge: EdgeContext, transactions: Transactions) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        fork_walks: ForkWalks,
+        guard: Guard,
+        reads: Reads,
+        repeats: Repeats,
+        room: Room,
+        transactions: Transactions,
+        visible_refs: VisibleRefs,
+        origins: Origins,
+        metrics: EdgeMetrics,
+        config: NodeConfig,
+        limits: StorageLimits,
+        workers_config: WorkersSection,
+    ) -> None:
+        self._fork_walks = fork_walks
+        self._guard = guard
+        self._reads = reads
+        self._repeats = repeats
+        self._room = room
         self._transactions = transactions
-        self._room = Room.of(edge.config)
+        self._visible_refs = visible_refs
+        self._origins = origins
+        self._metrics = metrics
+        self._config = config
+        self._limits = limits
+        # A batch has more transactions than the workers' queue has places.
+        self._walks = asyncio.Semaphore(workers_config.count)
         self._looks: Rounds[Sequence[_Request], Sequence[_Ready | QuorepoError]]
         self._looks = Rounds(self._look)
 
@@ -112,9 +139,11 @@ class RefUpdates:
             raise
         for number, outcome in enumerate(outcomes):
             if isinstance(outcome.answer, QuorepoError):
-                error = await judged(self._edge, outcome.answer, identity, request.requests[number])
+                error = await self._repeats.final_error(
+                    outcome.answer, identity, request.requests[number]
+                )
                 outcomes[number] = Outcome(outcome.request_id, error)
-                self._edge.metrics.errors.labels(error.reason).inc()
+                self._metrics.errors.labels(error.reason).inc()
                 parts[number].failed(error)
             end_after_answer(parts[number])
         return ref_pb2.BatchUpdateRefsResponse(items=[self._item(outcome) for outcome in outcomes])
@@ -162,7 +191,7 @@ class RefUpdates:
         self, calls: Sequence[Sequence[_Request]], timeout_s: float
     ) -> Sequence[Sequence[_Ready | QuorepoError]]:
         """The same for all calls that wait: one read index, one visit to the disk."""
-        reads = self._edge.reads
+        reads = self._reads
         await reads.confirm(timeout_s)
 
         def look() -> list[list[_Ready | QuorepoError]]:
@@ -178,8 +207,8 @@ class RefUpdates:
     def _item(self, outcome: Outcome) -> ref_pb2.BatchUpdateRefsItem:
         item = ref_pb2.BatchUpdateRefsItem(request_id=outcome.request_id)
         if isinstance(outcome.answer, QuorepoError):
-            self._edge.guard.tell_new_path(caller(), outcome.answer)
-            status = to_status(outcome.answer, self._edge.config)
+            self._guard.tell_new_path(caller(), outcome.answer)
+            status = to_status(outcome.answer, self._config)
             item.error.code, item.error.message = status.code, status.message
             item.error.details.extend(status.details)
         else:
@@ -189,7 +218,7 @@ class RefUpdates:
     # ---- before anything is looked at
 
     def _check_batch(self, messages: Sequence[ref_pb2.UpdateRefsRequest]) -> None:
-        limits = self._edge.config.limits
+        limits = self._limits
         if not messages:
             raise InvalidArgument("requests must not be empty")
         if len(messages) > limits.batch_requests_max:
@@ -216,9 +245,11 @@ class RefUpdates:
             made = request_uuid(message.request_id)
             request_id = str(made)
             with telling_request_id(made):
-                await self._edge.guard.authorize("write", message.repository)
+                await self._guard.authorize("write", message.repository)
                 self._check_size(message)
-                check_not_hidden(self._edge, identity, [update.name for update in message.updates])
+                self._visible_refs.check_not_hidden(
+                    identity, [update.name for update in message.updates]
+                )
                 return _Request(message, made, normalize_path(message.repository), record)
         except QuorepoError as error:
             return Outcome(request_id, error)
@@ -231,7 +262,7 @@ class RefUpdates:
             problem = check_ref_name(update.name)
             if problem is not None:
                 raise InvalidArgument(f"ref name {_text(update.name)!r}: {problem}")
-            limits = self._edge.config.limits
+            limits = self._limits
             is_new = bool(update.new_oid) and not update.expected_old_oid
             if exceeded := exceeded_by_name(update.name, limits, is_new=is_new):
                 raise exceeded
@@ -239,11 +270,7 @@ class RefUpdates:
     # ---- one transaction
 
     async def _commit(
-        self,
-        request: _Request,
-        ready: _Ready | QuorepoError,
-        identity: Identity,
-        timeout_s: float,
+        self, request: _Request, ready: _Ready | QuorepoError, identity: Identity, timeout_s: float
     ) -> Outcome:
         request_id = str(request.request_id)
         if request.record is not None:
@@ -270,8 +297,8 @@ class RefUpdates:
             if target.view is None:
                 raise RepositoryNotFound(target.path)
             seen = target.view
-            withheld = await unusable(self._edge, seen, [c.new for c in changes if c.new])
-            await self._edge.reads.in_thread(lambda: _check_objects(seen, changes, withheld))
+            withheld = await self._fork_walks.unusable(seen, [c.new for c in changes if c.new])
+            await self._reads.in_thread(lambda: _check_objects(seen, changes, withheld))
             return Verified(target)
 
         target = Target(view.path, view, view.object_format)
@@ -279,9 +306,10 @@ class RefUpdates:
             await verify(target) if view.row.forked_from else Verified(target),
             changes,
             atomic=not request.message.allow_partial,
-            origin=self._edge.origin(identity.user, request.request_id.bytes),
+            origin=self._origins.new(identity.user, request.request_id.bytes),
             verify=verify,
             timeout_s=timeout_s,
+            walks=self._walks,
         )
         if not request.message.allow_partial:
             raise_refusal(changes, result.refs)

@@ -4,19 +4,20 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
+from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.lookups import repository_in, result_in
 from quorepo.cluster.state.purge_lookups import deleted_at_path, sharing_repositories
 from quorepo.cluster.state.rows import RepositoryRow
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import NotDeleted, check_result
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import request_uuid, telling_request_id
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, READ_INDEX_TIMEOUT_S
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, READ_INDEX_TIMEOUT_S, Reads
+from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 from quorepo.storage.names import normalize_path
 from quorepo.v1.common_pb2 import Revision
@@ -26,83 +27,95 @@ _FORKS_MAX = 1000
 _NAMED_MAX = 10
 
 
-async def purge_repository(
-    edge: EdgeContext, request: PurgeRepositoryRequest, context: Context
-) -> PurgeRepositoryResponse:
-    """Needs an admin of everything, because the answer names forks at any path."""
-    await edge.guard.authorize("admin")
-    request_id = request_uuid(request.request_id)
-    # A step, so that the kept answer to another kind of request cannot pass for a purge.
-    origin = edge.origin(caller().user, request_id.bytes).step("purge")
-    with telling_request_id(request_id):
-        if bool(request.path) == bool(request.repository_id):
-            raise InvalidArgument("PurgeRepository needs either `repository_id` or `path`")
-        await edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-        group, row = await _tombstone(edge, request, origin)
-        response = await _described(edge, group, row)
-        if not request.dry_run:
-            command = origin.command()
-            command.purge_repository.repository_id = row.repository_id
-            timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-            check_result(await edge.core.propose(group, command, timeout_s))
-    return response
+class RepositoryPurges:
+    """See protos/quorepo/v1/repository.proto, PurgeRepository."""
 
+    def __init__(
+        self, core: Core, guard: Guard, reads: Reads, origins: Origins, backup: BackupSection
+    ) -> None:
+        self._core = core
+        self._guard = guard
+        self._reads = reads
+        self._origins = origins
+        self._backup = backup
 
-async def _tombstone(
-    edge: EdgeContext, request: PurgeRepositoryRequest, origin: Origin
-) -> tuple[int, RepositoryRow]:
-    """The group and the row. A repeated request never finds a successor at the path."""
-    path = request.path and normalize_path(request.path)
+    async def run(
+        self, request: PurgeRepositoryRequest, context: Context
+    ) -> PurgeRepositoryResponse:
+        """Needs an admin of everything, because the answer names forks at any path."""
+        await self._guard.authorize("admin")
+        request_id = request_uuid(request.request_id)
+        # A step, so that the kept answer to another kind of request cannot pass for a purge.
+        origin = self._origins.new(caller().user, request_id.bytes).step("purge")
+        with telling_request_id(request_id):
+            if bool(request.path) == bool(request.repository_id):
+                raise InvalidArgument("PurgeRepository needs either `repository_id` or `path`")
+            await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            group, row = await self._tombstone(request, origin)
+            response = await self._described(group, row)
+            if not request.dry_run:
+                command = origin.command()
+                command.purge_repository.repository_id = row.repository_id
+                timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
+                check_result(await self._core.propose(group, command, timeout_s))
+        return response
 
-    def look(connection: Connection) -> list[RepositoryRow]:
-        ids = [request.repository_id]
-        if path:
-            first = result_in(connection, origin.request_id, None)
-            ids = (
-                deleted_at_path(connection, path)
-                if first is None
-                else [check_result(first).repository.repository_id]
-            )
-        return [row for each in ids if (row := repository_in(connection, each))]
+    async def _tombstone(
+        self, request: PurgeRepositoryRequest, origin: Origin
+    ) -> tuple[int, RepositoryRow]:
+        """The group and the row. A repeated request never finds a successor at the path."""
+        path = request.path and normalize_path(request.path)
 
-    reads, name = edge.reads, path or request.repository_id[:80]
-    found = [(group, row) for group in reads.groups for row in await reads.in_group(group, look)]
-    if len(found) > 1:
-        ids = ", ".join(row.repository_id for _, row in found[:_NAMED_MAX])
-        raise Rejected(
-            f"{len(found)} repositories were deleted at {path!r} ({ids}); nothing was changed",
-            next_step="quorepo repo purge --id REPOSITORY_ID",
-        )
-    if found and found[0][1].deleted:
-        return found[0]
-    if found or (path and await reads.find(path, consistency="local")):
-        raise NotDeleted(
-            f"repository {name!r} is not deleted; nothing was changed",
-            next_step="delete it first: quorepo repo delete PATH",
-        )
-    raise NotFound(f"there is no deleted repository {name!r}", next_step="quorepo repo deleted")
+        def look(connection: Connection) -> list[RepositoryRow]:
+            ids = [request.repository_id]
+            if path:
+                first = result_in(connection, origin.request_id, None)
+                ids = (
+                    deleted_at_path(connection, path)
+                    if first is None
+                    else [check_result(first).repository.repository_id]
+                )
+            return [row for each in ids if (row := repository_in(connection, each))]
 
-
-async def _described(edge: EdgeContext, group: int, row: RepositoryRow) -> PurgeRepositoryResponse:
-    forks = await edge.reads.in_group(
-        group, lambda state: sharing_repositories(state, row.repository_id)
-    )
-
-    def named(directory: Connection) -> list[PurgeRepositoryResponse.Fork]:
-        return [
-            PurgeRepositoryResponse.Fork(
-                repository_id=fork,
-                path=deleted_path or next(iter(paths_of(directory, fork)), ""),
-                deleted=deleted_path is not None,
-            )
-            for fork, deleted_path in forks[:_FORKS_MAX]
+        reads, name = self._reads, path or request.repository_id[:80]
+        found = [
+            (group, row) for group in reads.groups for row in await reads.in_group(group, look)
         ]
+        if len(found) > 1:
+            ids = ", ".join(row.repository_id for _, row in found[:_NAMED_MAX])
+            raise Rejected(
+                f"{len(found)} repositories were deleted at {path!r} ({ids}); nothing was changed",
+                next_step="quorepo repo purge --id REPOSITORY_ID",
+            )
+        if found and found[0][1].deleted:
+            return found[0]
+        if found or (path and await reads.find(path, consistency="local")):
+            raise NotDeleted(
+                f"repository {name!r} is not deleted; nothing was changed",
+                next_step="delete it first: quorepo repo delete PATH",
+            )
+        raise NotFound(f"there is no deleted repository {name!r}", next_step="quorepo repo deleted")
 
-    return PurgeRepositoryResponse(
-        repository_id=row.repository_id,
-        revision=Revision(incarnation=row.incarnation, counter=row.counter),
-        path=row.deleted_path or "",
-        forks=await edge.reads.in_group(GROUP_DIRECTORY, named),
-        fork_count=len(forks),
-        has_backup=bool(edge.config.backup.url),
-    )
+    async def _described(self, group: int, row: RepositoryRow) -> PurgeRepositoryResponse:
+        forks = await self._reads.in_group(
+            group, lambda state: sharing_repositories(state, row.repository_id)
+        )
+
+        def named(directory: Connection) -> list[PurgeRepositoryResponse.Fork]:
+            return [
+                PurgeRepositoryResponse.Fork(
+                    repository_id=fork,
+                    path=deleted_path or next(iter(paths_of(directory, fork)), ""),
+                    deleted=deleted_path is not None,
+                )
+                for fork, deleted_path in forks[:_FORKS_MAX]
+            ]
+
+        return PurgeRepositoryResponse(
+            repository_id=row.repository_id,
+            revision=Revision(incarnation=row.incarnation, counter=row.counter),
+            path=row.deleted_path or "",
+            forks=await self._reads.in_group(GROUP_DIRECTORY, named),
+            fork_count=len(forks),
+            has_backup=bool(self._backup.url),
+        )

@@ -11,16 +11,16 @@ import hashlib
 from collections.abc import AsyncIterator
 from functools import partial
 
-from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.access_changes import make_creator_admin
-from quorepo.rpc.edge.access.minting import Minting
-from quorepo.rpc.edge.access.repeats import check_answer, own_change
-from quorepo.rpc.edge.access.visible_refs import shown_to
-from quorepo.rpc.edge.access.visible_repositories import may_read, may_undelete, readable_views
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.minting import Minter, Minting
+from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import (
     NotDeleted,
     Reverify,
@@ -31,10 +31,8 @@ from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import (
     PageKey,
     branch_name,
-    confirm,
     object_format_message,
     object_format_of,
-    open_view,
     page_size,
     request_uuid,
     revision_message,
@@ -45,19 +43,21 @@ from quorepo.rpc.edge.grpc.conversions import (
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.read_messages import check_count, fitting, read_timeout_s
-from quorepo.rpc.edge.grpc.repository_purge import purge_repository
-from quorepo.rpc.edge.grpc.views import confirm_page, spanning_key
+from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
+from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.archives import Archive
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of
-from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Origin, Origins
 from quorepo.rpc.edge.request.rights import Action, Place
+from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome
-from quorepo.rpc.edge.writes import repository_rules
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
+from quorepo.rpc.edge.writes.repository_paths import Repositories
+from quorepo.rpc.edge.writes.repository_rules import RepositoryRules
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.storage.errors import (
     InvalidArgument,
@@ -71,6 +71,7 @@ from quorepo.storage.history import questions, streams
 from quorepo.storage.history.checkup import Findings
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.revisions import shown
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2, repository_pb2, repository_pb2_grpc
 
@@ -89,44 +90,75 @@ _FORMATS = {
 class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     """Has the calls in the order of protos/quorepo/v1/repository.proto."""
 
-    def __init__(self, edge: EdgeContext, history: HistoryReads) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        access_changes: AccessChanges,
+        core: Core,
+        fork_room: ForkRoom,
+        guard: Guard,
+        history: HistoryReads,
+        minter: Minter,
+        purges: RepositoryPurges,
+        reads: Reads,
+        repeats: Repeats,
+        repositories: Repositories,
+        repository_rules: RepositoryRules,
+        upkeep: Upkeep,
+        views: Views,
+        visible_refs: VisibleRefs,
+        visible_repositories: VisibleRepositories,
+        tasks: Tasks,
+        origins: Origins,
+        api: ApiSection,
+        limits: StorageLimits,
+    ) -> None:
+        self._access_changes = access_changes
+        self._core = core
+        self._fork_room = fork_room
+        self._guard = guard
         self._history = history
-        self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
-        self._upkeep = Upkeep(edge)
-        self._fork_room = ForkRoom(edge)
-
-    def close(self) -> None:
-        """Closes the connections to the state."""
-        self._storage.close()
-        self._upkeep.close()
+        self._minter = minter
+        self._purges = purges
+        self._reads = reads
+        self._repeats = repeats
+        self._repositories = repositories
+        self._repository_rules = repository_rules
+        self._upkeep = upkeep
+        self._views = views
+        self._visible_refs = visible_refs
+        self._visible_repositories = visible_repositories
+        self._tasks = tasks
+        self._origins = origins
+        self._api = api
+        self._limits = limits
+        self._storage = reads.reader(GROUP_STORAGE)
 
     async def CreateRepository(
         self, request: repository_pb2.CreateRepositoryRequest, context: Context
     ) -> repository_pb2.CreateRepositoryResponse:
         """Idempotent by request id."""
         identity = caller()
-        await self._edge.guard.authorize("create", request.path)
+        await self._guard.authorize("create", request.path)
         request_id = request_uuid(request.request_id)
         branch = request.default_branch
         with telling_request_id(request_id):
             if branch:
-                branch = branch_name(branch, self._edge.config.limits)
+                branch = branch_name(branch, self._limits)
             minting = await self._minting(request, request.path)
-            origin = self._edge.origin(identity.user, request_id.bytes)
-            view = await self._edge.repositories.create(
+            origin = self._origins.new(identity.user, request_id.bytes)
+            view = await self._repositories.create(
                 request.path,
                 origin=origin,
                 default_branch=branch,
                 object_format=object_format_of(request.object_format),
                 timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S),
-                check=partial(check_answer, self._edge, origin),
+                check=partial(self._repeats.check_answer, origin),
             )
             place = Place(view.path, view.repository_id)
-            await make_creator_admin(self._edge, origin, place)
+            await self._access_changes.make_creator_admin(origin, place)
         return repository_pb2.CreateRepositoryResponse(
             minted=minting.token(place) if minting else None,
-            repository=repository_message(shown_to(self._edge, identity, view)),
+            repository=repository_message(self._visible_refs.shown_to(identity, view)),
             revision=revision_message(view),
         )
 
@@ -134,8 +166,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.GetRepositoryRequest, context: Context
     ) -> repository_pb2.GetRepositoryResponse:
         """One repository by path."""
-        await self._edge.guard.authorize("read", request.path)
-        view = await open_view(self._edge, context, request.path, request.consistency)
+        await self._guard.authorize("read", request.path)
+        view = await self._views.open(context, request.path, request.consistency)
         return repository_pb2.GetRepositoryResponse(
             repository=self._described(view), revision=revision_message(view)
         )
@@ -148,16 +180,16 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         key = PageKey("repositories", request.path_prefix, *filter(None, chosen))
         token = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        after = await confirm_page(self._edge, context, request.consistency, token)
-        views, following = await readable_views(
-            self._edge, caller(), after, size, request.path_prefix
+        after = await self._views.confirm_page(context, request.consistency, token)
+        views, following = await self._visible_repositories.readable_views(
+            caller(), after, size, request.path_prefix
         )
-        found = [self._described(shown_to(self._edge, caller(), view)) for view in views]
+        found = [self._described(self._visible_refs.shown_to(caller(), view)) for view in views]
         if (count := fitting(found)) < len(found):
             found, following = found[:count], views[count - 1].path
         return repository_pb2.ListRepositoriesResponse(
             repositories=[one for one in found if _is_chosen(one, request.filter)],
-            next_page_token=following and key.token(await spanning_key(self._edge, following)),
+            next_page_token=following and key.token(await self._views.spanning_key(following)),
         )
 
     async def UpdateRepository(
@@ -165,7 +197,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.UpdateRepositoryResponse:
         """Changes only the fields that the request sets."""
         identity = caller()
-        await self._edge.guard.authorize("admin", request.path)
+        await self._guard.authorize("admin", request.path)
         request_id = request_uuid(request.request_id)
         with telling_request_id(request_id):
             if not (request.HasField("description") or request.HasField("read_only")):
@@ -175,8 +207,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 raise InvalidArgument(
                     f"description has {size} bytes, at most {_DESCRIPTION_BYTES_MAX} are kept"
                 )
-            view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
-            command = self._edge.origin(identity.user, request_id.bytes).command()
+            view = await self._views.open(context, request.path, common_pb2.Consistency())
+            command = self._origins.new(identity.user, request_id.bytes).command()
             change = command.update_repository
             change.repository_id = view.repository_id
             if request.HasField("description"):
@@ -184,7 +216,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             if request.HasField("read_only"):
                 change.read_only = request.read_only
             timeout_s = time_left_s(context, PROPOSE_TIMEOUT_S)
-            result = check_result(await self._edge.core.propose(view.group, command, timeout_s))
+            result = check_result(await self._core.propose(view.group, command, timeout_s))
         return repository_pb2.UpdateRepositoryResponse(
             revision=revision_of(result.repository.revision)
         )
@@ -196,25 +228,25 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         identity = caller()
         if (first := await self._authorize_or_repeat("admin", request)) is not None:
             return await self._renamed(first.path)
-        await self._edge.guard.authorize("create", request.new_path)
+        await self._guard.authorize("create", request.new_path)
         request_id = request_uuid(request.request_id)
-        origin = self._edge.origin(identity.user, request_id.bytes)
+        origin = self._origins.new(identity.user, request_id.bytes)
         with telling_request_id(request_id):
             path, new_path = normalize_path(request.path), normalize_path(request.new_path)
             if path == new_path:
                 raise InvalidArgument(f"path and new_path are both {path!r}")
-            await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-            view = await self._edge.reads.find(path, consistency="local")
+            await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            view = await self._reads.find(path, consistency="local")
             if view is None:
                 # Renamed by this same request already, or never there: apply keeps the answer.
-                view = await self._edge.reads.find(new_path, consistency="local")
-            if view is None or not self._edge.guard.may(
+                view = await self._reads.find(new_path, consistency="local")
+            if view is None or not self._guard.may(
                 identity, "admin", Place(path, view.repository_id)
             ):
                 raise RepositoryNotFound(path)
-            await repository_rules.check_rename(self._edge, origin, view, new_path)
+            await self._repository_rules.check_rename(origin, view, new_path)
             try:
-                result = await self._edge.repositories.reservations.rename(
+                result = await self._repositories.reservations.rename(
                     Reservation(path, view.repository_id, view.group),
                     new_path,
                     view.row.counter,
@@ -223,7 +255,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 )
             except NotFound:
                 raise RepositoryNotFound(path) from None
-            await check_answer(self._edge, origin, result.path.repository_id)
+            await self._repeats.check_answer(origin, result.path.repository_id)
             if result.path.path != new_path:
                 raise Rejected("the request id is that of another renaming; nothing was changed")
             return await self._renamed(result.path)
@@ -233,15 +265,15 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.ForkRepositoryResponse:
         """Reserves the path, then copies in one entry; packs are linked."""
         identity = caller()
-        await self._edge.guard.authorize("read", request.path)
-        await self._edge.guard.authorize("create", request.new_path)
+        await self._guard.authorize("read", request.path)
+        await self._guard.authorize("create", request.new_path)
         request_id = request_uuid(request.request_id)
-        origin = self._edge.origin(identity.user, request_id.bytes)
+        origin = self._origins.new(identity.user, request_id.bytes)
         with telling_request_id(request_id):
             new_path = normalize_path(request.new_path)
-            view = await open_view(self._edge, context, request.path, common_pb2.Consistency())
+            view = await self._views.open(context, request.path, common_pb2.Consistency())
             minting = await self._minting(request, new_path)
-            last_check = await repository_rules.check_fork(self._edge, origin, view, new_path)
+            last_check = await self._repository_rules.check_fork(origin, view, new_path)
 
             def command_for(repository_id: str, attempt: int) -> log_pb2.Command:
                 command = (origin.step(f"fork {attempt}") if attempt else origin).command()
@@ -252,7 +284,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
 
             try:
                 async with self._fork_room.taken(view, new_path):
-                    result = await self._edge.repositories.reservations.make(
+                    result = await self._repositories.reservations.make(
                         new_path, origin, command_for, time_left_s(context, PROPOSE_TIMEOUT_S)
                     )
             except Reverify:
@@ -261,9 +293,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                     next_step="try again",
                 ) from None
             made = result.repository
-            await check_answer(self._edge, origin, made.repository_id)
+            await self._repeats.check_answer(origin, made.repository_id)
             place = Place(new_path, made.repository_id)
-            await make_creator_admin(self._edge, origin, place)
+            await self._access_changes.make_creator_admin(origin, place)
         return repository_pb2.ForkRepositoryResponse(
             minted=minting.token(place) if minting else None,
             repository_id=made.repository_id,
@@ -280,23 +312,23 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         if (first := await self._authorize_or_repeat("delete", request)) is not None:
             return _deleted(first.repository)
         request_id = request_uuid(request.request_id)
-        origin = self._edge.origin(identity.user, request_id.bytes)
+        origin = self._origins.new(identity.user, request_id.bytes)
         with telling_request_id(request_id):
-            await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
-            done = await self._edge.reads.in_thread(lambda: self._deleted_by(origin))
+            await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            done = await self._reads.in_thread(lambda: self._deleted_by(origin))
             if done is not None:
-                await check_answer(self._edge, origin, done.repository_id)
+                await self._repeats.check_answer(origin, done.repository_id)
             else:
                 path = normalize_path(request.path)
-                view = await self._edge.reads.open(path, consistency="local")
-                repository_rules.check_deletion(self._edge, view)
-                await self._edge.repositories.delete(
+                view = await self._reads.open(path, consistency="local")
+                self._repository_rules.check_deletion(view)
+                await self._repositories.delete(
                     path, origin=origin, timeout_s=time_left_s(context, PROPOSE_TIMEOUT_S)
                 )
                 with contextlib.suppress(Unavailable):  # it would say that nothing happened
-                    await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+                    await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
                     own = partial(self._deleted_by, origin, view.repository_id)
-                    done = await self._edge.reads.in_thread(own)
+                    done = await self._reads.in_thread(own)
                 done = done or repository_pb2.DeleteRepositoryResponse(
                     revision=revision_message(view), repository_id=view.repository_id
                 )
@@ -308,23 +340,23 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         """Reserves the path for the tombstone's id, then takes the tombstone back."""
         identity = caller()
         if identity.reads_all:
-            await self._edge.guard.authorize("delete")
+            await self._guard.authorize("delete")
         request_id = request_uuid(request.request_id)
-        origin = self._edge.origin(identity.user, request_id.bytes)
+        origin = self._origins.new(identity.user, request_id.bytes)
         with telling_request_id(request_id):
-            await self._edge.reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+            await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
             wanted = request.repository_id
-            row = await self._edge.reads.in_thread(lambda: self._storage.repository(wanted))
+            row = await self._reads.in_thread(lambda: self._storage.repository(wanted))
             if row is None or not (
-                may_undelete(self._edge, identity, row)
+                self._visible_repositories.may_undelete(identity, row)
                 if row.deleted
-                else may_read(self._edge, identity, wanted)
+                else self._visible_repositories.may_read(identity, wanted)
             ):
                 whose = "" if identity.reads_all else " that this caller may restore"
                 raise NotFound(f"there was never a repository {wanted[:80]!r}{whose}")
-            known = await self._edge.reads.kept(GROUP_STORAGE, origin.request_id, wanted)
+            known = await self._reads.kept(GROUP_STORAGE, origin.request_id, wanted)
             if known is not None and not identity.reads_all:  # it names a former path
-                known = await own_change(self._edge, origin, wanted)
+                known = await self._repeats.own_change(origin, wanted)
                 if known is None:
                     raise foreign_request()
             if known is not None and known.WhichOneof("kind") == "repository":
@@ -332,10 +364,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             if not row.deleted:
                 raise NotDeleted(f"repository {wanted!r} is not deleted")
             path = normalize_path(request.path or row.deleted_path or "")
-            await self._edge.guard.authorize("create", path)
+            await self._guard.authorize("create", path)
             place = Reservation(path, wanted, GROUP_STORAGE)
-            repository_rules.check_undeletion(self._edge, row, path)
-            result = await self._edge.repositories.reservations.take_back(
+            self._repository_rules.check_undeletion(row, path)
+            result = await self._repositories.reservations.take_back(
                 place, origin, time_left_s(context, PROPOSE_TIMEOUT_S)
             )
         return _undeleted(path, result)
@@ -345,11 +377,11 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.ListDeletedRepositoriesResponse:
         """Returns a page of deleted repositories, sorted by id."""
         if caller().reads_all:
-            await self._edge.guard.authorize("delete")
+            await self._guard.authorize("delete")
         key = PageKey("deleted")
         token = key.key(request.page_token)
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        after = await confirm_page(self._edge, context, request.consistency, token)
+        after = await self._views.confirm_page(context, request.consistency, token)
         rows = await self._undeletable(after, size + 1)
         found = [
             repository_pb2.DeletedRepository(
@@ -365,27 +397,27 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         following = rows[count - 1].repository_id if len(rows) > count else ""
         return repository_pb2.ListDeletedRepositoriesResponse(
             repositories=found[:count],
-            next_page_token=following and key.token(await spanning_key(self._edge, following)),
+            next_page_token=following and key.token(await self._views.spanning_key(following)),
         )
 
     async def PurgeRepository(
         self, request: repository_pb2.PurgeRepositoryRequest, context: Context
     ) -> repository_pb2.PurgeRepositoryResponse:
         """Removes a deleted repository for good."""
-        return await purge_repository(self._edge, request, context)
+        return await self._purges.run(request, context)
 
     async def OptimizeRepository(
         self, request: repository_pb2.OptimizeRepositoryRequest, context: Context
     ) -> repository_pb2.OptimizeRepositoryResponse:
         """Merges packs; goes on when the client goes away, since the work is half done then."""
         identity = caller()
-        await self._edge.guard.authorize("admin", request.path)
+        await self._guard.authorize("admin", request.path)
         request_id = request_uuid(request.request_id)
         with telling_request_id(request_id):
-            outcome = await self._edge.finish(
+            outcome = await self._tasks.finish(
                 self._upkeep.optimize(
                     normalize_path(request.path),
-                    self._edge.origin(identity.user, request_id.bytes),
+                    self._origins.new(identity.user, request_id.bytes),
                     incremental=request.incremental,
                 ),
                 "optimize",
@@ -399,16 +431,16 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.PruneRepositoryResponse:
         """Removes unreachable objects; goes on when the client goes away."""
         identity = caller()
-        await self._edge.guard.authorize("admin", request.path)
+        await self._guard.authorize("admin", request.path)
         request_id = request_uuid(request.request_id)
         grace_s = request.grace_s if request.HasField("grace_s") else None
         if grace_s is not None and not 0 <= grace_s <= _GRACE_S_MAX:
             raise InvalidArgument(f"grace_s must be 0 to {_GRACE_S_MAX:g}, got {grace_s:g}")
         with telling_request_id(request_id):
-            outcome = await self._edge.finish(
+            outcome = await self._tasks.finish(
                 self._upkeep.prune(
                     normalize_path(request.path),
-                    self._edge.origin(identity.user, request_id.bytes),
+                    self._origins.new(identity.user, request_id.bytes),
                     grace_s=grace_s,
                 ),
                 "prune",
@@ -422,10 +454,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     ) -> repository_pb2.CheckRepositoryExistsResponse:
         """Whether a path has a repository that the caller may read."""
         path = normalize_path(request.path)
-        await confirm(self._edge, context, request.consistency)
+        await self._views.confirm(context, request.consistency)
         try:
-            await self._edge.guard.authorize("read", path)
-            view = await self._edge.reads.open(path, consistency="local")
+            await self._guard.authorize("read", path)
+            view = await self._reads.open(path, consistency="local")
         except RepositoryNotFound:
             return repository_pb2.CheckRepositoryExistsResponse(exists=False)
         return repository_pb2.CheckRepositoryExistsResponse(
@@ -436,8 +468,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.GetRepositorySizeRequest, context: Context
     ) -> repository_pb2.GetRepositorySizeResponse:
         """Measures what one replica stores."""
-        await self._edge.guard.authorize("read", request.path)
-        view = await open_view(self._edge, context, request.path, request.consistency)
+        await self._guard.authorize("read", request.path)
+        view = await self._views.open(context, request.path, request.consistency)
 
         def read() -> repository_pb2.GetRepositorySizeResponse:
             packs = view.packs.packs
@@ -449,14 +481,14 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                 revision=revision_message(view),
             )
 
-        return await self._edge.reads.in_thread(read)
+        return await self._reads.in_thread(read)
 
     async def GetRepositoryChecksum(
         self, request: repository_pb2.GetRepositoryChecksumRequest, context: Context
     ) -> repository_pb2.GetRepositoryChecksumResponse:
         """The checksum that apply keeps."""
-        await self._edge.guard.authorize("read", request.path)
-        view = await open_view(self._edge, context, request.path, request.consistency)
+        await self._guard.authorize("read", request.path)
+        view = await self._views.open(context, request.path, request.consistency)
         return repository_pb2.GetRepositoryChecksumResponse(
             checksum=view.row.checksum.hex(), revision=revision_message(view)
         )
@@ -465,12 +497,12 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.FsckRepositoryRequest, context: Context
     ) -> repository_pb2.FsckRepositoryResponse:
         """Reads and checks every object in a worker."""
-        await self._edge.guard.authorize("admin", request.path)
-        api = self._edge.config.api
-        view = await open_view(self._edge, context, request.path, request.consistency)
+        await self._guard.authorize("admin", request.path)
+        api = self._api
+        view = await self._views.open(context, request.path, request.consistency)
 
         def prepare(history: History) -> questions.Fsck:
-            fork = self._edge.reads.forks.values(view)
+            fork = self._reads.forks.values(view)
             return questions.Fsck(list(view.refs.items()), api.fsck_problems_max, fork)
 
         def finish(history: History, found: Findings) -> repository_pb2.FsckRepositoryResponse:
@@ -501,14 +533,14 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.GetArchiveRequest, context: Context
     ) -> AsyncIterator[repository_pb2.GetArchiveResponse]:
         """Streams the files of a commit."""
-        await self._edge.guard.authorize("read", request.path)
+        await self._guard.authorize("read", request.path)
         kind = _FORMATS.get(request.format)
         if kind is None:
             raise InvalidArgument(f"format {request.format} is unknown")
         _check_prefix(request.prefix)
         folder = objects.normal_path(request.folder)
-        view = await open_view(self._edge, context, request.path, request.consistency)
-        api = self._edge.config.api
+        view = await self._views.open(context, request.path, request.consistency)
+        api = self._api
 
         def prepare(history: History) -> streams.Archive:
             asked = Archive(request.commit, folder, kind, request.prefix)
@@ -524,7 +556,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         )
         digest, size = hashlib.sha256(), 0
         parts = self._history.stream(
-            view, streams.Archive, lambda _: stream, read_timeout_s(self._edge, context)
+            view, streams.Archive, lambda _: stream, read_timeout_s(self._api, context)
         )
         async with contextlib.aclosing(parts):
             async for part in parts:
@@ -540,10 +572,10 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         self, request: repository_pb2.CreateBundleRequest, context: Context
     ) -> AsyncIterator[repository_pb2.CreateBundleResponse]:
         """Streams refs with their history."""
-        await self._edge.guard.authorize("read", request.path)
-        api = self._edge.config.api
+        await self._guard.authorize("read", request.path)
+        api = self._api
         check_count(api, len(request.exclusions), "exclusions")
-        view = await open_view(self._edge, context, request.path, request.consistency)
+        view = await self._views.open(context, request.path, request.consistency)
 
         def prepare(history: History) -> streams.Bundle:
             refs = dict(view.refs)
@@ -571,7 +603,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         )
         digest, size = hashlib.sha256(), 0
         parts = self._history.stream(
-            view, streams.Bundle, lambda _: stream, read_timeout_s(self._edge, context)
+            view, streams.Bundle, lambda _: stream, read_timeout_s(self._api, context)
         )
         async with contextlib.aclosing(parts):
             async for part in parts:
@@ -586,7 +618,9 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
     def _described(self, view: RepositoryView) -> repository_pb2.Repository:
         """A fork names its source only to a caller that may read the source."""
         message = repository_message(view)
-        if message.forked_from_id and not may_read(self._edge, caller(), message.forked_from_id):
+        if message.forked_from_id and not self._visible_repositories.may_read(
+            caller(), message.forked_from_id
+        ):
             message.forked_from_id = ""
         return message
 
@@ -598,25 +632,27 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         """A rename or a deletion takes the caller's grant away from the path. The caller's own
         repeat gets the first result instead of the refusal."""
         try:
-            await self._edge.guard.authorize(action, request.path)
+            await self._guard.authorize(action, request.path)
         except (RepositoryNotFound, PermissionDenied):
             if caller().reads_all or not request.request_id:
                 raise
-            origin = self._edge.origin(caller().user, request_uuid(request.request_id).bytes)
-            await self._edge.reads.confirm()
+            origin = self._origins.new(caller().user, request_uuid(request.request_id).bytes)
+            await self._reads.confirm()
             if isinstance(request, repository_pb2.DeleteRepositoryRequest):
-                if first := await own_change(self._edge, origin.step("delete")):
+                if first := await self._repeats.own_change(origin.step("delete")):
                     return first
-            elif first := await own_change(self._edge, origin):
+            elif first := await self._repeats.own_change(origin):
                 is_same = first.path.path == normalize_path(request.new_path)
-                if is_same and may_read(self._edge, caller(), first.path.repository_id):
+                if is_same and self._visible_repositories.may_read(
+                    caller(), first.path.repository_id
+                ):
                     return first
             raise
         return None
 
     async def _renamed(self, result: log_pb2.PathResult) -> repository_pb2.RenameRepositoryResponse:
         renamed = result.repository_id  # on a repeat, the old path may hold another by now
-        row = await self._edge.reads.in_thread(lambda: self._storage.repository(renamed))
+        row = await self._reads.in_thread(lambda: self._storage.repository(renamed))
         if row is None:
             raise NotFound(f"repository {renamed!r} does not exist any more", missing="repository")
         return repository_pb2.RenameRepositoryResponse(
@@ -630,8 +666,8 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         found: list[RepositoryRow] = []
         step = max(count, _PAGE_SIZE)
         while True:
-            rows = await self._edge.reads.in_thread(partial(self._storage.undeletable, after, step))
-            found += [row for row in rows if may_undelete(self._edge, caller(), row)]
+            rows = await self._reads.in_thread(partial(self._storage.undeletable, after, step))
+            found += [row for row in rows if self._visible_repositories.may_undelete(caller(), row)]
             if len(found) >= count or len(rows) < step:
                 return found[:count]
             after = rows[-1].repository_id
@@ -644,7 +680,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         if not request.HasField("mint"):
             return None
         place = Place(normalize_path(path))
-        return await Minting.prepare(self._edge, caller(), place, request.mint)
+        return await self._minter.prepare(caller(), place, request.mint)
 
     def _deleted_by(
         self, origin: Origin, repository_id: str | None = None

@@ -6,17 +6,19 @@ from google.protobuf import text_format
 
 from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_patterns import advice_on, checked_pattern
 from quorepo.rpc.edge.access.ref_rules import RULE
 from quorepo.rpc.edge.access.rule_reach import count_matches
-from quorepo.rpc.edge.access.visible_refs import hidden_from
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.records import authenticating
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.grpc.access_service import checked_subject, commit, unknown_subject
+from quorepo.rpc.edge.grpc.access_service import AccessCalls, checked_subject
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.grpc.read_messages import fitting
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import NAME, Place, normalize_scope
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.v1 import access_pb2, rule_pb2, rule_pb2_grpc
@@ -30,9 +32,19 @@ _SUB_CHARACTERS_MAX = 256
 class RuleService(rule_pb2_grpc.RuleServiceServicer):
     """See protos/quorepo/v1/rule.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._guard = edge.guard
+    def __init__(
+        self,
+        access_calls: AccessCalls,
+        directory: Directory,
+        guard: Guard,
+        reads: Reads,
+        visible_refs: VisibleRefs,
+    ) -> None:
+        self._access_calls = access_calls
+        self._directory = directory
+        self._guard = guard
+        self._reads = reads
+        self._visible_refs = visible_refs
 
     async def SetRule(
         self, request: rule_pb2.SetRuleRequest, context: Context
@@ -40,7 +52,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         """Stores the rule without its path, which a rename changes."""
         place = await self._guard.administered(caller(), request.rule.path)
         pattern, rule = checked_pattern(request.rule.ref_pattern), _restrictions(request.rule)
-        stored = self._guard.directory.rows(access_lookups.policies_on, RULE, place.scopes[:1])
+        stored = self._directory.rows(access_lookups.policies_on, RULE, place.scopes[:1])
         if sum(row.name != pattern for row in stored) >= _RULES_PER_PATH_MAX:
             raise Rejected(
                 f"{place.path!r} has {_RULES_PER_PATH_MAX} rules already",
@@ -55,12 +67,14 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         )
         told = await self._reach(place, pattern)  # first: no error may follow the change
         told.warnings.extend(filter(None, map(self._unknown_pusher, rule.pushers)))
-        answer, _ = await commit(self._edge, request, context, ChangeAccess(set_policy=policy))
+        answer, _ = await self._access_calls.commit(
+            request, context, ChangeAccess(set_policy=policy)
+        )
         answer.MergeFrom(told)
         return answer
 
     async def _reach(self, place: Place, pattern: str) -> access_pb2.AccessChange:
-        reads, hidden = self._edge.reads, hidden_from(self._edge, caller())
+        reads, hidden = self._reads, self._visible_refs.hidden_from(caller())
         count, is_cut = await reads.in_thread(lambda: count_matches(reads, place, pattern, hidden))
         told = access_pb2.AccessChange(matched_refs=count, may_match_more=is_cut)
         advice = advice_on(pattern)
@@ -73,9 +87,9 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
 
     def _unknown_pusher(self, name: str) -> str:
         """A warning if the name stands for nobody now; else empty."""
-        directory, (source, colon, _sub) = self._guard.directory, name.partition(":")
+        directory, (source, colon, _sub) = self._directory, name.partition(":")
         if not colon:
-            return unknown_subject(self._edge, name)
+            return self._access_calls.unknown_subject(name)
         if directory.rows(access_lookups.issuer, source) or any(
             name.startswith(f"{callback.scope}:") for callback in authenticating(directory)
         ):
@@ -91,7 +105,9 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         place = await self._guard.administered(caller(), request.path)
         pattern = checked_pattern(request.ref_pattern)
         policy = SetPolicy(kind=RULE, scope=place.scopes[0], name=pattern)
-        return (await commit(self._edge, request, context, ChangeAccess(set_policy=policy)))[0]
+        return (await self._access_calls.commit(request, context, ChangeAccess(set_policy=policy)))[
+            0
+        ]
 
     async def ListRules(
         self, request: rule_pb2.ListRulesRequest, context: Context
@@ -104,7 +120,7 @@ class RuleService(rule_pb2_grpc.RuleServiceServicer):
         key = PageKey("rules", place.path)
         path, _, pattern = key.key(request.page_token).decode(errors="replace").partition("\0")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        rows = await self._guard.directory.many_rows(
+        rows = await self._directory.many_rows(
             access_lookups.policies_around,
             RULE,
             place.path,

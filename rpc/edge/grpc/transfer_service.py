@@ -12,24 +12,24 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Coroutine
 from typing import Any
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.fetch.fetch import upload_pack
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.fetch.fetch import Fetches
 from quorepo.rpc.edge.grpc.byte_streams import ByteRequest, StreamReply
 from quorepo.rpc.edge.grpc.conversions import request_uuid, revision_of
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.advertisement import (
     RECEIVE_PACK,
     UPLOAD_PACK,
     Advertisement,
-    advertise_fetches,
-    advertise_pushes,
     protocol_version,
 )
 from quorepo.rpc.edge.request.rights import Action
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.rpc.edge.writes.push import receive_pack
+from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import InvalidArgument, Unavailable
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import transfer_pb2, transfer_pb2_grpc
 
@@ -41,8 +41,19 @@ _Serve = Callable[[Incoming, StreamReply], Coroutine[Any, Any, log_pb2.Revision 
 class TransferService(transfer_pb2_grpc.TransferServiceServicer):
     """See protos/quorepo/v1/transfer.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        fetches: Fetches,
+        guard: Guard,
+        pushes: Pushes,
+        metrics: EdgeMetrics,
+        limits: StorageLimits,
+    ) -> None:
+        self._fetches = fetches
+        self._guard = guard
+        self._pushes = pushes
+        self._metrics = metrics
+        self._limits = limits
         self._running: set[asyncio.Task[None]] = set()
 
     async def finish(self, timeout_s: float) -> None:
@@ -63,8 +74,8 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
 
         async def serve(incoming: Incoming, reply: StreamReply) -> log_pb2.Revision | None:
             if header.advertise:
-                return await _tell(await advertise_fetches(self._edge, path, version), reply)
-            view = await upload_pack(self._edge, path, version, incoming, reply)
+                return await _tell(await self._fetches.advertise(path, version), reply)
+            view = await self._fetches.upload_pack(path, version, incoming, reply)
             return view.revision
 
         reply = self._reply(UPLOAD_PACK)
@@ -86,9 +97,9 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
         async def serve(incoming: Incoming, reply: StreamReply) -> log_pb2.Revision | None:
             if header.advertise:
                 version = protocol_version(header.git_protocol)
-                told = await advertise_pushes(self._edge, path, version, client="git")
+                told = await self._pushes.advertise(path, version, client="git")
                 return await _tell(told, reply)
-            return await receive_pack(self._edge, identity, path, incoming, reply, request_id)
+            return await self._pushes.receive_pack(identity, path, incoming, reply, request_id)
 
         reply = self._reply(RECEIVE_PACK)
         async with contextlib.aclosing(self._run(RECEIVE_PACK, path, request, reply, serve)) as run:
@@ -101,18 +112,18 @@ class TransferService(transfer_pb2_grpc.TransferServiceServicer):
     async def _admit(self, header: PB.TransferHeader, action: Action) -> str:
         """The path, normalized."""
         path = normalize_path(header.repository)
-        await self._edge.guard.authorize(action, path)
+        await self._guard.authorize(action, path)
         return path
 
     def _reply(self, service: str) -> StreamReply:
-        return StreamReply(self._edge.metrics.bytes_sent.labels(service).inc)
+        return StreamReply(self._metrics.bytes_sent.labels(service).inc)
 
     async def _run(
         self, service: str, path: str, request: ByteRequest, reply: StreamReply, serve: _Serve
     ) -> AsyncGenerator[bytes]:
         """The pieces of the answer, while a task of its own makes them; its end is the task's."""
-        metrics = self._edge.metrics
-        idle_s = self._edge.config.limits.request_idle_s
+        metrics = self._metrics
+        idle_s = self._limits.request_idle_s
         incoming = Incoming(request.chunks(), idle_s, metrics.bytes_received.labels(service).inc)
 
         async def work() -> None:

@@ -14,15 +14,19 @@ from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.common.public_keys import openssh_line
 from quorepo.rpc.common.tokens import new_token, token_digest
+from quorepo.rpc.config.node_config import AuthSection
+from quorepo.rpc.edge.access.grants import role_on
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.minting import checked_ttl_s
 from quorepo.rpc.edge.access.remaining_grants import reaching_as_group
-from quorepo.rpc.edge.access.users_file import ssh_key
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.grpc.access_service import commit, commit_removal, role_message, role_of
+from quorepo.rpc.edge.access.users_file import UsersFile, ssh_key
+from quorepo.rpc.edge.grpc.access_service import AccessCalls, role_message, role_of
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, request_uuid, timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
-from quorepo.rpc.edge.health.node_reports import nodes_with_file_user
+from quorepo.rpc.edge.health.node_reports import NodeReports
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import ANYONE, EVERYTHING, checked_name
 from quorepo.storage.errors import AppliedBefore, InvalidArgument, LimitExceeded, NotFound, Rejected
 from quorepo.v1 import access_pb2, user_pb2, user_pb2_grpc
@@ -39,10 +43,23 @@ _Adding = user_pb2.AddUserRequest | user_pb2.CreateTokenRequest | user_pb2.AddKe
 class UserService(user_pb2_grpc.UserServiceServicer):
     """See protos/quorepo/v1/user.proto."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._guard = edge.guard
-        self._directory = edge.guard.directory
+    def __init__(
+        self,
+        access_calls: AccessCalls,
+        directory: Directory,
+        guard: Guard,
+        node_reports: NodeReports,
+        reads: Reads,
+        users_file: UsersFile,
+        auth: AuthSection,
+    ) -> None:
+        self._access_calls = access_calls
+        self._directory = directory
+        self._guard = guard
+        self._node_reports = node_reports
+        self._reads = reads
+        self._users_file = users_file
+        self._auth = auth
 
     async def AddUser(
         self, request: user_pb2.AddUserRequest, context: Context
@@ -57,13 +74,13 @@ class UserService(user_pb2_grpc.UserServiceServicer):
     async def GetUser(self, request: user_pb2.GetUserRequest, context: Context) -> user_pb2.User:
         """Shows no digest."""
         await self._authorize_for(request.user)
-        await self._edge.reads.confirm()
+        await self._reads.confirm()
         for row in self._directory.rows(access_lookups.user, request.user):
             user = self._user(row)
             for found in await self._directory.many_rows(access_lookups.credentials_of, row.name):
                 (user.keys if found.kind == "key" else user.tokens).append(_credential(found))
             return user
-        if request.user in self._edge.file_users.roles:
+        if request.user in self._users_file.users.roles:
             raise NotFound(f"user {request.user!r} stands only in auth.tokens_file")
         raise NotFound(f"user {request.user!r} does not exist", next_step="see quorepo user list")
 
@@ -76,7 +93,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         key = PageKey("users", group)
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        await self._edge.reads.confirm()
+        await self._reads.confirm()
         rows = await self._directory.many_rows(access_lookups.users, group, after, size + 1)
         return user_pb2.ListUsersResponse(
             users=map(self._user, rows[:size]),
@@ -94,7 +111,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         change = entries.ChangeAccess(
             disable_user=entries.DisableUser(user=name, disabled=not request.enable)
         )
-        return (await commit(self._edge, request, context, change))[0]
+        return (await self._access_calls.commit(request, context, change))[0]
 
     async def RemoveUser(
         self, request: user_pb2.RemoveUserRequest, context: Context
@@ -104,7 +121,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         name = checked_name(request.user, "a user")
         await self._refuse_file_user(name, request.request_id)
         change = entries.ChangeAccess(remove_user=entries.RemoveUser(user=name))
-        return (await commit(self._edge, request, context, change))[0]
+        return (await self._access_calls.commit(request, context, change))[0]
 
     async def CreateToken(
         self, request: user_pb2.CreateTokenRequest, context: Context
@@ -152,9 +169,9 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         )
         change = entries.ChangeAccess(set_group_member=member)
         if member.is_member:
-            return (await commit(self._edge, request, context, change))[0]
+            return (await self._access_calls.commit(request, context, change))[0]
         left = partial(reaching_as_group, user=member.user, group=member.group)
-        return await commit_removal(self._edge, request, context, change, member.user, left)
+        return await self._access_calls.commit_removal(request, context, change, member.user, left)
 
     async def ListGroups(
         self, request: user_pb2.ListGroupsRequest, context: Context
@@ -164,7 +181,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         key = PageKey("groups")
         after = key.key(request.page_token).decode(errors="replace")
         size = page_size(request.page_size, _PAGE_SIZE, _PAGE_SIZE_MAX)
-        await self._edge.reads.confirm()
+        await self._reads.confirm()
         rows = await self._directory.many_rows(access_lookups.groups, after, size + 1)
         answer = user_pb2.ListGroupsResponse(
             next_page_token=key.token(rows[size - 1][0].encode()) if rows[size:] else ""
@@ -182,10 +199,10 @@ class UserService(user_pb2_grpc.UserServiceServicer):
 
     async def _refuse_file_user(self, user: str, request_id: str) -> None:
         """An admin must not believe that a user is shut out while a node's file lets it in."""
-        nodes = await nodes_with_file_user(self._edge, user)
+        nodes = await self._node_reports.nodes_with_file_user(user)
         if not nodes:
             return
-        await self._edge.reads.confirm()
+        await self._reads.confirm()
         repeated = request_uuid(request_id).bytes
         if not await self._directory.many_rows(access_lookups.changes_of_request, repeated):
             raise Rejected(
@@ -216,7 +233,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         self, request: _Adding, context: Context, credential: entries.AddCredential, token: str
     ) -> user_pb2.NewCredential:
         held = await self._directory.many_rows(access_lookups.credentials_of, request.user)
-        count_max = self._edge.config.auth.credentials_per_user_max
+        count_max = self._auth.credentials_per_user_max
         if sum(row.digest != credential.digest for row in held) >= count_max:
             raise LimitExceeded(
                 f"user {request.user!r} has {len(held)} tokens and keys; "
@@ -239,7 +256,7 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         credential: entries.AddCredential,
         token: str,
     ) -> user_pb2.NewCredential:
-        told, result = await commit(self._edge, request, context, change)
+        told, result = await self._access_calls.commit(request, context, change)
         stored_id = result.digest[:ID_BYTES].hex()
         if result.digest != credential.digest:
             raise AppliedBefore(
@@ -264,14 +281,14 @@ class UserService(user_pb2_grpc.UserServiceServicer):
         await self._authorize_for(request.user)
         removal = entries.RemoveCredential(user=request.user, kind=kind, id=_id(request.id, kind))
         change = entries.ChangeAccess(remove_credential=removal)
-        return (await commit(self._edge, request, context, change))[0]
+        return (await self._access_calls.commit(request, context, change))[0]
 
     def _user(self, row: UserRow) -> user_pb2.User:
         return user_pb2.User(
             name=row.name,
             disabled=bool(row.disabled),
             create_time=timestamp(row.created_ms),
-            role=role_message(self._guard.role(row.name, EVERYTHING)),
+            role=role_message(role_on(self._directory, row.name, EVERYTHING)),
             groups=self._directory.rows(access_lookups.groups_of, row.name),
         )
 

@@ -1,24 +1,27 @@
-"""How fresh the pages of a listing are.
+"""Opens repositories for the API, as fresh as a request's consistency asks for.
 
-The first page is as fresh as it was asked to be. Each of the others shows a state at least as new
-as the page before, which its token names: a leader is asked only where this node is behind that.
-Must not know what is listed.
+The first page of a listing is as fresh as it was asked to be. Each later page shows a state at
+least as new as the page before, which its token names: a leader is asked only where this node is
+behind that. Must not know what is listed.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Mapping
+from sqlite3 import Connection
 from typing import Any
 
-from quorepo.rpc.edge.access.visible_refs import shown_to
+from quorepo.cluster.state.timeline_lookups import last_counters
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.callbacks.previews import PreviewReader
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.grpc.conversions import check_ancestor, confirm, open_view
+from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
+from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.errors import InvalidArgument
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.storage.errors import InvalidArgument, QuorepoError, Rejected
 from quorepo.storage.names import normalize_path
 from quorepo.v1 import common_pb2
 
@@ -26,52 +29,127 @@ _SEEN = b"\0"  # before what was applied, in the token of a listing that spans r
 _POSITIONS = re.compile(rb"[0-9]{1,9}:[0-9]{1,18}(,[0-9]{1,9}:[0-9]{1,18})*")
 
 
-async def open_page(
-    edge: EdgeContext,
-    context: Context,
-    path: str,
-    consistency: common_pb2.Consistency,
-    token: Mapping[str, Any] | None,
-) -> RepositoryView:
-    """`open_view` for a page; `token` is what `decoded_page` gave."""
-    seen = None if token is None else token.get("seen")
-    is_preview = isinstance(caller().voucher, PreviewReader)
-    if not seen or is_preview:
-        return await open_view(edge, context, path, consistency)
-    if max(seen) >= 2**64:
-        raise InvalidArgument("page_token is not a token of this service")
-    view = None
-    if consistency.WhichOneof("level") in (None, "linearizable"):
-        view = await edge.reads.find(normalize_path(path), consistency="local")
-    if view is not None and [view.row.incarnation, view.row.counter] >= seen:
-        view = shown_to(edge, caller(), view)
-    else:
-        view = await open_view(edge, context, path, consistency)
-    await check_ancestor(edge, view, common_pb2.Revision(incarnation=seen[0], counter=seen[1]))
-    return view
+class RevisionNotReached(Rejected):
+    """`at_least` names a revision that the repository, read linearizably, does not have."""
+
+    reason = "REVISION_NOT_REACHED"
 
 
-async def confirm_page(
-    edge: EdgeContext, context: Context, consistency: common_pb2.Consistency, key: bytes
-) -> str:
-    """`confirm` for a page of a listing that spans repositories. `key` is what its token holds
-    (`spanning_key`); gives after which row it begins."""
-    after, _, seen = key.partition(_SEEN)
-    if (
-        consistency.WhichOneof("level") not in (None, "linearizable")
-        or not seen
-        or not await edge.reads.has_applied(_positions(seen))
-    ):
-        await confirm(edge, context, consistency)
-    return after.decode("utf-8", "replace")
+class Views:
+    """Gives the services their views of repositories."""
 
+    def __init__(self, reads: Reads, stale_reads: StaleReads, visible_refs: VisibleRefs) -> None:
+        self._reads = reads
+        self._stale_reads = stale_reads
+        self._visible_refs = visible_refs
 
-async def spanning_key(edge: EdgeContext, after: str) -> bytes:
-    """What continues a listing: the last row's key, and what was applied here by now. For a node
-    that knows of no more than keys it is just behind that row."""
-    applied = await edge.reads.applied()
-    seen = ",".join(f"{group}:{index}" for group, index in sorted(applied.items()))
-    return after.encode() + _SEEN + seen.encode("ascii")
+    async def open(
+        self, context: Context, path: str, consistency: common_pb2.Consistency
+    ) -> RepositoryView:
+        """The repository at `path`, as fresh as it was asked to be, without refs that are hidden
+        from the caller.
+
+        Raises:
+            NotFound, InvalidArgument
+            Unavailable: no leader within the deadline.
+            RevisionNotReached: the repository never had the revision of `at_least`.
+        """
+        path = normalize_path(path)
+        if isinstance(reader := caller().voucher, PreviewReader):
+            return self._visible_refs.shown_to(caller(), await reader.view(path))
+        level = consistency.WhichOneof("level")
+        if level in ("local", "at_least"):
+            self._tell_age(context)
+        if level == "at_least":
+            view = await self._reads.find(path, consistency="local")
+            if view is not None and _reached(view, consistency.at_least):
+                await self._check_ancestor(view, consistency.at_least)
+                return self._visible_refs.shown_to(caller(), view)
+        if level != "local":
+            await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        found = self._reads.at_hand(path) or await self._reads.open(path, consistency="local")
+        view = self._visible_refs.shown_to(caller(), found)
+        if level == "at_least" and not _reached(view, consistency.at_least):
+            wanted = consistency.at_least
+            raise RevisionNotReached(
+                f"repository {path!r} has revision {view.row.incarnation}.{view.row.counter}, "
+                f"{wanted.incarnation}.{wanted.counter} was never reached"
+            )
+        if level == "at_least":
+            await self._check_ancestor(view, consistency.at_least)
+        return view
+
+    async def open_page(
+        self,
+        context: Context,
+        path: str,
+        consistency: common_pb2.Consistency,
+        token: Mapping[str, Any] | None,
+    ) -> RepositoryView:
+        """`open` for a page; `token` is what `decoded_page` gave."""
+        seen = None if token is None else token.get("seen")
+        is_preview = isinstance(caller().voucher, PreviewReader)
+        if not seen or is_preview:
+            return await self.open(context, path, consistency)
+        if max(seen) >= 2**64:
+            raise InvalidArgument("page_token is not a token of this service")
+        view = None
+        if consistency.WhichOneof("level") in (None, "linearizable"):
+            view = await self._reads.find(normalize_path(path), consistency="local")
+        if view is not None and [view.row.incarnation, view.row.counter] >= seen:
+            view = self._visible_refs.shown_to(caller(), view)
+        else:
+            view = await self.open(context, path, consistency)
+        await self._check_ancestor(view, common_pb2.Revision(incarnation=seen[0], counter=seen[1]))
+        return view
+
+    async def confirm(self, context: Context, consistency: common_pb2.Consistency) -> None:
+        """Makes a read that spans repositories as fresh as it was asked to be.
+
+        Raises:
+            InvalidArgument: `at_least`, which names one repository's revision.
+            Unavailable: no leader within the deadline.
+        """
+        level = consistency.WhichOneof("level")
+        if level == "at_least":
+            raise InvalidArgument("consistency.at_least needs one repository; use linearizable")
+        if level != "local":
+            await self._reads.confirm(time_left_s(context, READ_INDEX_TIMEOUT_S))
+        else:
+            self._tell_age(context)
+
+    async def confirm_page(
+        self, context: Context, consistency: common_pb2.Consistency, key: bytes
+    ) -> str:
+        """`confirm` for a page of a listing that spans repositories. `key` is what its token holds
+        (`spanning_key`); gives after which row it begins."""
+        after, _, seen = key.partition(_SEEN)
+        if (
+            consistency.WhichOneof("level") not in (None, "linearizable")
+            or not seen
+            or not await self._reads.has_applied(_positions(seen))
+        ):
+            await self.confirm(context, consistency)
+        return after.decode("utf-8", "replace")
+
+    async def spanning_key(self, after: str) -> bytes:
+        """What continues a listing: the last row's key, and what was applied here by now. For a
+        node that knows of no more than keys it is just behind that row."""
+        applied = await self._reads.applied()
+        seen = ",".join(f"{group}:{index}" for group, index in sorted(applied.items()))
+        return after.encode() + _SEEN + seen.encode("ascii")
+
+    async def _check_ancestor(self, view: RepositoryView, wanted: common_pb2.Revision) -> None:
+        """`refuse_lost` for the event loop. The current incarnation needs no thread."""
+        if 0 < wanted.incarnation < view.row.incarnation:
+            await self._reads.in_group(
+                view.group, lambda state: refuse_lost(state, view, wanted, RevisionNotReached)
+            )
+
+    def _tell_age(self, context: Context) -> None:
+        """For a read that no leader confirms."""
+        if (behind_ms := self._stale_reads.behind_ms) is not None:
+            context.set_trailing_metadata((("quorepo-state-age-ms", str(behind_ms)),))
 
 
 def _positions(seen: bytes) -> dict[int, int]:
@@ -79,3 +157,21 @@ def _positions(seen: bytes) -> dict[int, int]:
         raise InvalidArgument("page_token is not a token of this service")
     pairs = (pair.split(b":") for pair in seen.split(b","))
     return {int(group): int(index) for group, index in pairs}
+
+
+def refuse_lost(
+    state: Connection, view: RepositoryView, wanted: common_pb2.Revision, error: type[QuorepoError]
+) -> None:
+    """Raises `error` unless a revision of an earlier incarnation leads to the view."""
+    last = last_counters(state, view.repository_id).get(wanted.incarnation)
+    if last is None or wanted.counter > last:
+        kept = "" if last is None else f" after {wanted.incarnation}.{last}"
+        raise error(
+            f"revision {wanted.incarnation}.{wanted.counter} of {view.path!r} was lost: a restore "
+            f"or recovery began another timeline{kept}",
+            next_step="read the repository again from the start, and repeat the missing writes",
+        )
+
+
+def _reached(view: RepositoryView, wanted: common_pb2.Revision) -> bool:
+    return (view.row.incarnation, view.row.counter) >= (wanted.incarnation, wanted.counter)

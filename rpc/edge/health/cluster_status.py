@@ -13,33 +13,26 @@ import asyncio
 import contextlib
 import itertools
 import time
-from typing import TYPE_CHECKING
 
-from quorepo import __version__
 from quorepo.cluster.backup.archiver.backup_status import backup_status
+from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.disk.identity import WAITS_FOR_ADD, restored_voters
 from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
 from quorepo.cluster.state.members import configurations, intentions
-from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.edge.health.node_reports import add_reports
-from quorepo.rpc.edge.members.member_views import (
-    condition_message,
-    fill_in,
-    group_message,
-    node_message,
-)
+from quorepo.rpc.config.cluster_config import ClusterSection
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
+from quorepo.rpc.edge.health.node_reports import NodeReports
+from quorepo.rpc.edge.health.own_status import OwnStatus
+from quorepo.rpc.edge.health.readiness import Readiness
+from quorepo.rpc.edge.members.member_views import fill_in, group_message, node_message
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
 from quorepo.storage.errors import Unavailable
 from quorepo.v1 import cluster_pb2
 
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
-
-CORE_TIMEOUT_S = 4.0  # above what the core gives its peers
 _PEER_TIMEOUT_S = 1.5
 _IDENTIFY_TIMEOUT_S = 1.0
 
@@ -47,42 +40,55 @@ _IDENTIFY_TIMEOUT_S = 1.0
 class ClusterStatus:
     """One node's view, taken anew each time it is asked for."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._peers = PeerChannels(edge.config)
-        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
+    def __init__(
+        self,
+        core: Core,
+        node_reports: NodeReports,
+        own_status: OwnStatus,
+        peers: PeerChannels,
+        readiness: Readiness,
+        reads: Reads,
+        backup: BackupSection,
+        cluster: ClusterSection,
+        node: NodeSection,
+    ) -> None:
+        self._core = core
+        self._node_reports = node_reports
+        self._own_status = own_status
+        self._peers = peers
+        self._readiness = readiness
+        self._reads = reads
+        self._backup = backup
+        self._cluster = cluster
+        self._node = node
+        self._directory = reads.reader(GROUP_DIRECTORY)
         self._fresh_at: dict[str, float] = {}  # of learners by replica id, on the monotonic clock
-        self._restored_voters = restored_voters(edge.config.node.data_dir)
-
-    async def close(self) -> None:
-        """Closes the channels to the other nodes."""
-        await self._peers.close()
-        self._directory.close()
+        self._restored_voters = restored_voters(node.data_dir)
 
     async def take(
         self, timeout_s: float = CORE_TIMEOUT_S, *, this_node_only: bool = False
     ) -> cluster_pb2.GetStatusResponse:
         """Works without a leader, and without a core."""
-        own_name = self._edge.config.node.name
+        own_name = self._node.name
         rows = [] if this_node_only else await self._registered()
         others = [row for row in rows if row.name != own_name]
         peer_timeout_s = min(timeout_s, _PEER_TIMEOUT_S)
         status, health = await asyncio.gather(
-            self.core_status(timeout_s),
+            self._own_status.core_status(timeout_s),
             asyncio.gather(
                 *(self._peers.health(row.grpc_address, peer_timeout_s) for row in others)
             ),
         )
-        nodes = [self._own_node(status)]
+        nodes = [self._own_status.message(status, caught_up=self._readiness.caught_up)]
         nodes.extend(map(node_message, others, health))
         if not this_node_only:
             fill_in(nodes, status, await self._draining())
             self._add_ages(nodes[1:], status)
             await self._find_strangers(nodes, status)
             await self._mark_other_site([node for node in nodes if node.member == "removed"])
-        add_reports(self._edge, nodes, status)
-        backup = backup_status(status, self._edge.config.backup)
-        cluster = self._edge.config.cluster
+        self._node_reports.add_reports(nodes, status)
+        backup = backup_status(status, self._backup)
+        cluster = self._cluster
         has_removed = any(group.removed_replica_ids for group in status.groups)
         return cluster_pb2.GetStatusResponse(
             cluster_id=status.cluster_id,
@@ -94,21 +100,6 @@ class ClusterStatus:
             restored_voters=0 if has_removed else self._restored_voters,
             joins_by="peers" if cluster.peers else "token" if cluster.tls.ca_key_file else "join",
         )
-
-    async def own_node(self) -> cluster_pb2.NodeStatus:
-        """This node alone. Asks no other node, so that a hanging node delays no caller here."""
-        return self._own_node(await self.core_status(CORE_TIMEOUT_S, this_node_only=True))
-
-    async def core_status(
-        self, timeout_s: float, *, this_node_only: bool = False
-    ) -> core_pb2.CoreStatus:
-        """What the core says, or that it says nothing."""
-        try:
-            return await self._edge.core.status(
-                min(timeout_s, CORE_TIMEOUT_S), this_node_only=this_node_only
-            )
-        except Unavailable:  # the edge lives, its core does not: that is worth showing
-            return core_pb2.CoreStatus(phase="core is not running")
 
     def _add_ages(self, others: list[cluster_pb2.NodeStatus], status: core_pb2.CoreStatus) -> None:
         """A learner that does not answer grows older from its last report."""
@@ -136,7 +127,7 @@ class ClusterStatus:
 
     async def _ask_who(self, node: cluster_pb2.NodeStatus, own_cluster: str) -> None:
         with contextlib.suppress(Unavailable):  # shown as it is
-            found = await self._edge.core.identify_node(
+            found = await self._core.identify_node(
                 node.name, node.peer_address, _IDENTIFY_TIMEOUT_S
             )
             if found.cluster_id and found.cluster_id != own_cluster:
@@ -150,7 +141,7 @@ class ClusterStatus:
         if not removed:
             return
         with contextlib.suppress(Unavailable):  # no state yet
-            rows = await self._edge.reads.in_thread(
+            rows = await self._reads.in_thread(
                 lambda: self._directory.read(lambda state: configurations(state, HISTORY_ROWS_MAX))
             )
             for alone, before in itertools.pairwise(row.configuration for row in rows):
@@ -163,53 +154,13 @@ class ClusterStatus:
 
     async def _registered(self) -> list[NodeRow]:
         try:
-            return await self._edge.reads.in_thread(self._directory.nodes)
+            return await self._reads.in_thread(self._directory.nodes)
         except Unavailable:  # no state yet: the node is forming its cluster
             return []
 
     async def _draining(self) -> frozenset[str]:
         try:
-            wanted = await self._edge.reads.in_thread(lambda: self._directory.read(intentions))
+            wanted = await self._reads.in_thread(lambda: self._directory.read(intentions))
         except Unavailable:  # no state yet
             return frozenset()
         return wanted.draining
-
-    def _own_node(self, status: core_pb2.CoreStatus) -> cluster_pb2.NodeStatus:
-        config, behind_ms = self._edge.config, self._edge.old_reads.behind_ms
-        return cluster_pb2.NodeStatus(
-            name=config.node.name,
-            replica_id=status.replica_id,
-            reachable=True,
-            ready=status.ready and self._edge.readiness.caught_up,
-            phase=status.phase,
-            problem=status.problem,
-            http_url=config.advertise.http_url,
-            grpc_address=config.advertise.grpc_address,
-            metrics_url=config.advertise.metrics_url,
-            peer_address=config.advertise.peer_address,
-            ssh_address=config.advertise.ssh_address,
-            version=__version__,
-            level=status.level,
-            serving=self._serving(),
-            serves_without_majority=status.serves_without_majority,
-            condition=condition_message(status),
-            behind_s=None if behind_ms is None else behind_ms / 1000,
-        )
-
-    def _serving(self) -> cluster_pb2.ServingStatus:
-        edge = self._edge
-        return cluster_pb2.ServingStatus(
-            answers_kept=edge.fetch_cache.answers_held,
-            answers_bytes=edge.fetch_cache.bytes_held,
-            answers_bytes_max=edge.config.limits.fetch_cache_bytes_max,
-            workers=edge.config.workers.count,
-            jobs_running=edge.workers.running,
-            jobs_waiting=edge.workers.queued,
-            jobs_waiting_max=edge.config.workers.queue_max,
-            packs_to_derive=edge.packs_to_derive,
-            upkeep=edge.upkeep,
-            imports_running=edge.imports_running,
-            imports_running_max=edge.config.imports.concurrent_max,
-            state_age_ms=edge.old_reads.age_ms,
-            access_age_ms=edge.guard.directory.age_ms,
-        )

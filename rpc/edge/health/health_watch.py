@@ -9,15 +9,23 @@ from __future__ import annotations
 import asyncio
 import collections
 import logging
+from collections.abc import Mapping
+from typing import get_args
 
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.judgement import (
+    KINDS,
     Judgement,
+    Verdict,
     clock_offsets_s,
     clock_text,
     is_refused,
     judge,
 )
+from quorepo.rpc.edge.health.readiness import Readiness
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.slots import Slots
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
 from quorepo.v1 import cluster_pb2
@@ -30,10 +38,22 @@ _INTERVAL_S = 5.0
 class HealthWatch:
     """Runs in the edge's event loop."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        cluster_status: ClusterStatus,
+        push_slots: Slots,
+        readiness: Readiness,
+        metrics: EdgeMetrics,
+        node: NodeSection,
+    ) -> None:
+        self._cluster_status = cluster_status
+        self._push_slots = push_slots
+        self._readiness = readiness
+        self._metrics = metrics
+        self._node = node
         self._told: object = ("healthy", [])
         self._seen: object = None
+        self._cluster_id = ""
 
     async def run(self) -> None:
         """Runs for ever."""
@@ -46,21 +66,33 @@ class HealthWatch:
 
     async def look(self) -> None:
         """Judges the cluster once, for all consumers."""
-        status = await self._edge.picture.take()
+        status = await self._cluster_status.take()
         judgement = judge(status)
         kinds = collections.Counter(problem.kind for problem in judgement.problems)
-        self._edge.metrics.judged(judgement.verdict, kinds, status.cluster_id)
-        self._edge.metrics.backup.status = status.backup
+        self._count(judgement.verdict, kinds, status.cluster_id)
+        self._metrics.backup.status = status.backup
         self._mind_the_clock(status)
         self._tell(judgement)
 
+    def _count(self, verdict: Verdict, kinds: Mapping[str, int], cluster_id: str) -> None:
+        """Records the number of problems of each kind in the cluster."""
+        for name in get_args(Verdict):
+            self._metrics.health.labels(name).set(name == verdict)
+        for kind in KINDS:
+            self._metrics.health_problems.labels(kind).set(kinds.get(kind, 0))
+        if cluster_id != self._cluster_id:
+            self._metrics.cluster_info.clear()
+            self._cluster_id = cluster_id
+        if cluster_id:
+            self._metrics.cluster_info.labels(cluster_id).set(1)
+
     def _mind_the_clock(self, status: cluster_pb2.GetStatusResponse) -> None:
         """The log refuses what a clock made that is off by hours, so it is not even taken here."""
-        own = self._edge.config.node.name
+        own = self._node.name
         offset_s = clock_offsets_s(status.nodes).get(own, 0.0)
-        self._edge.readiness.clock_offset_s = offset_s
-        self._edge.metrics.clock_offset.set(offset_s)
-        self._edge.push_slots.problem = (
+        self._readiness.clock_offset_s = offset_s
+        self._metrics.clock_offset.set(offset_s)
+        self._push_slots.problem = (
             f"the clock of this node is {clock_text(offset_s)}" if is_refused(offset_s) else ""
         )
 

@@ -13,17 +13,16 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
-from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.judgement import Service, service_of
-from quorepo.rpc.edge.health.node_reports import report_to_core
+from quorepo.rpc.edge.health.node_reports import NodeReports
+from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.slots import Slots
 from quorepo.storage.errors import QuorepoError
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
 
 _GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
 _CONFIRM_TIMEOUT_S = 1.5
@@ -36,9 +35,24 @@ class Readiness:
     """The readiness of one node. Its owner has to check it regularly."""
 
     def __init__(
-        self, edge: EdgeContext, *, monotonic: Callable[[], float] = time.monotonic
+        self,
+        core: Core,
+        node_reports: NodeReports,
+        own_status: OwnStatus,
+        push_slots: Slots,
+        stale_reads: StaleReads,
+        stopping: asyncio.Event,
+        node: NodeSection,
+        *,
+        monotonic: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._edge = edge
+        self._core = core
+        self._node_reports = node_reports
+        self._own_status = own_status
+        self._push_slots = push_slots
+        self._stale_reads = stale_reads
+        self._stopping = stopping
+        self._node = node
         self._monotonic = monotonic
         self._looked_at = float("-inf")
         self._caught_up = False
@@ -62,15 +76,15 @@ class Readiness:
             self._caught_up = False
         ready = False
         try:
-            if not self._edge.stopping:
-                status = await self._edge.core.status(CORE_TIMEOUT_S, this_node_only=True)
-                self._edge.push_slots.drained = status.draining
-                self._edge.old_reads.is_learner = status.kept_learner
-                self._edge.old_reads.is_superseded = bool(status.condition.superseded_by)
-                await report_to_core(self._edge, status)
+            if not self._stopping.is_set():
+                status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
+                self._push_slots.drained = status.draining
+                self._stale_reads.is_learner = status.kept_learner
+                self._stale_reads.is_superseded = bool(status.condition.superseded_by)
+                await self._node_reports.report_to_core(status)
                 ready = status.ready
             if ready and not self._caught_up:
-                await self._edge.core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
+                await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
                 self._caught_up = True
         except QuorepoError:
             ready = False
@@ -90,8 +104,8 @@ class Readiness:
 
     async def _ask(self) -> Service:
         """Answers before the caller gives up."""
-        name = self._edge.config.node.name
-        if self._edge.stopping:
+        name = self._node.name
+        if self._stopping.is_set():
             return Service(name, clones=False, pushes=False, why="it is stopping")
         try:
             async with asyncio.timeout(_ANSWER_S):
@@ -101,14 +115,16 @@ class Readiness:
 
     async def _service(self, name: str) -> Service:
         await self.look()
-        own = await self._edge.picture.own_node()
+        # Asks no other node, so that a hanging node delays no caller here.
+        status = await self._own_status.core_status(CORE_TIMEOUT_S, this_node_only=True)
+        own = self._own_status.message(status, caught_up=self.caught_up)
         if own.condition.superseded_by:  # it answers clones, but no balancer may send them here
             return Service(name, clones=False, pushes=False, why="its cluster was superseded")
         found = service_of(own, self.clock_offset_s)
         if not found.clones or own.serves_without_majority:
             return found
         try:  # as every clone and push does first
-            await self._edge.core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
+            await self._core.read_index(_GROUPS, _CONFIRM_TIMEOUT_S)
         except QuorepoError as error:
             return Service(name, clones=False, pushes=False, why=error.message)
         return found

@@ -12,7 +12,10 @@ import html
 
 from aiohttp import web
 
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Place
 from quorepo.storage.errors import InvalidArgument, QuorepoError
 from quorepo.storage.names import normalize_path
@@ -26,34 +29,42 @@ def asks_for_go_import(request: web.Request) -> bool:
     return request.method == "GET" and request.query.get("go-get") == "1"
 
 
-async def go_import(edge: EdgeContext, request: web.Request) -> web.Response:
-    """The page that names the repository's root and where it is cloned from."""
-    parts = request.path.strip("/").removesuffix(".git").split("/")
-    root = await _longest_repository(edge, request, parts) or "/".join(parts[:_PARTS])
-    # A proxy that ends TLS says so; the go command takes no repository over plain HTTP.
-    scheme = request.headers.get("X-Forwarded-Proto", request.scheme)
-    name = f"{request.host}/{root}"
-    content = html.escape(f"{name} git {'https' if scheme == 'https' else 'http'}://{name}.git")
-    page = f'<!DOCTYPE html>\n<meta name="go-import" content="{content}">\n'
-    return web.Response(text=page, content_type="text/html")
+class GoImports:
+    """Answers the go command's question."""
 
+    def __init__(self, directory: Directory, guard: Guard, logins: Logins, reads: Reads) -> None:
+        self._directory = directory
+        self._guard = guard
+        self._logins = logins
+        self._reads = reads
 
-async def _longest_repository(
-    edge: EdgeContext, request: web.Request, parts: list[str]
-) -> str | None:
-    identity = ANONYMOUS
-    with contextlib.suppress(QuorepoError):  # the client comes back with a credential to clone
-        identity = await edge.guard.logins.by_header(request.headers.get("Authorization"))
-    if not (identity.user or edge.guard.directory.is_in_use):
+    async def page(self, request: web.Request) -> web.Response:
+        """The page that names the repository's root and where it is cloned from."""
+        parts = request.path.strip("/").removesuffix(".git").split("/")
+        root = await self._longest_repository(request, parts) or "/".join(parts[:_PARTS])
+        # A proxy that ends TLS says so; the go command takes no repository over plain HTTP.
+        scheme = request.headers.get("X-Forwarded-Proto", request.scheme)
+        name = f"{request.host}/{root}"
+        content = html.escape(f"{name} git {'https' if scheme == 'https' else 'http'}://{name}.git")
+        page = f'<!DOCTYPE html>\n<meta name="go-import" content="{content}">\n'
+        return web.Response(text=page, content_type="text/html")
+
+    async def _longest_repository(self, request: web.Request, parts: list[str]) -> str | None:
+        identity = ANONYMOUS
+        with contextlib.suppress(QuorepoError):  # the client comes back with a credential to clone
+            identity = await self._logins.by_header(request.headers.get("Authorization"))
+        if not (identity.user or self._directory.is_in_use):
+            return None
+        for count in range(min(len(parts), _PARTS_MAX), 0, -1):
+            try:
+                path = normalize_path("/".join(parts[:count]))
+            except InvalidArgument:
+                continue
+            if not self._guard.may(identity, "read", self._directory.place(path)):
+                continue
+            view = await self._reads.find(path, consistency="local")  # a rename may come in between
+            if view is not None and self._guard.may(
+                identity, "read", Place(path, view.repository_id)
+            ):
+                return path
         return None
-    for count in range(min(len(parts), _PARTS_MAX), 0, -1):
-        try:
-            path = normalize_path("/".join(parts[:count]))
-        except InvalidArgument:
-            continue
-        if not edge.guard.may(identity, "read", edge.guard.directory.place(path)):
-            continue
-        view = await edge.reads.find(path, consistency="local")  # a rename may come in between
-        if view is not None and edge.guard.may(identity, "read", Place(path, view.repository_id)):
-            return path
-    return None

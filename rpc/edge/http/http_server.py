@@ -19,10 +19,17 @@ from aiohttp.http_exceptions import HttpProcessingError
 
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.config.config_types import split_address
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.listener_config import MetricsSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
+from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.smart_http import RECORD, SmartHttp, error_response
 from quorepo.rpc.edge.listening import when_free
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.rights import EVERYTHING
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated
 from quorepo.storage.limits import StorageLimits
@@ -55,7 +62,9 @@ class _ClientMistakes(logging.Filter):
 _CLIENT_MISTAKES = _ClientMistakes()
 
 
-def git_application(edge: EdgeContext) -> web.Application:
+def git_application(
+    smart_http: SmartHttp, failures: Failures, metrics: EdgeMetrics, limits: StorageLimits
+) -> web.Application:
     """git over HTTP, /healthz and /readyz."""
 
     @web.middleware
@@ -63,14 +72,14 @@ def git_application(edge: EdgeContext) -> web.Application:
         started = time.monotonic()
         status = "cancelled"
         try:
-            response = await _guarded(edge, request, handler)
+            response = await _guarded(failures, metrics, request, handler)
             status = str(response.status)
             return response
         except web.HTTPException as error:
             status = str(error.status)
             raise
         finally:
-            edge.metrics.http_requests.labels(status).inc()
+            metrics.http_requests.labels(status).inc()
             log.log(
                 _level(request, status),
                 "request",
@@ -86,8 +95,8 @@ def git_application(edge: EdgeContext) -> web.Application:
             )
 
     application = web.Application(middlewares=[observe])
-    application.add_routes(SmartHttp(edge).routes())
-    application.on_response_prepare.append(_session_end(edge.config.limits))
+    application.add_routes(smart_http.routes())
+    application.on_response_prepare.append(_session_end(limits))
     return application
 
 
@@ -130,46 +139,56 @@ def _session_end(
 
 
 async def _guarded(
-    edge: EdgeContext, request: web.Request, handler: _Handler
+    failures: Failures, metrics: EdgeMetrics, request: web.Request, handler: _Handler
 ) -> web.StreamResponse:
     try:
         return await handler(request)
     except QuorepoError as error:
-        edge.metrics.errors.labels(error.reason).inc()
+        metrics.errors.labels(error.reason).inc()
         return error_response(error)
     except (web.HTTPException, ConnectionError):
         raise
     except FatalError as error:
-        edge.on_fatal(error)
+        failures.on_fatal(error)
         raise
     except Exception as error:  # the client gets an answer  # noqa: BLE001
-        return error_response(QuorepoError(edge.failed(log, "request failed", request.path, error)))
+        return error_response(
+            QuorepoError(failures.report(log, "request failed", request.path, error))
+        )
 
 
-def metrics_application(edge: EdgeContext) -> web.Application:
+def metrics_application(
+    metrics: EdgeMetrics,
+    core: Core,
+    readiness: Readiness,
+    logins: Logins,
+    guard: Guard,
+    refused_logins: RefusedLogins,
+    config: MetricsSection,
+) -> web.Application:
     """GET /metrics: the edge's own text, then the core's. Served also while the core is down.
 
     Behind TLS, which may leave the machine, only users with a token get it.
     """
-    open_to_all = edge.config.metrics.tls is None
+    open_to_all = config.tls is None
     processes = ProcessMetrics()
 
-    async def metrics(request: web.Request) -> web.Response:
+    async def serve(request: web.Request) -> web.Response:
         if not open_to_all:
             try:
                 header = request.headers.get("Authorization")
-                identity = await edge.guard.logins.by_header(header)
-                edge.guard.require(identity, "read", EVERYTHING)
+                identity = await logins.by_header(header)
+                guard.require(identity, "read", EVERYTHING)
             except QuorepoError as error:
                 if isinstance(error, Unauthenticated):
-                    edge.refused_logins.tell("metrics", request.remote or "", request.path)
+                    refused_logins.tell("metrics", request.remote or "", request.path)
                 return error_response(error)
-        edge.metrics.ready.set((await edge.readiness.service()).pushes)
+        metrics.ready.set((await readiness.service()).pushes)
         try:
-            core = await edge.core.metrics(timeout_s=2.0)
+            of_core = await core.metrics(timeout_s=2.0)
             up = 1
         except QuorepoError as error:
-            core = f"# the core does not answer: {error.reason}\n".encode()
+            of_core = f"# the core does not answer: {error.reason}\n".encode()
             up = 0
         state = (
             "# HELP quorepo_core_up Whether this node's core process answered.\n"
@@ -177,12 +196,12 @@ def metrics_application(edge: EdgeContext) -> web.Application:
         )
         taken = await asyncio.to_thread(processes.text)
         return web.Response(
-            body=edge.metrics.text() + taken + state.encode() + core,
+            body=metrics.text() + taken + state.encode() + of_core,
             headers={"Content-Type": "text/plain; version=0.0.4; charset=utf-8"},
         )
 
     application = web.Application()
-    application.router.add_get("/metrics", metrics)
+    application.router.add_get("/metrics", serve)
     return application
 
 

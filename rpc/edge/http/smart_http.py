@@ -18,24 +18,27 @@ from typing import Any
 
 from aiohttp import HttpVersion11, StreamReader, web
 
-from quorepo.rpc.edge.audit.auditor import AuditedVisit
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.fetch.bundles import open_bundle
-from quorepo.rpc.edge.fetch.fetch import upload_pack
-from quorepo.rpc.edge.http.go_import import asks_for_go_import, go_import
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.audit.auditor import Auditor
+from quorepo.rpc.edge.fetch.bundles import Bundles
+from quorepo.rpc.edge.fetch.fetch import Fetches
+from quorepo.rpc.edge.health.readiness import Readiness
+from quorepo.rpc.edge.http.go_import import GoImports, asks_for_go_import
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.advertisement import (
     RECEIVE_PACK,
     UPLOAD_PACK,
-    advertise_fetches,
-    advertise_pushes,
     protocol_version,
     push_client,
 )
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.record import Change, current_change
 from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.rights import Action, Identity
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.rpc.edge.writes.push import receive_pack
+from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import (
     InvalidArgument,
     LimitExceeded,
@@ -44,6 +47,7 @@ from quorepo.storage.errors import (
     Unavailable,
 )
 from quorepo.storage.git.pktline import FLUSH, encode
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
 
 _ACTIONS: dict[str, Action] = {UPLOAD_PACK: "read", RECEIVE_PACK: "write"}
@@ -75,8 +79,33 @@ RECORD: Any = web.RequestKey("record", Change) if hasattr(web, "RequestKey") els
 class SmartHttp:
     """The handlers of one edge."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        auditor: Auditor,
+        bundles: Bundles,
+        fetches: Fetches,
+        go_imports: GoImports,
+        guard: Guard,
+        logins: Logins,
+        pushes: Pushes,
+        readiness: Readiness,
+        refused_logins: RefusedLogins,
+        stale_reads: StaleReads,
+        metrics: EdgeMetrics,
+        limits: StorageLimits,
+    ) -> None:
+        self._auditor = auditor
+        self._bundles = bundles
+        self._fetches = fetches
+        self._go_imports = go_imports
+        self._guard = guard
+        self._logins = logins
+        self._pushes = pushes
+        self._readiness = readiness
+        self._refused_logins = refused_logins
+        self._stale_reads = stale_reads
+        self._metrics = metrics
+        self._limits = limits
 
     def routes(self) -> list[web.RouteDef]:
         """All routes; the last one catches what is no git request."""
@@ -87,10 +116,7 @@ class SmartHttp:
             web.get(f"/{_PATH}/bundles/{{name}}", self.bundle),
             *(
                 web.post(f"/{_PATH}/{service}", handler, expect_handler=self._expect)
-                for service, handler in (
-                    (UPLOAD_PACK, self.fetch),
-                    (RECEIVE_PACK, self.push),
-                )
+                for service, handler in ((UPLOAD_PACK, self.fetch), (RECEIVE_PACK, self.push))
             ),
             web.route("*", "/{path:(?s:.*)}", self.other, expect_handler=self._expect),
         ]
@@ -102,7 +128,7 @@ class SmartHttp:
     async def ready(self, request: web.Request) -> web.Response:
         """Are git clients served here? For load balancers; with `service=git-upload-pack`: clones,
         whether or not pushes are taken."""
-        service = await self._edge.readiness.service()
+        service = await self._readiness.service()
         clones_only = request.query.get("service") == UPLOAD_PACK
         if service.clones if clones_only else service.pushes:
             return web.Response(text="ready\n", headers=_NO_CACHE)
@@ -111,7 +137,7 @@ class SmartHttp:
     async def other(self, request: web.Request) -> web.Response:
         """Everything that is not smart HTTP."""
         if asks_for_go_import(request):
-            return await go_import(self._edge, request)
+            return await self._go_imports.page(request)
         last = request.path.rpartition("/")[2]
         if "/info/lfs/" in request.path:  # git-lfs takes a 403 for missing rights, and shows this
             message = "Git LFS is not served here: push the files themselves, or set lfs.url"
@@ -142,32 +168,32 @@ class SmartHttp:
 
     async def _advertise(self, request: web.Request, service: str, path: str) -> web.Response:
         preamble = encode(b"# service=" + service.encode() + b"\n") + FLUSH
-        edge, version, headers = self._edge, _version(request), dict(_NO_CACHE)
+        version, headers = _version(request), dict(_NO_CACHE)
         if service == UPLOAD_PACK:
-            told = await advertise_fetches(edge, path, version, preamble, may_be_old=True)
-            if (age_ms := edge.old_reads.age_ms) is not None:
+            told = await self._fetches.advertise(path, version, preamble, may_be_old=True)
+            if (age_ms := self._stale_reads.age_ms) is not None:
                 headers["Age"] = str(age_ms // 1000)  # since it was known to hold (RFC 9111, 5.1)
         else:
             client = push_client(request.headers.get("User-Agent", ""))
-            told = await advertise_pushes(edge, path, version, preamble, client)
-        edge.metrics.bytes_sent.labels(service).inc(len(told.body))
+            told = await self._pushes.advertise(path, version, preamble, client)
+        self._metrics.bytes_sent.labels(service).inc(len(told.body))
         return web.Response(
             body=told.body, content_type=f"application/x-{service}-advertisement", headers=headers
         )
 
     async def bundle(self, request: web.Request) -> web.StreamResponse:
         """GET bundles/<digest>.bundle: the signature in the URL is the credential."""
-        edge, path = self._edge, normalize_path(request.match_info["path"])
+        path = normalize_path(request.match_info["path"])
         name, response = request.match_info["name"], web.StreamResponse(headers=_NO_CACHE)
         try:
-            with edge.metrics.in_flight.labels("bundle").track_inprogress():
-                async with open_bundle(
-                    edge, path, name, request.query, request.remote or ""
+            with self._metrics.in_flight.labels("bundle").track_inprogress():
+                async with self._bundles.open(
+                    path, name, request.query, request.remote or ""
                 ) as file:
                     response.content_type = "application/x-git-bundle"
                     response.content_length = file.size_bytes
                     await response.prepare(request)
-                    sent = edge.metrics.bytes_sent.labels("bundle")
+                    sent = self._metrics.bytes_sent.labels("bundle")
                     async for piece in file.pieces():
                         await response.write(piece)
                         sent.inc(len(piece))
@@ -188,21 +214,20 @@ class SmartHttp:
     async def _fetch(
         self, _identity: Identity, path: str, incoming: Incoming, reply: HttpReply
     ) -> None:
-        await upload_pack(
-            self._edge,
+        await self._fetches.upload_pack(
             path,
             _version(reply.request),
             incoming,
             reply,
             has_url=True,
             may_be_old=True,
-            warning=self._edge.old_reads.warning(),
+            warning=self._stale_reads.warning(),
         )
 
     async def _push(
         self, identity: Identity, path: str, incoming: Incoming, reply: HttpReply
     ) -> None:
-        await receive_pack(self._edge, identity, path, incoming, reply)
+        await self._pushes.receive_pack(identity, path, incoming, reply)
 
     async def _serve(
         self,
@@ -230,8 +255,8 @@ class SmartHttp:
         if encoding not in _ENCODINGS:
             return _text(415, f"content encoding {encoding[:64]!r} is not known; use gzip or none")
         self._refuse_large(request, service)
-        metrics = self._edge.metrics
-        idle_s = self._edge.config.limits.request_idle_s
+        metrics = self._metrics
+        idle_s = self._limits.request_idle_s
         body = _Body(request.content, is_old_gzip=encoding == _OLD_GZIP)
         received = metrics.bytes_received.labels(service).inc
         incoming = Incoming(body, idle_s, received, body.at_hand)
@@ -248,22 +273,22 @@ class SmartHttp:
 
         Raises: what `Logins` and `Guard.authorize` raise, also in the middle of the block.
         """
-        guard, asked = self._edge.guard, request.match_info["path"]
+        asked = request.match_info["path"]
         header, change = request.headers.get("Authorization"), current_change()
         try:
-            log_in = guard.logins.for_fetch if service == UPLOAD_PACK else guard.logins.by_header
+            log_in = self._logins.for_fetch if service == UPLOAD_PACK else self._logins.by_header
             identity = await log_in(header, asked)
             if change is not None:
                 change.identity, change.path = identity, asked
-            with AuditedVisit(self._edge, identity, service, "http", request.remote or "", change):
+            with self._auditor.visit(identity, service, "http", request.remote or "", change):
                 path = normalize_path(asked)
-                await guard.authorize(_ACTIONS[service], path)
+                await self._guard.authorize(_ACTIONS[service], path)
                 yield path, identity
         except QuorepoError as error:
             # Every git begins by asking without a credential.
             if isinstance(error, Unauthenticated) and (header or request.method != "GET"):
                 why = "wrong credential" if header else "no credential"
-                self._edge.refused_logins.tell("http", request.remote or "", asked, why)
+                self._refused_logins.tell("http", request.remote or "", asked, why)
             if request.writer.output_size and request.transport is not None:
                 request.transport.abort()  # a second answer would pass for a part of the first
             raise
@@ -276,7 +301,7 @@ class SmartHttp:
 
         Raises: LimitExceeded.
         """
-        limits = self._edge.config.limits
+        limits = self._limits
         length = request.content_length or 0
         if service == RECEIVE_PACK and length > limits.push_bytes_max + _COMMANDS_BYTES_MAX:
             raise LimitExceeded(

@@ -18,18 +18,23 @@ from collections.abc import Callable
 from typing import Literal
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.repeats import may_have_answer
-from quorepo.rpc.edge.access.visible_repositories import may_read
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.imports_config import ImportsSection
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.repeats import Repeats
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.imports.fetching import Source, fetch
-from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
+from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.request.uploads import Upload
 from quorepo.rpc.edge.request.visits import user_served
-from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories, telling_the_end
+from quorepo.rpc.edge.writes.new_repositories import Content, Made, NewRepositories
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     InvalidArgument,
     NotFound,
@@ -37,6 +42,7 @@ from quorepo.storage.errors import (
     QuorepoError,
     Unavailable,
 )
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.workers.shares import has_room
 
 log = logging.getLogger(__name__)
@@ -75,12 +81,38 @@ class Operation:
 class Imports:
     """The imports of one node."""
 
-    def __init__(self, edge: EdgeContext, new: NewRepositories) -> None:
-        self._edge = edge
-        self._new = new
-        self._config = edge.config.imports
-        self._prefix = f"{edge.config.node.name}/{os.urandom(4).hex()}/"
+    def __init__(
+        self,
+        disk: DiskReserve,
+        guard: Guard,
+        new_repositories: NewRepositories,
+        reads: Reads,
+        repeats: Repeats,
+        visible_repositories: VisibleRepositories,
+        origins: Origins,
+        clock: Clock,
+        failures: Failures,
+        metrics: EdgeMetrics,
+        imports_config: ImportsSection,
+        limits: StorageLimits,
+        node: NodeSection,
+    ) -> None:
+        self._disk = disk
+        self._guard = guard
+        self._reads = reads
+        self._repeats = repeats
+        self._visible_repositories = visible_repositories
+        self._origins = origins
+        self._clock = clock
+        self._failures = failures
+        self._metrics = metrics
+        self._limits = limits
+        self._node = node
+        self._new = new_repositories
+        self._config = imports_config
+        self._prefix = f"{node.name}/{os.urandom(4).hex()}/"
         self._operations: dict[str, Operation] = {}  # the oldest first
+        self.running = 0
 
     async def close(self) -> None:
         """Ends what runs; what was proposed already may still be done."""
@@ -112,7 +144,7 @@ class Imports:
         if known is not None and not known.over:
             return known
         self._forget()
-        operation = Operation(name, path, self._edge.clock_ms(), origin.actor)
+        operation = Operation(name, path, self._clock.now_ms(), origin.actor)
         operation.request_digest = origin.visit.request_digest if origin.visit else b""
         if made is not None:
             self._done(operation, made)
@@ -156,14 +188,14 @@ class Imports:
         if known is not None and self._is_shown(known, identity):
             return known
         node, request_id = _parts(name)
-        origin = self._edge.origin(identity.user, request_id.bytes)
+        origin = self._origins.new(identity.user, request_id.bytes)
         made = await self._new.made(origin)
-        if made is not None and await may_have_answer(self._edge, origin, made.repository_id):
+        if made is not None and await self._repeats.may_have_answer(origin, made.repository_id):
             operation = Operation(name, made.path, 0)
             self._done(operation, made)
             operation.end_ms = 0  # not known any more
             return operation
-        own = node == self._edge.config.node.name
+        own = node == self._node.name
         if own:
             why = " any more: the node was started again, or it has been over for long"
         repeat = "repeat ImportRepository with the same request_id (harmless)"
@@ -195,8 +227,8 @@ class Imports:
         if identity.reads_all or operation.actor == identity.user:
             return True
         if operation.repository_id:
-            return may_read(self._edge, identity, operation.repository_id)
-        return self._edge.guard.may(identity, "admin", Place(operation.path))
+            return self._visible_repositories.may_read(identity, operation.repository_id)
+        return self._guard.may(identity, "admin", Place(operation.path))
 
     def _repeated(self, name: str, origin: Origin) -> Operation | None:
         known = self._operations.get(name)
@@ -209,7 +241,7 @@ class Imports:
     async def _run(self, operation: Operation, source: Source, origin: Origin) -> None:
         """Never raises: the operation records how it ended."""
         try:
-            with telling_the_end(self._edge, "url", operation.path) as told:
+            with self._new.telling_the_end("url", operation.path) as told:
                 told["host"] = source.host
                 made = await self._import(operation, source, origin)
                 told["bytes"], told["objects"] = operation.bytes_done, operation.objects
@@ -219,30 +251,30 @@ class Imports:
                 operation.error = OutcomeUnknown("the node was stopped while a majority agreed")
             self._end(operation, "failed" if operation.proposed else "cancelled")
         except QuorepoError as error:
-            self._edge.metrics.errors.labels(error.reason).inc()
+            self._metrics.errors.labels(error.reason).inc()
             operation.error = error
             self._end(operation, "failed")
         except Exception as error:  # whatever it is, the operation has an end  # noqa: BLE001
-            message = self._edge.failed(log, "import failed", operation.path, error)
+            message = self._failures.report(log, "import failed", operation.path, error)
             operation.error = (
                 OutcomeUnknown(message) if operation.proposed else QuorepoError(message)
             )
             self._end(operation, "failed")
 
     async def _import(self, operation: Operation, source: Source, origin: Origin) -> Made:
-        layout = self._edge.reads.layout(GROUP_STORAGE)
-        received = self._edge.metrics.bytes_received.labels("import")
+        layout = self._reads.layout(GROUP_STORAGE)
+        received = self._metrics.bytes_received.labels("import")
 
         def on_progress(count: int, objects: int) -> None:
             if origin.visit is not None:  # its call is over, so the guard no longer reviews it
                 origin.visit.require("create", Place(operation.path))
-            self._edge.disk.check_new()
+            self._disk.check_new()
             received.inc(count - operation.bytes_done)
             operation.bytes_done, operation.objects = count, objects
 
-        async with Upload(layout, self._edge.disk) as upload:
+        async with Upload(layout, self._disk) as upload:
             operation.phase = "receiving"
-            refs_max = self._edge.config.limits.refs_per_push_max
+            refs_max = self._limits.refs_per_push_max
             fetched = await fetch(source, upload.path, self._config, refs_max, on_progress)
             on_progress(fetched.received, fetched.objects)
             if not fetched.refs:
@@ -275,13 +307,12 @@ class Imports:
 
     def _end(self, operation: Operation, state: State) -> None:
         operation.state, operation.phase = state, ""
-        operation.end_ms, operation.ended_at = self._edge.clock_ms(), time.monotonic()
+        operation.end_ms, operation.ended_at = self._clock.now_ms(), time.monotonic()
         self._count()
 
     def _count(self) -> None:
-        running = sum(not o.over for o in self._operations.values())
-        self._edge.imports_running = running
-        self._edge.metrics.imports_running.set(running)
+        self.running = sum(not o.over for o in self._operations.values())
+        self._metrics.imports_running.set(self.running)
 
     def _forget(self) -> None:
         """Drops what has been over for long, and the oldest when there are too many."""

@@ -25,11 +25,10 @@ from quorepo.cluster.state.members import (
     intentions,
     join_tokens,
 )
-from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.config.config_types import NODE_NAME
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.members.membership_plan import (
     add_plan,
     demote_plan,
@@ -41,7 +40,7 @@ from quorepo.rpc.edge.members.membership_plan import (
     replace_plan,
     transfer_plan,
 )
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
@@ -82,20 +81,15 @@ class MemberRequest:
 class Members:
     """The edge's side of membership. Its errors are those of the tree."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._readers = {group: StateReader(edge.reads.layout(group)) for group in GROUPS}
-
-    def close(self) -> None:
-        """Closes the readers."""
-        for reader in self._readers.values():
-            reader.close()
+    def __init__(self, core: Core, reads: Reads) -> None:
+        self._core = core
+        self._reads = reads
 
     # ---- what there is
 
     async def status(self) -> core_pb2.CoreStatus:
         """Every reachable node's picture, as one. Raises Unavailable."""
-        return await self._edge.core.status(_STATUS_TIMEOUT_S)
+        return await self._core.status(_STATUS_TIMEOUT_S)
 
     async def intentions(self) -> Intentions:
         """What the directory of this node wants of the members."""
@@ -162,7 +156,7 @@ class Members:
         if (known := await self._repeated(asked)) is not None:
             return cluster_pb2.MembershipPlan(action="add", node=node), known
         status = await self._confirmed_status()
-        found = await self._edge.core.identify_node(node, peer_address, _IDENTIFY_TIMEOUT_S)
+        found = await self._core.identify_node(node, peer_address, _IDENTIFY_TIMEOUT_S)
         plan = add_plan(status, node, found.replica_id, keep_learner=keep_learner)
         if not plan.impossible:
             plan.impossible.extend(_newcomer_problems(status, found))
@@ -218,7 +212,7 @@ class Members:
         replica_id = _replica_id(status, node)
         if not replica_id and (row := await self._removed_before(status, node)) is not None:
             replica_id = row.replica_id
-            found = await self._edge.core.identify_node(node, row.peer_address, _IDENTIFY_TIMEOUT_S)
+            found = await self._core.identify_node(node, row.peer_address, _IDENTIFY_TIMEOUT_S)
             plan = forget_plan(status, node, found)
         else:
             plan = remove_plan(status, node)
@@ -229,7 +223,7 @@ class Members:
 
     async def _removed_before(self, status: core_pb2.CoreStatus, node: str) -> NodeRow | None:
         """What the directory still has of a node whose replica is on record as removed."""
-        rows = await self._edge.reads.in_thread(self._readers[GROUP_DIRECTORY].nodes)
+        rows = await self._reads.in_thread(self._reads.reader(GROUP_DIRECTORY).nodes)
         removed = {r for group in status.groups for r in group.removed_replica_ids}
         return next((r for r in rows if r.name == node and r.replica_id in removed), None)
 
@@ -242,7 +236,7 @@ class Members:
             return cluster_pb2.MembershipPlan(action="replace", node=node), known
         status = await self._confirmed_status()
         address = peer_address or _peer_address(status, node)
-        found = await self._edge.core.identify_node(node, address, _IDENTIFY_TIMEOUT_S)
+        found = await self._core.identify_node(node, address, _IDENTIFY_TIMEOUT_S)
         is_kept = (await self.intentions()).keeps_learner(_replica_id(status, node))
         plan = replace_plan(status, node, found.replica_id, keep_learner=is_kept)
         if not plan.impossible:
@@ -320,7 +314,7 @@ class Members:
         _refuse(plan, asked, "")
         transfers = []
         for group in groups or GROUPS:
-            answer = await self._edge.core.transfer_leader(group, to_node, _TRANSFER_TIMEOUT_S)
+            answer = await self._core.transfer_leader(group, to_node, _TRANSFER_TIMEOUT_S)
             transfers.append(
                 cluster_pb2.LeaderTransfer(
                     group=group,
@@ -368,7 +362,7 @@ class Members:
         if not asked.request_id or asked.dry_run:
             return None
         await self._confirm()
-        result = await self._edge.reads.kept(GROUP_DIRECTORY, asked.request_id, None)
+        result = await self._reads.kept(GROUP_DIRECTORY, asked.request_id, None)
         return None if result is None or result.HasField("rejection") else result
 
     async def _propose(self, asked: MemberRequest, **kind: object) -> log_pb2.Result:
@@ -384,10 +378,10 @@ class Members:
         )
         if (visit := current_visit()) is not None:
             visit.about_to_propose(command)
-        return await self._edge.core.propose(GROUP_DIRECTORY, command, _PROPOSE_TIMEOUT_S)
+        return await self._core.propose(GROUP_DIRECTORY, command, _PROPOSE_TIMEOUT_S)
 
     async def _confirm(self) -> None:
-        await self._edge.core.read_index(GROUPS, _READ_TIMEOUT_S)
+        await self._core.read_index(GROUPS, _READ_TIMEOUT_S)
 
     async def _confirmed_status(self) -> core_pb2.CoreStatus:
         """A plan must not rest on the stale state of an isolated node. Without a majority it is
@@ -397,7 +391,7 @@ class Members:
         return await self.status()
 
     async def _read(self, group: int, function: Callable[..., T]) -> T:
-        return await self._edge.reads.in_thread(lambda: self._readers[group].read(function))
+        return await self._reads.in_group(group, function)
 
 
 def _refuse(plan: cluster_pb2.MembershipPlan, asked: MemberRequest, cluster_id: str) -> None:

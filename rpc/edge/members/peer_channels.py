@@ -16,7 +16,6 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.tls import trusted_by
-from quorepo.rpc.edge.grpc.error_status import Context
 
 PASSED_ON = "quorepo-passed-on"  # metadata of a call that came from another node
 _OPTIONS = [
@@ -51,7 +50,7 @@ class PeerChannels:
         method: str,
         request: Message,
         kind: Any,
-        context: Context,
+        context: grpc.aio.ServicerContext[Any, Any],
         timeout_s: float,
     ) -> Any:
         """The answer of another node to the same caller; None: it has none, whatever the reason.
@@ -90,7 +89,7 @@ class PeerChannels:
         return self._channels[address]
 
 
-def was_passed_on(context: Context) -> bool:
+def was_passed_on(context: grpc.aio.ServicerContext[Any, Any]) -> bool:
     """Did another node ask, for its caller?"""
     return any(key == PASSED_ON for key, _ in context.invocation_metadata() or ())
 

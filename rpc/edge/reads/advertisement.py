@@ -1,27 +1,17 @@
-"""What git clients are told first: which refs a repository has and what this server can do.
+"""The first answer to a git client: the refs of a repository, and the capabilities of this server.
 
-Owns what is asked of the read path for it, for every protocol that carries git. Must not know HTTP
-or gRPC: a protocol's own preamble is given.
+Owns the parts of the advertisement that fetches and pushes share. Must not know HTTP or gRPC.
 """
 
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Callable
 from typing import NamedTuple
 
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.errors import RepositoryNotFound, Unavailable
-from quorepo.storage.git.advertise import (
-    PushClient,
-    RefsView,
-    advertise_capabilities_v2,
-    advertise_receive_pack,
-    advertise_unborn,
-    advertise_upload_pack_v0,
-)
+from quorepo.storage.git.advertise import PushClient, RefsView
 
 UPLOAD_PACK = "git-upload-pack"
 RECEIVE_PACK = "git-receive-pack"
@@ -37,80 +27,13 @@ class Advertisement(NamedTuple):
     view: RepositoryView | None
 
 
-async def advertise_fetches(
-    edge: EdgeContext,
-    path: str,
-    version: int,
-    preamble: bytes = b"",
-    *,
-    may_be_old: bool = False,
-) -> Advertisement:
-    """The refs (protocol 0 and 1), or the capabilities (2: no preamble), for a fetch.
-
-    `may_be_old`: the client is served without a majority, too (`StaleReads`).
-
-    Raises:
-        NotFound, Unavailable
-    """
-    edge.metrics.advertisements.labels(UPLOAD_PACK).inc()
-    view = await (edge.old_reads if may_be_old else edge.reads).open(path)
-    if version == 2:
-        bundle_uri = edge.config.git.bundle_uri
-        capabilities = advertise_capabilities_v2(view.object_format, bundle_uri=bundle_uri)
-        return Advertisement(capabilities, view)
-    body = await _encoded(
-        edge,
-        view,
-        f"{UPLOAD_PACK} {version} {len(preamble)}",
-        lambda refs: preamble + advertise_upload_pack_v0(refs, version),
-    )
-    return Advertisement(body, view)
-
-
-async def advertise_pushes(
-    edge: EdgeContext, path: str, version: int, preamble: bytes = b"", client: PushClient = "any"
-) -> Advertisement:
-    """The refs for a push. A client that asks for protocol 2 gets 0: git has no 2 for pushes.
-    Nothing is created here. `client` decides what is offered where there is no repository yet.
-
-    Raises:
-        NotFound: no such repository, and a push may not create it.
-        Unavailable
-    """
-    edge.metrics.advertisements.labels(RECEIVE_PACK).inc()
-    spoken = 1 if version == 1 else 0
-
-    def encode_refs(refs: RefsView) -> bytes:
-        return preamble + advertise_receive_pack(refs, spoken)
-
-    try:
-        view = await edge.reads.find(path)
-    except Unavailable:
-        edge.metrics.pushes.labels("failed").inc()  # git ends here: no push comes
-        raise
-    if view is not None:
-        key = f"{RECEIVE_PACK} {spoken} {len(preamble)}"
-        body = await _encoded(edge, view, key, encode_refs)
-        return Advertisement(body, view)
-    check_push_creates(edge, path)
-    return Advertisement(preamble + advertise_unborn(spoken, client), None)
-
-
-def check_push_creates(edge: EdgeContext, path: str) -> None:
-    """Raises RepositoryNotFound unless a push may create a repository at this free path. A push to
-    the old path of a renamed repository is meant for that repository."""
-    if not edge.config.push.create_on_push or edge.guard.directory.renamed_from(path):
-        next_step = f"create it with: quorepo repo create {shlex.quote(path)}"
-        raise RepositoryNotFound(path, next_step=next_step)
-
-
-async def _encoded(
-    edge: EdgeContext, view: RepositoryView, key: str, encode: Callable[[RefsView], bytes]
+async def encoded_refs(
+    reads: Reads, view: RepositoryView, key: str, encode: Callable[[RefsView], bytes]
 ) -> bytes:
-    """In a thread the first time; what is remembered is at hand."""
+    """Encodes the refs in a thread the first time. The view remembers the result under `key`."""
     if view.has_encoded(key):
         return view.encoded(key, encode)
-    return await edge.reads.in_thread(lambda: view.encoded(key, encode))
+    return await reads.in_thread(lambda: view.encoded(key, encode))
 
 
 def push_client(user_agent: str) -> PushClient:

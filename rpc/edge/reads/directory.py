@@ -13,7 +13,7 @@ import sys
 import time
 from collections.abc import Callable, Hashable, Sequence
 from sqlite3 import Connection
-from typing import TYPE_CHECKING, Any, TypeVar, TypeVarTuple
+from typing import Any, TypeVar, TypeVarTuple
 
 from quorepo.cluster.state.levels import cluster_level
 from quorepo.cluster.state.lookups import path_in
@@ -21,16 +21,15 @@ from quorepo.cluster.state.nonblocking_reader import Glance, Moment
 from quorepo.cluster.state.path_lookups import renamed_from
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import uses_access
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
+from quorepo.rpc.config.node_config import AuthSection, NodeSection
+from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
 from quorepo.rpc.edge.reads.timestamp_file import TimestampFile
+from quorepo.rpc.edge.request.origin import Clock
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
 
 log = logging.getLogger(__name__)
 
@@ -49,19 +48,24 @@ _ANSWER_BYTES = 400  # about, without the arguments
 class Directory:
     """Lives in the edge's event loop. Lookups raise Unavailable when this node has no state."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        layout = edge.reads.layout(GROUP_DIRECTORY)
+    def __init__(
+        self, core: Core, reads: Reads, clock: Clock, auth: AuthSection, node: NodeSection
+    ) -> None:
+        self._core = core
+        self._reads = reads
+        self._clock = clock
+        self._auth = auth
+        layout = reads.layout(GROUP_DIRECTORY)
         self._glance = Glance(layout)
         self._reader = StateReader(layout, busy_timeout_s=_BUSY_TIMEOUT_S)
-        self._changes = edge.reads.changes
+        self._changes = reads.changes
         self._number: int | None = None
         self._moment: Moment | None = None
         self._remembered: dict[Hashable, Any] = {}
         self._remembered_bytes = 0
         self._was_in_use = False
         self._rounds: Rounds[None, None] = Rounds(self._ask_core)
-        self._noted = TimestampFile(edge.config.node.data_dir / "directory-seen")
+        self._noted = TimestampFile(node.data_dir / "directory-seen")
         self._fresh_until = 0.0
         self._seen_ms = 0  # this node has every change from before this time
         self._log_time_ms = 0
@@ -103,7 +107,7 @@ class Directory:
         def read(connection: Connection) -> list[_T]:
             return lookup(connection, *arguments) if uses_access(connection) else []
 
-        return await self._edge.reads.in_thread(lambda: self._reader.read(read))
+        return await self._reads.in_thread(lambda: self._reader.read(read))
 
     def place(self, path: str) -> Place:
         """What a normalized path names now."""
@@ -129,17 +133,17 @@ class Directory:
 
     def now_ms(self) -> int:
         """The time by which tokens end: a clock that is behind must not keep them alive."""
-        return max(self._edge.clock_ms(), self._log_time_ms)
+        return max(self._clock.now_ms(), self._log_time_ms)
 
     @property
     def age_ms(self) -> int:
         """How long this node has not heard a majority; 0 while it does."""
-        return max(1, self._edge.clock_ms() - self._seen_ms) if self.is_cut_off else 0
+        return max(1, self._clock.now_ms() - self._seen_ms) if self.is_cut_off else 0
 
     @property
     def is_stale(self) -> bool:
         """Whether too much may have been revoked since this node last heard a majority."""
-        return self.is_cut_off and self.age_ms > self._edge.config.auth.stale_max_s * 1000
+        return self.is_cut_off and self.age_ms > self._auth.stale_max_s * 1000
 
     @property
     def is_due(self) -> bool:
@@ -188,14 +192,14 @@ class Directory:
             await self._rounds.ask(None, _PATIENCE_S)
         except (Unavailable, TimeoutError):
             if not self._seen_ms:  # this process has heard none
-                self._seen_ms = await self._edge.reads.in_thread(self._seen_before)
+                self._seen_ms = await self._reads.in_thread(self._seen_before)
                 self._log_time_ms = max(self._log_time_ms, self._seen_ms)
             self.is_cut_off = True
 
     async def _ask_core(self, waiting: Sequence[None], timeout_s: float) -> Sequence[None]:
-        asked_at, asked_ms = time.monotonic(), self._edge.clock_ms()
-        await self._edge.core.read_index([GROUP_DIRECTORY], timeout_s)
-        log_time_ms = await asyncio.to_thread(self._edge.reads.newest_log_time_ms)
+        asked_at, asked_ms = time.monotonic(), self._clock.now_ms()
+        await self._core.read_index([GROUP_DIRECTORY], timeout_s)
+        log_time_ms = await asyncio.to_thread(self._reads.newest_log_time_ms)
         self._log_time_ms = max(self._log_time_ms, log_time_ms)
         self._fresh_until, self._seen_ms, self.is_cut_off = asked_at + _FRESH_S, asked_ms, False
         return waiting

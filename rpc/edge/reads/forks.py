@@ -11,35 +11,21 @@ import itertools
 import threading
 from collections import OrderedDict
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import TYPE_CHECKING, TypeVar
 
-from quorepo.cluster.state.fork_lookups import pushed_packs, ref_values
+from quorepo.cluster.state.fork_lookups import ref_values
 from quorepo.cluster.state.reader import StateReader
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.git.commit_graph import is_at_hand
 from quorepo.storage.git.commit_reader import CommitReader
-from quorepo.storage.git.fork_reach import FindReached, Reach, RefValues
+from quorepo.storage.git.fork_reach import Reach, RefValues
 from quorepo.storage.packs.packfile import BLOB, TREE
-from quorepo.storage.packs.read_budget import (
-    Patience,
-    TooMuchWork,
-    at_once,
-    charge,
-    give_up,
-    is_limited,
-)
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
+from quorepo.storage.packs.read_budget import TooMuchWork, charge, give_up, is_limited
 
 _STEPS_MAX = 1500  # commits that one question passes in this process: 10 to 20 ms
 _WALKED_MAX = 20_000  # commits of one fork that this process keeps
 _ANSWERS_MAX = 100_000  # of workers, about one fork
 _FORKS_CACHED_MAX = 256
 _IDS_CACHED_MAX = 300_000  # of all forks together; about 150 bytes each
-
-_T = TypeVar("_T")
 
 
 class NeedsLongWalk(Exception):
@@ -162,66 +148,3 @@ def _verdict(
         with contextlib.suppress(TooMuchWork):
             return fork.reach.has(reader, oid, spend)
     return None
-
-
-async def with_long_walks(edge: EdgeContext, view: RepositoryView, read: Callable[[], _T]) -> _T:
-    """Runs `read` in a reader thread, and again after a worker has decided what it left open.
-
-    Raises:
-        LimitExceeded: a walk took longer than limits.worker_timeout_s.
-        Unavailable: too many wait for a worker.
-    """
-    while True:
-        try:
-            return await edge.reads.in_thread(read)
-        except NeedsLongWalk as need:
-            oids = list(need.oids)
-        await _ask_worker(edge, view, oids)
-
-
-async def _ask_worker(edge: EdgeContext, view: RepositoryView, oids: list[bytes]) -> None:
-    reads = edge.reads
-    async with edge.questions.one() as workers:
-        values, repository = await reads.in_thread(
-            lambda: (reads.forks.values(view), view.describe())
-        )
-        assert values is not None
-        timeout_s = edge.config.limits.worker_timeout_s
-        reached = await workers.run(FindReached(values, oids), repository, timeout_s)
-    edge.metrics.questions.labels(FindReached.name, "worker").inc()
-    await reads.in_thread(lambda: reads.forks.remember(view, oids, reached))
-
-
-async def unreached(edge: EdgeContext, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
-    """The commits and tags among `oids` that a fork stores and its refs never reached."""
-    if not view.row.forked_from or not oids:
-        return set()
-
-    def find() -> set[bytes]:
-        packs, guarded = view.packs, set()
-        for oid in oids:
-            charge(0)
-            if oid in packs and packs.object_type(oid) not in (TREE, BLOB):
-                guarded.add(oid)
-        return guarded - edge.reads.forks.reached(view, guarded)
-
-    with contextlib.suppress(TooMuchWork):
-        return at_once(find, Patience())
-    return await with_long_walks(edge, view, find)
-
-
-async def unusable(edge: EdgeContext, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
-    """The `unreached` objects that may not become the value of a ref, because no writer of the fork
-    sent them. A restore and a push in parts send their objects first and set refs later."""
-    found = await unreached(edge, view, oids)
-    if not found:
-        return found
-    digests = await edge.reads.in_group(
-        view.group, lambda state: pushed_packs(state, view.repository_id)
-    )
-
-    def unsent() -> set[bytes]:
-        packs = [pack for pack in view.packs.packs if pack.digest in digests]
-        return {oid for oid in found if all(pack.find(oid) is None for pack in packs)}
-
-    return await edge.reads.in_thread(unsent)

@@ -22,10 +22,14 @@ from typing import IO, TypeVar
 
 from msgspec.structs import replace
 
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads import objects
-from quorepo.rpc.edge.reads.forks import with_long_walks
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
+from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.read_deadlines import took_too_long
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import revisions
@@ -110,11 +114,23 @@ def tree_of(
 class HistoryReads:
     """Asks on behalf of the services. One per edge."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
+    def __init__(
+        self,
+        fork_walks: ForkWalks,
+        questions: QuestionWorkers,
+        reads: Reads,
+        metrics: EdgeMetrics,
+        api: ApiSection,
+        node: NodeSection,
+    ) -> None:
+        self._fork_walks = fork_walks
+        self._questions = questions
+        self._reads = reads
+        self._metrics = metrics
+        self._api = api
         self._caches: collections.OrderedDict[str, Caches] = collections.OrderedDict()
         self._lock = threading.Lock()
-        self._folder = edge.config.node.data_dir / "tmp"
+        self._folder = node.data_dir / "tmp"
 
     def history(self, view: RepositoryView, budget: int | None = None) -> History:
         """What a view shows, with the caches of its repository. Opens pack indexes: call it off the
@@ -127,7 +143,7 @@ class HistoryReads:
             self._caches.move_to_end(view.repository_id)
             while len(self._caches) > _REPOSITORIES_CACHED_MAX:
                 self._caches.popitem(last=False)
-        reached = functools.partial(self._edge.reads.forks.reached, view)
+        reached = functools.partial(self._reads.forks.reached, view)
         return History(view.packs, caches, budget, reached if view.row.forked_from else None)
 
     async def read(
@@ -144,7 +160,9 @@ class HistoryReads:
         if small:
             with contextlib.suppress(TooMuchWork):
                 return self._at_once(view, function)
-        return await with_long_walks(self._edge, view, lambda: function(self.history(view, budget)))
+        return await self._fork_walks.with_long_walks(
+            view, lambda: function(self.history(view, budget))
+        )
 
     def _at_once(self, view: RepositoryView, function: Callable[[History], _T]) -> _T:
         """Runs on the event loop, where a millisecond is acceptable; a hand-over to a thread and
@@ -178,7 +196,7 @@ class HistoryReads:
         if kind.starts_in == "loop":
             with contextlib.suppress(TooMuchWork):
                 found_at_once = self._at_once(view, small)
-                self._edge.metrics.questions.labels(kind.label, "edge").inc()
+                self._metrics.questions.labels(kind.label, "edge").inc()
                 return found_at_once
 
         def quickly() -> tuple[Question[_Answer], _T | None]:
@@ -191,9 +209,9 @@ class HistoryReads:
                 return question, None
             return question, finish(self.history(view), found)
 
-        question, result = await with_long_walks(self._edge, view, quickly)
+        question, result = await self._fork_walks.with_long_walks(view, quickly)
         where = "worker" if result is None else "edge"
-        self._edge.metrics.questions.labels(kind.label, where).inc()
+        self._metrics.questions.labels(kind.label, where).inc()
         if result is None:
             found = await self._run(question, kind.label, view, timeout_s, timeout_limit)
             result = await self.read(view, lambda history: finish(history, found))
@@ -237,9 +255,9 @@ class HistoryReads:
             with contextlib.suppress(TooMuchWork):
                 found = self._at_once(view, lambda history: attempt(history, prepare(history)))
         if found is None:
-            found = await with_long_walks(self._edge, view, quickly)
+            found = await self._fork_walks.with_long_walks(view, quickly)
         where = "edge" if isinstance(found, list) else "worker"
-        self._edge.metrics.questions.labels(kind.label, where).inc()
+        self._metrics.questions.labels(kind.label, where).inc()
         if isinstance(found, list):
             for part in found:
                 yield part
@@ -283,15 +301,15 @@ class HistoryReads:
         timeout_limit: str,
         progress: Callable[[str], None] | None = None,
     ) -> _T:
-        async with self._edge.questions.one() as workers:
-            repository = await self._edge.reads.in_thread(view.describe)
+        async with self._questions.one() as workers:
+            repository = await self._reads.in_thread(view.describe)
             try:
                 return await workers.run(job, repository, timeout_s, progress)
             except LimitExceeded as error:
                 if error.limit != "limits.worker_timeout_s":
                     raise
                 what = f"the question {label!r}"
-                api = self._edge.config.api
+                api = self._api
                 raise took_too_long(api, what, timeout_s, timeout_limit) from None
 
 

@@ -7,6 +7,7 @@ Must not know HTTP, gRPC or how a picture is sent to a client.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 from collections.abc import Callable, Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -26,10 +27,13 @@ from quorepo.rpc.edge.reads.nonblocking_reads import NonblockingReads
 from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.view_cache import ViewCache
+from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.visits import current_visit, note_repository
 from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.disk.layout import GroupLayout
-from quorepo.storage.errors import NotFound, RepositoryNotFound, Unavailable
+from quorepo.storage.errors import NotFound, QuorepoError, RepositoryNotFound, Unavailable
+from quorepo.storage.git.small_fetch import open_graph
+from quorepo.storage.packs.open_packs import open_newest
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, PackCache
 from quorepo.storage.packs.read_budget import TooMuchWork
 
@@ -55,20 +59,21 @@ class Reads:
     def __init__(
         self,
         core: Core,
-        readers: Mapping[int, StateReader],
+        tasks: Tasks,
         layouts: Mapping[int, GroupLayout],
         pack_cache: PackCache,
         hidden_prefixes: tuple[bytes, ...] = (),
         changes: Changes | None = None,
     ) -> None:
-        """`readers` and `layouts` by group id; the directory's reader is `readers[0]`.
+        """`layouts` by group id.
         `hidden_prefixes` are those of refs that git clients may not see. `changes`: see
         `NonblockingReads`.
         """
         self._core = core
+        self._tasks = tasks
         self.changes = changes
-        self.groups = sorted(readers)
-        self._readers = readers
+        self.groups = sorted(layouts)
+        self._readers = readers = {group: StateReader(layouts[group]) for group in layouts}
         self.forks = Forks(readers)
         self._rounds: Rounds[None, None] = Rounds(self._ask_core)
         self._layouts = layouts
@@ -89,9 +94,11 @@ class Reads:
         self._threads = ThreadPoolExecutor(_READER_THREADS, thread_name_prefix="reads")
 
     def close(self) -> None:
-        """Ends the reader threads."""
+        """Ends the reader threads, and closes the state files."""
         self._threads.shutdown(wait=True, cancel_futures=True)
         self._nonblocking.close()
+        for reader in self._readers.values():
+            reader.close()
 
     async def let_removed_packs_go(self) -> None:
         """Runs for ever and closes deleted packs, because only closing frees their disk space."""
@@ -107,6 +114,24 @@ class Reads:
     def layout(self, group: int) -> GroupLayout:
         """Where a group's files lie on this node."""
         return self._layouts[group]
+
+    def reader(self, group: int) -> StateReader:
+        """The reader of a group's state. Its calls block."""
+        return self._readers[group]
+
+    def are_open(self, view: RepositoryView, *, with_graph: bool) -> bool:
+        """Whether the packs of a picture, and the graph of its commits, can be read without
+        waiting. If not, a thread opens them for the next request.
+
+        Raises DamagedPack.
+        """
+        sizes = [row.pack_bytes + row.index_bytes for row in view.pack_rows]
+        if (open_graph if with_graph else open_newest)(view.packs, sizes):
+            return True
+        if not view.is_being_opened:
+            view.is_being_opened = True
+            self._tasks.spawn(self.in_thread(lambda: _open_packs(view)), "open packs")
+        return False
 
     async def confirm(self, timeout_s: float = READ_INDEX_TIMEOUT_S) -> None:
         """Waits until this node's state is at least as new as every write acknowledged so far.
@@ -396,3 +421,8 @@ class Reads:
         self._views.put(view)
         self.on_new_view(view)
         return view
+
+
+def _open_packs(view: RepositoryView) -> None:
+    with contextlib.suppress(QuorepoError):  # a reader of the damaged pack gets the error
+        open_graph(view.packs)

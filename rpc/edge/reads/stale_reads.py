@@ -14,18 +14,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from typing import TYPE_CHECKING
 
-from quorepo.rpc.edge.health.cluster_status import CORE_TIMEOUT_S
-from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.timestamp_file import MAJORITY_SEEN, TimestampFile
+from quorepo.rpc.edge.request.origin import Clock
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.logs import fields
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.context import EdgeContext
-
 
 log = logging.getLogger(__name__)
 
@@ -39,10 +38,21 @@ _LEARNER_INTERVAL_S = 1.0
 class StaleReads:
     """The stale reads of one edge; lives in its event loop."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._noted = TimestampFile(edge.config.node.data_dir / MAJORITY_SEEN)
-        self._is_allowed = edge.config.git.serve_without_majority
+    def __init__(
+        self,
+        core: Core,
+        reads: Reads,
+        clock: Clock,
+        metrics: EdgeMetrics,
+        git: GitSection,
+        node: NodeSection,
+    ) -> None:
+        self._core = core
+        self._reads = reads
+        self._clock = clock
+        self._metrics = metrics
+        self._noted = TimestampFile(node.data_dir / MAJORITY_SEEN)
+        self._is_allowed = git.serve_without_majority
         # Everything that was acknowledged before is in this node's state. Unix ms; 0: not known.
         self._seen_ms = 0
         self._is_old = False
@@ -57,10 +67,10 @@ class StaleReads:
             Unavailable: neither can be had.
         """
         if await self._confirm():
-            return await self._edge.reads.open(path, consistency="local")
-        view = await self._edge.reads.find(path, consistency="local")
+            return await self._reads.open(path, consistency="local")
+        view = await self._reads.find(path, consistency="local")
         if view is not None:
-            self._edge.metrics.old_reads.inc()
+            self._metrics.old_reads.inc()
             return view
         raise Unavailable(
             f"this node has no repository {path!r}, and no majority is there to tell whether it "
@@ -86,7 +96,7 @@ class StaleReads:
     @property
     def age_ms(self) -> int | None:
         """How old what is served may be; None: it is as new as can be."""
-        return max(0, self._edge.clock_ms() - self._seen_ms) if self._is_old else None
+        return max(0, self._clock.now_ms() - self._seen_ms) if self._is_old else None
 
     @property
     def learner_fresh_ms(self) -> int:
@@ -96,7 +106,7 @@ class StaleReads:
     @property
     def behind_ms(self) -> int | None:
         """How old this learner's state may be; None on other nodes, or if unknown."""
-        return max(0, self._edge.clock_ms() - self._seen_ms) if self.learner_fresh_ms else None
+        return max(0, self._clock.now_ms() - self._seen_ms) if self.learner_fresh_ms else None
 
     async def watch(self, interval_s: float = _INTERVAL_S) -> None:
         """Runs for ever: when a majority was last there has to be known once it is lost, also to
@@ -113,11 +123,11 @@ class StaleReads:
 
     async def _measure(self) -> None:
         """Waits longer than a client would, so that a slow link gives a true age too."""
-        reads = self._edge.reads
+        reads = self._reads
         if not self._seen_ms:
             known_ms = await reads.in_thread(self._read)
             self._seen_ms = max(self._seen_ms, known_ms)
-        asked_ms = self._edge.clock_ms()
+        asked_ms = self._clock.now_ms()
         await reads.confirm()
         self._note_confirmed(asked_ms)
         await self._noted.write(self._seen_ms)
@@ -125,7 +135,7 @@ class StaleReads:
     async def _confirm(self) -> bool:
         """Whether this node's state is as new as every write so far; False: it may be served all
         the same. Raises Unavailable when it may not."""
-        reads, asked_ms = self._edge.reads, self._edge.clock_ms()
+        reads, asked_ms = self._reads, self._clock.now_ms()
         patience_s = READ_INDEX_TIMEOUT_S
         if self._is_allowed:
             patience_s = _PATIENCE_AGAIN_S if self._is_old else _PATIENCE_S
@@ -149,11 +159,11 @@ class StaleReads:
 
     async def _is_fit(self) -> bool:
         """Whether git clients may have this node's state, though no majority is there."""
-        status = await self._edge.core.status(CORE_TIMEOUT_S, this_node_only=True)
+        status = await self._core.status(CORE_TIMEOUT_S, this_node_only=True)
         if not status.serves_without_majority:
             return False
         if not self._seen_ms:  # this process has seen none
-            self._seen_ms = await self._edge.reads.in_thread(self._read)
+            self._seen_ms = await self._reads.in_thread(self._read)
         if not self._is_old:
             self._is_old = True
             log.warning(
@@ -165,7 +175,7 @@ class StaleReads:
     def _read(self) -> int:
         """What is known from before this process: when a majority was seen, or what the newest
         entries say that it gave this node."""
-        return max(self._noted.read(), self._edge.reads.log_time_ms())
+        return max(self._noted.read(), self._reads.log_time_ms())
 
 
 def age_text(age_ms: int) -> str:

@@ -8,9 +8,10 @@ import time
 from collections.abc import Callable
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.request.visits import Visit
+from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
 from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.logs import Work, current_work, work_for
 
 _REQUEST_ID_BYTES = 16
 
@@ -84,3 +85,32 @@ class Origin:
         if self.visit is not None:
             self.visit.about_to_propose(command)
         return command
+
+
+class Clock:
+    """The wall clock of an edge. All parts share it, so a test can move it."""
+
+    def now_ms(self) -> int:
+        """Unix time."""
+        return time.time_ns() // 1_000_000
+
+
+class Origins:
+    """Gives arriving requests their origin."""
+
+    def __init__(self, clock: Clock) -> None:
+        self._clock = clock
+
+    def new(self, actor: str, request_id: bytes | None = None) -> Origin:
+        """Returns the origin of a request that has just arrived, and names it in log lines.
+
+        Raises:
+            InvalidArgument: a given request id is not 16 bytes long.
+        """
+        origin = Origin.new(actor, request_id, self._clock.now_ms, current_visit())
+        work = current_work()
+        if work is None:
+            work_for(Work(origin.request_id))
+        else:
+            work.request_id = origin.request_id
+        return origin

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import contextvars
+import dataclasses
 import logging
 import re
 import time
@@ -22,7 +23,6 @@ from typing import Any, Self
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.storage.errors import (
     AppliedBefore,
     DeadlineExceeded,
@@ -45,6 +45,16 @@ _BARE = re.compile(r'[^\s"]+')
 _OK = log_pb2.REF_STATUS_OK
 _AGENT_CHARACTERS_MAX = 80
 _NOT_APPLIED = (Unavailable, StorageFull, DeadlineExceeded)  # the same request may succeed later
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class RefChange:
+    """One ref to move. Raw object ids; `new` None deletes, `expected` None: it must not exist."""
+
+    name: bytes
+    new: bytes | None
+    expected: bytes | None
+    any_old: bool = False  # do not compare with `expected`
 
 
 class Refs(list[dict[str, Any]]):

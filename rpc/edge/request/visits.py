@@ -12,17 +12,12 @@ import contextlib
 import contextvars
 import hashlib
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Self
+from typing import Any, Protocol, Self
 
-from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.commands import is_foreign
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.request.rights import ANYONE, Action, Identity, Place
 from quorepo.storage.errors import QuorepoError, Unavailable
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.access.guard import Guard
-
 
 _DIGEST_BYTES = 16
 _DIGEST_LEVEL = 7
@@ -57,6 +52,27 @@ def note_repository(path: str, repository_id: str) -> None:
                 visit.allowed[path][action] = repository_id
 
 
+class Judge(Protocol):
+    """The guard as a visit calls it. These are the only calls from below up to `access/`."""
+
+    visits: set[Visit]  # the running visits, which the guard reviews
+
+    def again(self, identity: Identity) -> Identity:
+        """Judges the caller's credential by what this node knows now."""
+
+    def require(self, identity: Identity, action: Action, place: Place) -> None:
+        """Raises unless the caller has the right."""
+
+    def tell_new_path(self, identity: Identity, error: object) -> None:
+        """Adds a renamed repository's new path to an error."""
+
+    def paths_of(self, repository_id: str) -> list[str]:
+        """The paths that name a repository now."""
+
+    def cluster_level(self) -> int:
+        """The level that the cluster has reached."""
+
+
 class Visit:
     """A context manager. When the visit is ended, its block raises the reason."""
 
@@ -66,7 +82,7 @@ class Visit:
     )
 
     def __init__(
-        self, guard: Guard, identity: Identity, close: Callable[[], None] | None = None
+        self, guard: Judge, identity: Identity, close: Callable[[], None] | None = None
     ) -> None:
         """`close` ends a connection, which has no block; add such a visit to `guard.visits`."""
         self._guard = guard
@@ -101,12 +117,12 @@ class Visit:
 
     def require(self, action: Action, place: Place) -> None:
         """Judges credential and right anew. Raises what `Guard.require` and `Logins` raise."""
-        self.identity = self._guard.logins.again(self.identity)
+        self.identity = self._guard.again(self.identity)
         self._guard.require(self.identity, action, place)
 
     def has_moved(self, path: str, repository_id: str) -> bool:
         """Whether the repository has another path now, at which other grants or rules may hold."""
-        paths = self._guard.directory.rows(access_lookups.paths_of, repository_id)
+        paths = self._guard.paths_of(repository_id)
         return bool(paths) and path not in paths
 
     def note_request(self, part: bytes) -> None:
@@ -129,7 +145,7 @@ class Visit:
             raise self.ended_by
         self._proposes = True
         with contextlib.suppress(Unavailable):  # a node without state knows no level
-            if self._guard.directory.level >= _DIGEST_LEVEL:
+            if self._guard.cluster_level() >= _DIGEST_LEVEL:
                 command.request_digest, command.level = self.request_digest, _DIGEST_LEVEL
 
     def end(self, reason: QuorepoError) -> bool:

@@ -16,15 +16,19 @@ from collections.abc import Iterator
 from quorepo.cluster.peer.sockets import host_to_bind
 from quorepo.rpc.common.stateful import ARCHIVE, TRANSFERS, parse_command
 from quorepo.rpc.config.config_types import split_address
-from quorepo.rpc.edge.audit.auditor import AuditedVisit
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.ssh_config import SshSection
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.audit.auditor import Auditor
 from quorepo.rpc.edge.listening import when_free
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.advertisement import RECEIVE_PACK
+from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.visits import Visit
-from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
-from quorepo.rpc.edge.ssh.ssh_session import GitCommand
+from quorepo.rpc.edge.ssh.ssh_session import GitCommands
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
@@ -40,28 +44,31 @@ _KEEPALIVE_S = 60  # an unreachable client is given up after three times that
 _FAILED = 128  # as git's own commands end
 
 
-async def start_ssh(edge: EdgeContext, address: str) -> SshServer:
-    """Serves git over SSH as the configuration has it.
-
-    Raises:
-        ConfigError: the host key or the users' keys can't be used.
-        OSError: the address is in use.
-    """
-    key, keys = load_ssh_credentials(edge.config)
-    server = SshServer(edge, address, key)
-    await server.start()
-    log.info(
-        "ssh serving", extra=fields(address=address, host_key=server.fingerprint, keys=len(keys))
-    )
-    return server
-
-
 class SshServer:
     """Serves git at `listen.ssh`."""
 
-    def __init__(self, edge: EdgeContext, address: str, host_key: bytes) -> None:
+    def __init__(
+        self,
+        auditor: Auditor,
+        git_commands: GitCommands,
+        guard: Guard,
+        logins: Logins,
+        refused_logins: RefusedLogins,
+        failures: Failures,
+        metrics: EdgeMetrics,
+        ssh_config: SshSection,
+        address: str,
+        host_key: bytes,
+    ) -> None:
         """`host_key`: see credentials.py."""
-        self.edge = edge
+        self.auditor = auditor
+        self.git_commands = git_commands
+        self.guard = guard
+        self.logins = logins
+        self.refused_logins = refused_logins
+        self.failures = failures
+        self.metrics = metrics
+        self.ssh_config = ssh_config
         self.logging_in: set[_Connection] = set()
         self.running: set[asyncio.Task[None]] = set()
         self.connections: set[asyncssh.SSHServerConnection] = set()
@@ -74,11 +81,11 @@ class SshServer:
         """The host key's fingerprint, as `ssh` shows it."""
         return self._host_key.get_fingerprint()
 
-    async def start(self) -> None:
-        """Begins to listen. Raises OSError."""
+    async def start(self, key_count: int) -> None:
+        """Begins to listen, and logs how many keys the file of users has. Raises OSError."""
         logging.getLogger("asyncssh").setLevel(logging.WARNING)  # its lines repeat ours
         host, port = split_address(self._address)
-        section = self.edge.config.ssh
+        section = self.ssh_config
 
         async def listen() -> asyncssh.SSHAcceptor:
             return await asyncssh.create_server(
@@ -99,6 +106,8 @@ class SshServer:
             )
 
         self._acceptor = await when_free(listen)
+        told = fields(address=self._address, host_key=self.fingerprint, keys=key_count)
+        log.info("ssh serving", extra=told)
 
     async def stop(self, grace_s: float) -> None:
         """Stops accepting connections, and gives running commands at most `grace_s` to end."""
@@ -152,9 +161,9 @@ class _Connection(asyncssh.SSHServer):
         self._connection = conn
         self._server.connections.add(conn)
         self._peer = str((conn.get_extra_info("peername") or ("",))[0])
-        if len(self._server.logging_in) >= self._server.edge.config.ssh.logins_max:
+        if len(self._server.logging_in) >= self._server.ssh_config.logins_max:
             self._count("busy")
-            self._server.edge.refused_logins.tell("ssh", self._peer, why="busy: ssh.logins_max")
+            self._server.refused_logins.tell("ssh", self._peer, why="busy: ssh.logins_max")
             conn.abort()
             return
         self._server.logging_in.add(self)
@@ -163,12 +172,12 @@ class _Connection(asyncssh.SSHServer):
         if self._connection is not None:
             self._server.connections.discard(self._connection)
         if self._visit is not None:
-            self._server.edge.guard.visits.discard(self._visit)
+            self._server.guard.visits.discard(self._visit)
         if self in self._server.logging_in:
             self._server.logging_in.discard(self)
             self._count("refused")
             why = str(exc or "no key of a user")
-            self._server.edge.refused_logins.tell("ssh", self._peer, why=why)
+            self._server.refused_logins.tell("ssh", self._peer, why=why)
         for task in self._tasks:
             task.cancel()  # a client that went away ends the work for it
 
@@ -183,7 +192,7 @@ class _Connection(asyncssh.SSHServer):
         So nothing here may wait after `_offered` is set, or another key could take its place.
         """
         try:
-            self._offered = await self._server.edge.guard.logins.by_key(key.public_data)
+            self._offered = await self._server.logins.by_key(key.public_data)
         except Unauthenticated:
             return False
         except Unavailable as error:
@@ -195,9 +204,8 @@ class _Connection(asyncssh.SSHServer):
     def auth_completed(self) -> None:
         assert self._offered is not None
         assert self._connection is not None
-        guard = self._server.edge.guard
-        self._visit = Visit(guard, self._offered, close=self._connection.abort)
-        guard.visits.add(self._visit)
+        self._visit = Visit(self._server.guard, self._offered, close=self._connection.abort)
+        self._server.guard.visits.add(self._visit)
         self._server.logging_in.discard(self)
         self._count("ok")
 
@@ -234,7 +242,7 @@ class _Connection(asyncssh.SSHServer):
     ) -> int:
         """Serves one command; gives its exit status."""
         assert self._visit is not None
-        edge, identity, started = self._server.edge, self._visit.identity, time.monotonic()
+        identity, started = self._visit.identity, time.monotonic()
         channel = stdin.channel
         asked = channel.get_command()
         if asked is None:
@@ -247,8 +255,7 @@ class _Connection(asyncssh.SSHServer):
             if identity.voucher is not None:  # a guest's rights depend on the repository
                 _service, path = parse_command(asked, (*TRANSFERS, ARCHIVE))
                 identity = await identity.voucher.renewed(normalize_path(path))
-            command = GitCommand(
-                edge,
+            command = self._server.git_commands.parse(
                 identity,
                 asked,
                 version.decode("ascii", "replace"),
@@ -258,24 +265,26 @@ class _Connection(asyncssh.SSHServer):
             if command.service == RECEIVE_PACK:
                 change = Change("push", "ssh", self._peer, agent)
                 change.identity, change.path = identity, command.path
-            identity = edge.guard.logins.again(identity)  # the connection may be days old
-            visit = AuditedVisit(edge, identity, command.service, "ssh", self._peer, change)
+            identity = self._server.logins.again(identity)  # the connection may be days old
+            visit = self._server.auditor.visit(identity, command.service, "ssh", self._peer, change)
             with change or contextlib.nullcontext(), visit:
                 result = await command.run(_Streams(stdin, stdout))
         except QuorepoError as error:
             if command is None and isinstance(error, Unauthenticated):  # a guest, at this path
-                edge.refused_logins.tell("ssh", self._peer)
+                self._server.refused_logins.tell("ssh", self._peer)
             result = error.reason
-            edge.metrics.errors.labels(result).inc()
+            self._server.metrics.errors.labels(result).inc()
             stderr.write(f"quorepo: {error}\n".encode())
         except ConnectionError:
             raise
         except FatalError as error:
-            edge.on_fatal(error)
+            self._server.failures.on_fatal(error)
             raise
         except Exception as error:  # the client gets an answer  # noqa: BLE001
             result = QuorepoError.reason
-            told = edge.failed(log, "ssh command failed", command.path if command else "", error)
+            told = self._server.failures.report(
+                log, "ssh command failed", command.path if command else "", error
+            )
             stderr.write(f"quorepo: {told}\n".encode())
         finally:
             # A push has a line of its own.
@@ -295,4 +304,4 @@ class _Connection(asyncssh.SSHServer):
         return 0 if result == "ok" else _FAILED
 
     def _count(self, result: str) -> None:
-        self._server.edge.metrics.ssh_logins.labels(result).inc()
+        self._server.metrics.ssh_logins.labels(result).inc()

@@ -6,18 +6,19 @@ who the client is, or how it proved that.
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable
 
 from quorepo.rpc.common.stateful import ARCHIVE, TRANSFERS, parse_command
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.auditor import AuditedVisit
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.fetch.fetch import upload_pack
-from quorepo.rpc.edge.reads.advertisement import (
-    UPLOAD_PACK,
-    advertise_fetches,
-    advertise_pushes,
-    protocol_version,
-)
+from quorepo.rpc.edge.fetch.fetch import Fetches
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.advertisement import UPLOAD_PACK, protocol_version
+from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.reply import Reply
 from quorepo.rpc.edge.request.rights import Identity
@@ -25,11 +26,38 @@ from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.edge.ssh.fetches import serve_stateful
 from quorepo.rpc.edge.ssh.ssh_client import Client, SshReply, Streams, whole
 from quorepo.rpc.edge.ssh.upload_archive import send_archive
-from quorepo.rpc.edge.writes.push import receive_pack
+from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.git.advertise import PushClient
 from quorepo.storage.git.pktline import FLUSH, error_packet
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.names import normalize_path
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class GitCommands:
+    """Begins the commands of SSH clients."""
+
+    fetches: Fetches
+    guard: Guard
+    history: HistoryReads
+    pushes: Pushes
+    reads: Reads
+    stale_reads: StaleReads
+    metrics: EdgeMetrics
+    api: ApiSection
+    limits: StorageLimits
+
+    def parse(
+        self,
+        identity: Identity,
+        command: str,
+        version: str,
+        agent: str,
+        tell: Callable[[str], None],
+    ) -> GitCommand:
+        """The command that a client asks for. Raises InvalidArgument."""
+        return GitCommand(self, identity, command, version, agent, tell)
 
 
 class GitCommand:
@@ -37,7 +65,7 @@ class GitCommand:
 
     def __init__(
         self,
-        edge: EdgeContext,
+        commands: GitCommands,
         identity: Identity,
         command: str,
         version: str,
@@ -50,7 +78,7 @@ class GitCommand:
         Raises:
             InvalidArgument: it is something else.
         """
-        self._edge = edge
+        self._commands = commands
         self._identity = identity
         self._tell = tell
         self._agent = agent
@@ -63,7 +91,7 @@ class GitCommand:
         Raises:
             ConnectionError, CancelledError: the client is gone.
         """
-        limits, metrics = self._edge.config.limits, self._edge.metrics
+        limits, metrics = self._commands.limits, self._commands.metrics
         idle_s = limits.request_idle_s
         reply = SshReply(streams, idle_s, metrics.bytes_sent.labels(self.service).inc)
         received = metrics.bytes_received.labels(self.service).inc
@@ -74,12 +102,19 @@ class GitCommand:
                 if self.service == UPLOAD_PACK:
                     await self._fetch(path, client, reply)
                 elif self.service == ARCHIVE:
-                    await self._edge.guard.authorize("read", path)
-                    await send_archive(self._edge, path, await client.section(), reply)
+                    await self._commands.guard.authorize("read", path)
+                    await send_archive(
+                        self._commands.reads,
+                        self._commands.history,
+                        self._commands.api,
+                        path,
+                        await client.section(),
+                        reply,
+                    )
                 else:
                     await self._push(path, client, reply)
         except QuorepoError as error:
-            self._edge.guard.tell_new_path(self._identity, error)
+            self._commands.guard.tell_new_path(self._identity, error)
             if (change := current_change()) is not None:
                 change.failed(error)
             metrics.errors.labels(error.reason).inc()
@@ -88,18 +123,20 @@ class GitCommand:
         return "ok"
 
     async def _fetch(self, path: str, client: Client, reply: SshReply) -> None:
-        edge, version = self._edge, self._version
-        await edge.guard.authorize("read", path)
-        await reply.write((await advertise_fetches(edge, path, version, may_be_old=True)).body)
+        version = self._version
+        await self._commands.guard.authorize("read", path)
+        await reply.write(
+            (await self._commands.fetches.advertise(path, version, may_be_old=True)).body
+        )
         if isinstance(visit := current_visit(), AuditedVisit):
             visit.note_read()  # the client decides how long the session lasts
-        if warning := edge.old_reads.warning():
+        if warning := self._commands.stale_reads.warning():
             # Sent once, at this point, so that `git ls-remote` and an empty fetch show it too.
             self._tell(f"remote: {warning}")
 
         async def answer(body: bytes, to: Reply) -> None:
-            request = whole(body, edge.config.limits.request_idle_s)
-            await upload_pack(edge, path, version, request, to, may_be_old=True)
+            request = whole(body, self._commands.limits.request_idle_s)
+            await self._commands.fetches.upload_pack(path, version, request, to, may_be_old=True)
 
         if version != 2:
             await serve_stateful(client, reply, answer)
@@ -109,16 +146,17 @@ class GitCommand:
                 await answer(request, reply)
 
     async def _push(self, path: str, client: Client, reply: SshReply) -> None:
-        edge = self._edge
-        await edge.guard.authorize("write", path)
+        await self._commands.guard.authorize("write", path)
         # git runs OpenSSH, so git's version is unknown, and so is its support for the offer.
         program: PushClient = "git" if "OpenSSH" in self._agent else "any"
-        told = await advertise_pushes(edge, path, self._version, client=program)
+        told = await self._commands.pushes.advertise(path, self._version, client=program)
         await reply.write(told.body)
         await client.wait()
         commands = await client.section()
         if commands not in (b"", FLUSH):
-            await receive_pack(edge, self._identity, path, await client.push(commands), reply)
+            await self._commands.pushes.receive_pack(
+                self._identity, path, await client.push(commands), reply
+            )
             return
         if commands == b"" and told.view is None:  # git says goodbye, unless it did not understand
             self._tell(

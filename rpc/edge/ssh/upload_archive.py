@@ -9,10 +9,11 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.archives import Archive
 from quorepo.rpc.edge.reads.history import HistoryReads
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.reply import Reply
 from quorepo.storage.errors import InvalidArgument, NotFound
@@ -27,15 +28,16 @@ _KINDS = {**{kind: kind for kind in FORMATS}, "tgz": "tar.gz"}
 _PLACES = (b"", b"refs/", b"refs/tags/", b"refs/heads/")  # gitrevisions(7)
 
 
-async def send_archive(edge: EdgeContext, path: str, request: bytes, reply: Reply) -> None:
+async def send_archive(
+    reads: Reads, history: HistoryReads, api: ApiSection, path: str, request: bytes, reply: Reply
+) -> None:
     """Answers the arguments of a client.
 
     Raises:
         NotFound, InvalidArgument, LimitExceeded, Unavailable: nothing was sent yet.
     """
-    view = await edge.reads.open(path)
+    view = await reads.open(path)
     archive = _parse(_arguments(request), view)
-    history, api = HistoryReads(edge), edge.config.api
     stream = await history.read(
         view, lambda read: archive.stream(read, view, api.archive_bytes_max)
     )

@@ -24,32 +24,22 @@ import random
 import time
 from collections.abc import Callable, Sequence
 
-from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PackUse
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import PacksChanged, check_result
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origin
-from quorepo.rpc.edge.upkeep.pack_switch import (
-    Outcome,
-    Progress,
-    build,
-    command_at,
-    counted,
-    prove,
-    silent,
-    switched,
-)
+from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
+from quorepo.rpc.edge.upkeep.pack_switch import Outcome, PackSwitch, Progress, silent
 from quorepo.rpc.edge.upkeep.pruning import Pruning
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.logs import fields
-from quorepo.storage.upkeep.upkeep_jobs import (
-    Consolidate,
-)
+from quorepo.storage.upkeep.upkeep_jobs import Consolidate
 from quorepo.storage.upkeep.upkeep_plan import PackSize, geometric, of_one_age, within_bytes
 
 log = logging.getLogger(__name__)
@@ -67,20 +57,35 @@ Choose = Callable[[Sequence[PackSize]], Sequence[PackSize]]
 class Upkeep:
     """Keeps repositories in few packs; one run at a time on a node."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
-        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
-        self._pruning = Pruning(edge, self._storage)
+    def __init__(
+        self,
+        core: Core,
+        pack_switch: PackSwitch,
+        pruning: Pruning,
+        reads: Reads,
+        origins: Origins,
+        clock: Clock,
+        stopping: asyncio.Event,
+        metrics: EdgeMetrics,
+        node: NodeSection,
+        storage_config: StorageSection,
+    ) -> None:
+        self._core = core
+        self._pack_switch = pack_switch
+        self._pruning = pruning
+        self._reads = reads
+        self._origins = origins
+        self._clock = clock
+        self._stopping = stopping
+        self._metrics = metrics
+        self._node = node
+        self._storage_config = storage_config
+        self._storage = reads.reader(GROUP_STORAGE)
+        self._directory = reads.reader(GROUP_DIRECTORY)
         self._leads_since_s: float | None = None  # Unix time
         # Of repositories whose last automatic run of a kind failed: when to try again, and the
         # pause then.
         self._failed: dict[tuple[str, bool], tuple[float, float]] = {}
-
-    def close(self) -> None:
-        """Closes the connections to the state."""
-        self._storage.close()
-        self._directory.close()
 
     # ---- on demand
 
@@ -114,7 +119,7 @@ class Upkeep:
 
     async def run(self) -> None:
         """Looks after what needs it while this node leads the storage group; for ever."""
-        settings = self._edge.config.storage
+        settings = self._storage_config
         while True:
             await asyncio.sleep(settings.consolidation_interval_s)
             try:
@@ -131,7 +136,7 @@ class Upkeep:
         """One round over all repositories."""
         after = ""
         seen: set[str] = set()
-        while not self._edge.stopping:
+        while not self._stopping.is_set():
             page = await asyncio.to_thread(self._storage.pack_use, after, _PAGE, 1)
             for use in page:
                 seen.add(use.repository_id)
@@ -146,7 +151,7 @@ class Upkeep:
 
     def _choice(self, use: PackUse) -> Choose | None:
         """How a repository's packs are to be merged; None when they are few enough."""
-        settings = self._edge.config.storage
+        settings = self._storage_config
         if not settings.consolidate:
             return None
         if use.pack_count > settings.packs_max:
@@ -166,7 +171,7 @@ class Upkeep:
         paths = await asyncio.to_thread(self._directory.paths_of, repository_id)
         if not paths:
             return
-        origin = self._edge.origin(f"node:{self._edge.config.node.name}")
+        origin = self._origins.new(f"node:{self._node.name}")
         try:
             if choose is None:
                 await self._pruning.look_after(use, paths[0].path, origin)
@@ -187,7 +192,7 @@ class Upkeep:
 
     async def _of_one_age(self, choose: Choose, pack_count: int) -> Choose:
         """The same choice among packs of about one age, if that makes them fewer, and bounded."""
-        settings = self._edge.config.storage
+        settings = self._storage_config
         log_time_ms = await asyncio.to_thread(self._storage.log_time_ms)
         is_crowded = pack_count > settings.packs_max
 
@@ -202,12 +207,12 @@ class Upkeep:
         return chosen
 
     async def _leads(self) -> bool:
-        status = await self._edge.core.status(this_node_only=True)
+        status = await self._core.status(this_node_only=True)
         leads = any(g.group == GROUP_STORAGE and g.role == "leader" for g in status.groups)
         if not leads:
             self._leads_since_s = None
         elif self._leads_since_s is None:
-            self._leads_since_s = self._edge.clock_ms() / 1000
+            self._leads_since_s = self._clock.now_ms() / 1000
         return leads
 
     # ---- the steps
@@ -216,15 +221,15 @@ class Upkeep:
         self, path: str, origin: Origin, choose: Choose, progress: Progress
     ) -> Outcome:
         """Runs attempts until one is not overtaken by another change of the packs."""
-        with counted(self._edge, "consolidate", path) as run:
+        with self._pack_switch.counted("consolidate", path) as run:
             for number in range(_ATTEMPTS_MAX):
                 try:
-                    async with self._edge.upkeep_lock:
+                    async with self._pack_switch.lock:
                         run.outcome = await self._consolidate(path, origin, choose, progress)
                     return run.outcome
                 except PacksChanged as error:
                     log.info("packs changed meanwhile", extra=fields(error=str(error)))
-                    self._edge.metrics.upkeep_retries.labels("consolidate").inc()
+                    self._metrics.upkeep_retries.labels("consolidate").inc()
                     await asyncio.sleep(_BACKOFF_S * 2**number * random.uniform(0.5, 1))  # noqa: S311
             raise Unavailable(
                 "the packs change faster than they are merged", next_step="try again later"
@@ -233,17 +238,17 @@ class Upkeep:
     async def _consolidate(
         self, path: str, origin: Origin, choose: Choose, progress: Progress
     ) -> Outcome:
-        view = await self._edge.reads.open(path)
+        view = await self._reads.open(path)
         chosen = choose([_size(row) for row in view.pack_rows])
         if len(chosen) < 2:
             return _unchanged(view)
         digests = [pack.digest for pack in chosen]
         job = Consolidate(frozenset(digests), view.layout.new_upload())
         replaced_bytes = sum(pack.pack_bytes for pack in chosen)
-        result = await build(self._edge, job, view.describe(), replaced_bytes, progress)
+        result = await self._pack_switch.build(job, view.describe(), replaced_bytes, progress)
         if result is None:
             return _unchanged(view)
-        command = command_at(self._edge, origin, view.row.counter, digests)
+        command = self._pack_switch.command_at(origin, view.row.counter, digests)
         body = command.replace_packs
         body.repository_id = view.repository_id
         body.prune_epoch = view.row.prune_epoch
@@ -251,14 +256,14 @@ class Upkeep:
         body.removed.extend(digests)
         body.added.append(pack_addition(result))
         progress("Replicas check the new pack")
-        await prove(self._edge, self._storage, view, pack_addition(result), digests, command)
+        await self._pack_switch.prove(view, pack_addition(result), digests, command)
         # Checking may have taken longer than requests are remembered.
-        command.first_seen_ms = self._edge.clock_ms()
-        applied = check_result(
-            await self._edge.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
-        )
+        command.first_seen_ms = self._clock.now_ms()
+        applied = check_result(await self._core.propose(view.group, command, PROPOSE_TIMEOUT_S))
         repeated = sum(pack.object_count for pack in chosen) - result.object_count
-        return switched(self._edge, command, applied, view.pack_rows, digests, result, repeated)
+        return self._pack_switch.switched(
+            command, applied, view.pack_rows, digests, result, repeated
+        )
 
 
 def _size(row: PackRow) -> PackSize:

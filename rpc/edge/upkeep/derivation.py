@@ -14,14 +14,14 @@ import logging
 import time
 from collections import OrderedDict
 
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.disk.layout import CHANGES_KIND, derived_path
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git.fetch_jobs import (
-    Derive,
-)
+from quorepo.storage.git.fetch_jobs import Derive
 from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -37,13 +37,14 @@ _QUEUE_MAX = 1000
 class Derivation:
     """The queue of packs, and what works on it."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
+    def __init__(self, reads: Reads, metrics: EdgeMetrics, limits: StorageLimits) -> None:
+        self._reads = reads
+        self._metrics = metrics
+        self._limits = limits
         self._loop = asyncio.get_running_loop()
         self._seen: OrderedDict[tuple[str, bytes], None] = OrderedDict()
         self._queue: asyncio.Queue[tuple[Derive, PackSetDescription]] = asyncio.Queue(_QUEUE_MAX)
-        edge.reads.on_new_view = self.look
-        edge.packs_to_derive = 0
+        self.waiting = 0  # packs that wait for their derived files, or are being given them
 
     def look(self, view: RepositoryView) -> None:
         """Puts the packs that lack files into the queue. May be called in any thread."""
@@ -63,15 +64,16 @@ class Derivation:
 
     async def run(self) -> None:
         """Makes files; for ever."""
+        self._reads.on_new_view = self.look
         while True:
             job, repository = await self._queue.get()
             started = time.monotonic()
             result = "failed"
             try:
-                pool = WorkerPool(1, self._edge.config.limits, 1)
+                pool = WorkerPool(1, self._limits, 1)
                 try:
                     await pool.start()
-                    await pool.run(job, repository, self._edge.config.limits.worker_timeout_s)
+                    await pool.run(job, repository, self._limits.worker_timeout_s)
                 finally:
                     await pool.close()
                 result = "done"
@@ -79,9 +81,9 @@ class Derivation:
                 # The pack may be gone by now. If it is not, the next start tries again.
                 log.warning("derived files not made", extra=fields(error=str(error)))
             finally:
-                self._edge.packs_to_derive -= 1
-                self._edge.metrics.derivations.labels(result).inc()
-                self._edge.metrics.derivation_seconds.inc(time.monotonic() - started)
+                self.waiting -= 1
+                self._metrics.derivations.labels(result).inc()
+                self._metrics.derivation_seconds.inc(time.monotonic() - started)
 
     def _put(self, repository: PackSetDescription, digests: list[bytes]) -> None:
         for digest in digests:
@@ -91,5 +93,5 @@ class Derivation:
             self._seen[key] = None
             if len(self._seen) > _SEEN_MAX:
                 self._seen.popitem(last=False)
-            self._edge.packs_to_derive += 1
+            self.waiting += 1
             self._queue.put_nowait((Derive(digest), repository))

@@ -10,23 +10,19 @@ import contextlib
 import dataclasses
 import logging
 import time
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    Collection,
-    Iterable,
-    Iterator,
-    Sequence,
-)
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from typing import TypeVar
 
-from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.core_client.rejections import PacksChanged
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Clock, Origin
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.verify.ingest import IngestResult
@@ -66,132 +62,146 @@ def silent(_message: str) -> None:
     """Discards the report."""
 
 
-@contextlib.contextmanager
-def counted(edge: EdgeContext, kind: str, path: str) -> Iterator[Run]:
-    """Shows a run in the node's status; counts it, its result and its time, however it ends."""
-    started = time.monotonic()
-    run, shown = Run(), f"{kind} {path}"
-    edge.upkeep.append(shown)
-    try:
-        yield run
-    finally:
-        edge.upkeep.remove(shown)
-        result = "failed"
-        if run.outcome is not None:
-            result = "done" if run.outcome.packs_removed else "nothing"
-        edge.metrics.upkeep_runs.labels(kind, result).inc()
-        edge.metrics.upkeep_seconds.labels(kind).inc(time.monotonic() - started)
+class PackSwitch:
+    """The steps that a consolidation and a prune share."""
 
+    def __init__(
+        self,
+        core: Core,
+        disk: DiskReserve,
+        reads: Reads,
+        clock: Clock,
+        metrics: EdgeMetrics,
+        limits: StorageLimits,
+    ) -> None:
+        self._core = core
+        self._disk = disk
+        self._reads = reads
+        self._clock = clock
+        self._metrics = metrics
+        self._limits = limits
+        self.lock = asyncio.Lock()  # one run at a time on a node
+        self.running: list[str] = []  # the runs that work or wait, for people
 
-async def build(
-    edge: EdgeContext,
-    job: Job[_T],
-    repository: PackSetDescription,
-    replaced_bytes: int,
-    progress: Progress,
-) -> _T:
-    """Runs a job that puts a new pack, durable, into this node's quarantine; returns its answer.
+    @contextlib.contextmanager
+    def counted(self, kind: str, path: str) -> Iterator[Run]:
+        """Shows a run in the node's status; counts it, its result and its time, however it ends."""
+        started = time.monotonic()
+        run, shown = Run(), f"{kind} {path}"
+        self.running.append(shown)
+        try:
+            yield run
+        finally:
+            self.running.remove(shown)
+            result = "failed"
+            if run.outcome is not None:
+                result = "done" if run.outcome.packs_removed else "nothing"
+            self._metrics.upkeep_runs.labels(kind, result).inc()
+            self._metrics.upkeep_seconds.labels(kind).inc(time.monotonic() - started)
 
-    Raises StorageFull, before anything is built, when a pack as large as those it replaces would
-    not leave the reserve of this node's disk.
-    """
-    edge.disk.check_new(replaced_bytes)
-    async with _worker(edge) as worker:
-        return await worker.run(job, repository, edge.config.limits.worker_timeout_s, progress)
+    async def build(
+        self, job: Job[_T], repository: PackSetDescription, replaced_bytes: int, progress: Progress
+    ) -> _T:
+        """Runs a job that puts a new pack, durable, into this node's quarantine; returns its
+        answer.
 
+        Raises StorageFull, before anything is built, when a pack as large as those it replaces
+        would not leave the reserve of this node's disk.
+        """
+        self._disk.check_new(replaced_bytes)
+        async with self._worker() as worker:
+            return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
 
-@contextlib.asynccontextmanager
-async def _worker(edge: EdgeContext) -> AsyncIterator[WorkerPool]:
-    """A worker process of this run's own: those of the edge are there for clients."""
-    pool = WorkerPool(1, edge.config.limits, 1)
-    try:
-        await pool.start()
-        yield pool
-    finally:
-        await pool.close()
+    @contextlib.asynccontextmanager
+    async def _worker(self) -> AsyncIterator[WorkerPool]:
+        """A worker process of this run's own: those of the edge are there for clients."""
+        pool = WorkerPool(1, self._limits, 1)
+        try:
+            await pool.start()
+            yield pool
+        finally:
+            await pool.close()
 
+    def command_at(self, origin: Origin, counter: int, removed: Iterable[bytes]) -> log_pb2.Command:
+        """A separate request for these packs at this revision. A repeat finds them replaced, and a
+        rebuilt pack does not inherit the refusal of earlier packs."""
+        packs = b"".join(removed).hex()
+        command = origin.step(f"replace packs at {counter}: {packs}").command()
+        # Building and checking may have taken longer than requests are remembered.
+        command.first_seen_ms = self._clock.now_ms()
+        return command
 
-def command_at(
-    edge: EdgeContext, origin: Origin, counter: int, removed: Iterable[bytes]
-) -> log_pb2.Command:
-    """A separate request for these packs at this revision. A repeat finds them replaced, and a
-    rebuilt pack does not inherit the refusal of earlier packs."""
-    packs = b"".join(removed).hex()
-    command = origin.step(f"replace packs at {counter}: {packs}").command()
-    # Building and checking may have taken longer than requests are remembered.
-    command.first_seen_ms = edge.clock_ms()
-    return command
+    async def prove(
+        self,
+        view: RepositoryView,
+        pack: log_pb2.PackAddition,
+        removed: Collection[bytes],
+        command: log_pb2.Command,
+    ) -> None:
+        """Every replica that can be reached gets the new pack and checks `command` with it.
 
-
-async def prove(
-    edge: EdgeContext,
-    storage: StateReader,
-    view: RepositoryView,
-    pack: log_pb2.PackAddition,
-    removed: Collection[bytes],
-    command: log_pb2.Command,
-) -> None:
-    """Every replica that can be reached gets the new pack and checks `command` with it.
-
-    Raises:
-        PacksChanged: packs that it removes disappeared meanwhile, so no replica can check it.
-        Unavailable: no majority checked it in `limits.worker_timeout_s`.
-        Rejected: a replica finds it wrong.
-    """
-    checks = asyncio.create_task(
-        edge.core.replicate_pack(
-            view.group,
-            view.repository_id,
-            pack,
-            edge.config.limits.worker_timeout_s,
-            replacement=command,
+        Raises:
+            PacksChanged: packs that it removes disappeared meanwhile, so no replica can check it.
+            Unavailable: no majority checked it in `limits.worker_timeout_s`.
+            Rejected: a replica finds it wrong.
+        """
+        checks = asyncio.create_task(
+            self._core.replicate_pack(
+                view.group,
+                view.repository_id,
+                pack,
+                self._limits.worker_timeout_s,
+                replacement=command,
+            )
         )
-    )
-    try:
-        while not (await asyncio.wait({checks}, timeout=_LOOK_INTERVAL_S))[0]:
-            rows = await asyncio.to_thread(storage.packs, view.repository_id)
-            if not {row.digest for row in rows}.issuperset(removed):
-                raise PacksChanged("the packs were replaced while replicas checked a replacement")
-        await checks
-    finally:
-        checks.cancel()
+        try:
+            while not (await asyncio.wait({checks}, timeout=_LOOK_INTERVAL_S))[0]:
+                rows = await asyncio.to_thread(
+                    self._reads.reader(view.group).packs, view.repository_id
+                )
+                if not {row.digest for row in rows}.issuperset(removed):
+                    raise PacksChanged(
+                        "the packs were replaced while replicas checked a replacement"
+                    )
+            await checks
+        finally:
+            checks.cancel()
 
-
-def switched(
-    edge: EdgeContext,
-    command: log_pb2.Command,
-    applied: log_pb2.Result,
-    before: Sequence[PackRow],
-    digests: Sequence[bytes],
-    result: IngestResult | None,
-    dropped: int,
-) -> Outcome:
-    """The account of a replacement that was applied: `digests`, of the packs `before`, went."""
-    added = set() if result is None else {result.digest}
-    going = set(digests) - added
-    removed = [row for row in before if row.digest in going]
-    revision = applied.repository.revision
-    outcome = Outcome(
-        revision=(revision.incarnation, revision.counter),
-        packs_before=len(before),
-        packs_after=len(({row.digest for row in before} - going) | added),
-        packs_removed=len(removed),
-        bytes_removed=sum(row.pack_bytes for row in removed),
-        bytes_added=0 if result is None else result.pack_bytes,
-        objects=0 if result is None else result.object_count,
-        objects_dropped=dropped,
-    )
-    edge.metrics.upkeep_packs_removed.inc(outcome.packs_removed)
-    log.info(
-        "packs replaced",
-        extra=fields(
-            repository=applied.repository.repository_id,
-            kind=command.WhichOneof("kind"),
-            packs_removed=outcome.packs_removed,
-            bytes_removed=outcome.bytes_removed,
-            bytes_added=outcome.bytes_added,
-            objects=outcome.objects,
-            objects_dropped=outcome.objects_dropped,
-        ),
-    )
-    return outcome
+    def switched(
+        self,
+        command: log_pb2.Command,
+        applied: log_pb2.Result,
+        before: Sequence[PackRow],
+        digests: Sequence[bytes],
+        result: IngestResult | None,
+        dropped: int,
+    ) -> Outcome:
+        """The account of a replacement that was applied: `digests`, of the packs `before`, went."""
+        added = set() if result is None else {result.digest}
+        going = set(digests) - added
+        removed = [row for row in before if row.digest in going]
+        revision = applied.repository.revision
+        outcome = Outcome(
+            revision=(revision.incarnation, revision.counter),
+            packs_before=len(before),
+            packs_after=len(({row.digest for row in before} - going) | added),
+            packs_removed=len(removed),
+            bytes_removed=sum(row.pack_bytes for row in removed),
+            bytes_added=0 if result is None else result.pack_bytes,
+            objects=0 if result is None else result.object_count,
+            objects_dropped=dropped,
+        )
+        self._metrics.upkeep_packs_removed.inc(outcome.packs_removed)
+        log.info(
+            "packs replaced",
+            extra=fields(
+                repository=applied.repository.repository_id,
+                kind=command.WhichOneof("kind"),
+                packs_removed=outcome.packs_removed,
+                bytes_removed=outcome.bytes_removed,
+                bytes_added=outcome.bytes_added,
+                objects=outcome.objects,
+                objects_dropped=outcome.objects_dropped,
+            ),
+        )
+        return outcome

@@ -24,36 +24,26 @@ import random
 from collections.abc import Callable
 from sqlite3 import Connection
 
-from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import repository_cut, retention_horizon_ms
 from quorepo.cluster.state.rows import PackRow, PackUse, PruneRoots
 from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import NeededAgain, PacksChanged, check_result
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryWasCut
-from quorepo.rpc.edge.upkeep.pack_switch import (
-    Outcome,
-    Progress,
-    build,
-    command_at,
-    counted,
-    prove,
-    silent,
-    switched,
-)
+from quorepo.rpc.edge.upkeep.pack_switch import Outcome, PackSwitch, Progress, silent
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.verification import pack_addition
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
-from quorepo.storage.upkeep.upkeep_jobs import (
-    Prune,
-    Retain,
-)
+from quorepo.storage.upkeep.upkeep_jobs import Prune, Retain
 from quorepo.storage.upkeep.upkeep_plan import turn_of
 from quorepo.storage.verify.ingest import IngestResult
 
@@ -77,9 +67,24 @@ class _Built:
 class Pruning:
     """Prunes repositories, on demand and by themselves."""
 
-    def __init__(self, edge: EdgeContext, storage: StateReader) -> None:
-        self._edge = edge
-        self._storage = storage
+    def __init__(
+        self,
+        core: Core,
+        disk: DiskReserve,
+        pack_switch: PackSwitch,
+        reads: Reads,
+        clock: Clock,
+        metrics: EdgeMetrics,
+        storage_config: StorageSection,
+    ) -> None:
+        self._core = core
+        self._disk = disk
+        self._pack_switch = pack_switch
+        self._reads = reads
+        self._clock = clock
+        self._metrics = metrics
+        self._storage_config = storage_config
+        self._storage = reads.reader(GROUP_STORAGE)
         self._looked_s: dict[str, float] = {}  # when repositories were looked at, Unix time
         # Revisions at which everything was old and nothing dead: they stay that way.
         self._clean: dict[str, int] = {}
@@ -102,7 +107,7 @@ class Pruning:
         """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
         a time of its own, so that a start or a new leader does not trigger a check of all of them.
         """
-        settings = self._edge.config.storage
+        settings = self._storage_config
         if not settings.prune or self._clean.get(use.repository_id) == use.counter:
             return False
         last_s = max(leads_since_s, self._looked_s.get(use.repository_id, 0.0))
@@ -113,7 +118,7 @@ class Pruning:
 
     async def look_after(self, use: PackUse, path: str, origin: Origin) -> None:
         """Prunes a repository if enough of it is dead. Raises as `prune`."""
-        settings = self._edge.config.storage
+        settings = self._storage_config
         started_s = self._now_s()
         await self._prune(
             path,
@@ -132,12 +137,12 @@ class Pruning:
                 del table[repository_id]
 
     def _now_s(self) -> float:
-        return self._edge.clock_ms() / 1000
+        return self._clock.now_ms() / 1000
 
     def _horizon_ms(self, state: Connection, grace_s: float | None) -> int:
         if grace_s is not None:
             return log_time_ms(state) - int(grace_s * 1000)
-        grace_ms = int(self._edge.config.storage.prune_grace_s * 1000)
+        grace_ms = int(self._storage_config.prune_grace_s * 1000)
         return retention_horizon_ms(state, log_time_ms(state), grace_ms)
 
     # ---- the steps
@@ -151,10 +156,10 @@ class Pruning:
         dead_part: float = 0.0,
         bytes_max: int = 0,
     ) -> Outcome:
-        with counted(self._edge, "prune", path) as run:
+        with self._pack_switch.counted("prune", path) as run:
             for _ in range(_BUILDS_MAX):
-                async with self._edge.upkeep_lock:
-                    view = await self._edge.reads.open(path)
+                async with self._pack_switch.lock:
+                    view = await self._reads.open(path)
                     built = await self._build(view, grace_s, progress, dead_part, bytes_max)
                     if built is None:
                         count = len(view.pack_rows)
@@ -166,7 +171,7 @@ class Pruning:
                         return run.outcome
                     except (PacksChanged, NeededAgain) as error:
                         log.info("prune starts over", extra=fields(error=str(error)))
-                        self._edge.metrics.upkeep_retries.labels("prune").inc()
+                        self._metrics.upkeep_retries.labels("prune").inc()
             raise Unavailable(
                 "the packs change faster than they are pruned", next_step="try again later"
             )
@@ -200,7 +205,7 @@ class Pruning:
         repository = describe(view.layout, repository_id, digests, view.object_format)
         new_bytes = sum(row.pack_bytes for row in old)  # at most
         if bytes_max:
-            disk = self._edge.disk
+            disk = self._disk
             room = max(1, disk.free_bytes() - disk.reserve_bytes)
             new_bytes = bytes_max = min(bytes_max, room, new_bytes)
         job = Prune(
@@ -210,9 +215,9 @@ class Pruning:
             dead_bytes_min=max(1, int(dead_part * all_bytes)),
             bytes_max=bytes_max,
         )
-        answer = await build(self._edge, job, repository, new_bytes, progress)
+        answer = await self._pack_switch.build(job, repository, new_bytes, progress)
         dead_bytes = answer.dead_bytes
-        self._edge.metrics.upkeep_dead_bytes.inc(dead_bytes)
+        self._metrics.upkeep_dead_bytes.inc(dead_bytes)
         log.info(
             "looked for dead objects",
             extra=fields(
@@ -245,11 +250,11 @@ class Pruning:
                 index_bytes=row.index_bytes,
             )
         command = self._command(view, built, origin, built.roots.counter)
-        await prove(self._edge, self._storage, view, pack, command.prune.removed, command)
+        await self._pack_switch.prove(view, pack, command.prune.removed, command)
 
     async def _order(self, view: RepositoryView, built: _Built, origin: Origin) -> Outcome:
         """Raises PacksChanged: it has to be built again. Unavailable: overtaken every time."""
-        attempts_max = self._edge.config.storage.prune_attempts_max
+        attempts_max = self._storage_config.prune_attempts_max
         removed = {row.digest for row in built.removed}
         for _ in range(attempts_max):
             row = await asyncio.to_thread(self._storage.repository, view.repository_id)
@@ -258,10 +263,9 @@ class Pruning:
             command = self._command(view, built, origin, row.counter)
             try:
                 applied = check_result(
-                    await self._edge.core.propose(view.group, command, PROPOSE_TIMEOUT_S)
+                    await self._core.propose(view.group, command, PROPOSE_TIMEOUT_S)
                 )
-                return switched(
-                    self._edge,
+                return self._pack_switch.switched(
                     command,
                     applied,
                     built.roots.packs,
@@ -275,7 +279,7 @@ class Pruning:
                     one.digest for one in rows
                 }:
                     raise
-                self._edge.metrics.prune_attempts_overtaken.inc()
+                self._metrics.prune_attempts_overtaken.inc()
             await asyncio.sleep(random.uniform(0, _PAUSE_S_MAX))  # noqa: S311
         raise Unavailable(
             f"pushes overtook the prune {attempts_max} times (storage.prune_attempts_max)",
@@ -287,7 +291,7 @@ class Pruning:
     ) -> log_pb2.Command:
         """The prune, computed from revision `counter`: built earlier, and proven up to it."""
         removed = [row.digest for row in built.removed]
-        command = command_at(self._edge, origin, counter, removed)
+        command = self._pack_switch.command_at(origin, counter, removed)
         body = command.prune
         body.repository_id = view.repository_id
         body.prune_epoch = built.roots.prune_epoch

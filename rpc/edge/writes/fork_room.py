@@ -11,7 +11,10 @@ import os
 from collections.abc import AsyncIterator
 from sqlite3 import Connection
 
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.disk.disk_space import INODES_KEY, RESERVE_KEY
 from quorepo.storage.disk.links import needs_copy
@@ -28,21 +31,26 @@ _LINKS_MIN = 1000  # that every supported file system allows
 class ForkRoom:
     """Counts the forks that this edge has under way. Lives in its event loop."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
+    def __init__(
+        self, core: Core, reads: Reads, node: NodeSection, storage_config: StorageSection
+    ) -> None:
+        self._core = core
+        self._reads = reads
+        self._node = node
+        self._storage_config = storage_config
         self._forks = 0
         self._bytes = 0
 
     @contextlib.asynccontextmanager
     async def taken(self, source: RepositoryView, new_path: str) -> AsyncIterator[None]:
         """Holds room for one fork while the block runs. Raises StorageFull."""
-        own, copied = await self._edge.reads.in_group(source.group, lambda c: _cost(c, source))
+        own, copied = await self._reads.in_group(source.group, lambda c: _cost(c, source))
         self._forks += 1
         self._bytes += own
         try:
             lack = await self._lack(copied)
             # A fork to a taken path makes nothing, and may be a repeat that must get its answer.
-            if lack and await self._edge.reads.find(new_path) is None:
+            if lack and await self._reads.find(new_path) is None:
                 why = "its packs have no free links and must be copied, and " if copied else ""
                 raise StorageFull(
                     f"no room for a fork of {source.path!r}: {why}{lack}; nothing was changed",
@@ -55,16 +63,15 @@ class ForkRoom:
 
     async def _lack(self, copied: int) -> str:
         """What is missing on this node, or on half of the nodes; empty if the forks fit."""
-        config = self._edge.config
-        disk = os.statvfs(config.node.data_dir)
+        disk = os.statvfs(self._node.data_dir)
         inodes = _NODES * self._forks * _FOLDER_INODES
-        if disk.f_files and disk.f_favail < inodes + config.storage.reserve_inodes:
-            return f"node {config.node.name} needs {inodes} free inodes above {INODES_KEY}"
+        if disk.f_files and disk.f_favail < inodes + self._storage_config.reserve_inodes:
+            return f"node {self._node.name} needs {inodes} free inodes above {INODES_KEY}"
         size = _NODES * self._bytes + copied
-        needed = size + config.storage.reserve_bytes
-        short = [config.node.name] if disk.f_bavail * disk.f_frsize < needed else []
+        needed = size + self._storage_config.reserve_bytes
+        short = [self._node.name] if disk.f_bavail * disk.f_frsize < needed else []
         if not short and (copied or size > _SMALL_BYTES):
-            views = (await self._edge.core.status()).views
+            views = (await self._core.status()).views
             short = [view.node for view in views if view.condition.disk_free_bytes < needed]
             if 2 * len(short) < len(views):
                 return ""

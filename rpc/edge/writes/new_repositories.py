@@ -14,30 +14,26 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from quorepo.cluster.state.machine_repositories import head_problem
-from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.config.git_settings import is_hidden
-from quorepo.rpc.edge.access.access_changes import make_creator_admin
-from quorepo.rpc.edge.access.repeats import check_answer
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.git_settings import GitSection, is_hidden
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.repeats import Repeats
 from quorepo.rpc.edge.core_client.batches import beside_the_log
-from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.origin import Origin
-from quorepo.rpc.edge.request.record import Change, current_change
+from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.rights import Place
-from quorepo.rpc.edge.writes.push_checks import Change as RefChange
+from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.push_checks import early_refusals
 from quorepo.rpc.edge.writes.ref_parts import Room, default_branch
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
+from quorepo.rpc.edge.writes.reservations import Reservations
 from quorepo.rpc.edge.writes.staged_repositories import StagedRepositories
-from quorepo.rpc.edge.writes.transactions import (
-    Series,
-    Target,
-    Transactions,
-    Verified,
-    refusal_reasons,
-)
-from quorepo.rpc.edge.writes.verification import Verifier
+from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
+from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     AlreadyExists,
     CorruptPack,
@@ -48,12 +44,10 @@ from quorepo.storage.errors import (
     Rejected,
     Unavailable,
 )
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 
 _BRANCHES = b"refs/heads/"
-# How long a majority may need to take a pack; the same as for a push.
-_REPLICATE_TIMEOUT_S = 10.0
-_REPLICATE_BYTES_PER_S = 1024 * 1024
 _EMPTY_ATTEMPTS = 4  # that a repeat finds; each further one needs another deletion at the path
 
 
@@ -90,17 +84,38 @@ class NewRepositories:
     COPYING = "Copying the pack to a majority of nodes"
     COMMITTING = "Waiting for a majority to agree"
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._storage = StateReader(edge.reads.layout(GROUP_STORAGE))
-        self._room = Room.of(edge.config)
-        self._transactions = Transactions(edge)
-        self._staged = StagedRepositories(edge, self._transactions, self._storage)
-
-    def close(self) -> None:
-        """Closes the connection to the state."""
-        self._storage.close()
-        self._staged.close()
+    def __init__(
+        self,
+        access_changes: AccessChanges,
+        disk: DiskReserve,
+        push_slots: Slots,
+        reads: Reads,
+        repeats: Repeats,
+        reservations: Reservations,
+        room: Room,
+        staged: StagedRepositories,
+        transactions: Transactions,
+        verifier: Verifier,
+        tasks: Tasks,
+        metrics: EdgeMetrics,
+        git: GitSection,
+        limits: StorageLimits,
+    ) -> None:
+        self._access_changes = access_changes
+        self._disk = disk
+        self._push_slots = push_slots
+        self._reads = reads
+        self._repeats = repeats
+        self._reservations = reservations
+        self._room = room
+        self._staged = staged
+        self._transactions = transactions
+        self._verifier = verifier
+        self._tasks = tasks
+        self._metrics = metrics
+        self._git = git
+        self._limits = limits
+        self._storage = reads.reader(GROUP_STORAGE)
 
     async def made_before(self, path: str, origin: Origin) -> Made | None:
         """What this same request made already; None when it may still make it.
@@ -112,7 +127,7 @@ class NewRepositories:
         """
         if (made := await self.made(origin)) is not None:
             return await self._repeated(made, origin)
-        if await self._edge.reads.find(path, consistency="local") is not None:
+        if await self._reads.find(path, consistency="local") is not None:
             raise _exists(path)
         return None
 
@@ -122,8 +137,8 @@ class NewRepositories:
         Raises:
             Unavailable, StorageFull
         """
-        with self._edge.push_slots.take():
-            self._edge.disk.check_new()
+        with self._push_slots.take():
+            self._disk.check_new()
 
     async def made(self, origin: Origin) -> Made | None:
         """What this request made, as far as the log still keeps it.
@@ -131,12 +146,12 @@ class NewRepositories:
         Raises:
             Unavailable: that can't be told now.
         """
-        await self._edge.reads.confirm()
-        return await self._edge.reads.in_thread(lambda: self._kept(origin))
+        await self._reads.confirm()
+        return await self._reads.in_thread(lambda: self._kept(origin))
 
     def visible(self, refs: Sequence[tuple[bytes, bytes]]) -> list[tuple[bytes, bytes]]:
         """The refs that are not hidden here; a push could not have set the others."""
-        hidden = self._edge.config.git.hidden_prefixes
+        hidden = self._git.hidden_prefixes
         return [(name, oid) for name, oid in refs if not is_hidden(name, hidden)]
 
     async def check_refs(self, content: Content) -> None:
@@ -145,7 +160,7 @@ class NewRepositories:
         Raises:
             InvalidArgument: no ref, or a bad name. LimitExceeded: too many refs.
         """
-        limits = self._edge.config.limits
+        limits = self._limits
         if not content.refs:
             raise InvalidArgument(
                 "there is no branch or tag to make a repository of",
@@ -156,19 +171,14 @@ class NewRepositories:
                 f"{len(content.refs)} refs, limits.refs_per_push_max is {limits.refs_per_push_max}",
                 limit="limits.refs_per_push_max",
             )
-        refused = await self._edge.reads.in_thread(
+        refused = await self._reads.in_thread(
             lambda: early_refusals(_changes(content), {}, None, content.object_format, limits)
         )
         for position, reason in refused.items():
             raise InvalidArgument(f"ref {_shown(content.refs[position][0])}: {reason}")
 
     async def make(
-        self,
-        path: str,
-        content: Content,
-        pack: Path,
-        origin: Origin,
-        tell: Callable[[str], None],
+        self, path: str, content: Content, pack: Path, origin: Origin, tell: Callable[[str], None]
     ) -> Made:
         """Verifies the pack at `pack`, an upload of group `GROUP_STORAGE`, and makes the
         repository. Until the transaction is proposed, cancelling leaves nothing behind; from then
@@ -185,9 +195,9 @@ class NewRepositories:
         await self.check_refs(content)
         target = Target(path, None, content.object_format)
         changes = _changes(content)
-        verifier = Verifier(self._edge, changes, tell)
-        with self._edge.push_slots.take(), _naming_shallow_sources():
-            verified = await verifier.verify_upload(target, pack)
+        verification = self._verifier.begin(changes, tell)
+        with self._push_slots.take(), _naming_shallow_sources():
+            verified = await verification.verify_upload(target, pack)
         parts = list(self._room.parts(changes))
         if len(parts) == 1:
             place = await self._transactions.place(target, origin)
@@ -197,23 +207,20 @@ class NewRepositories:
         try:
             for addition in beside_the_log(verified.packs):
                 tell(self.COPYING)
-                timeout_s = _REPLICATE_TIMEOUT_S + addition.pack_bytes / _REPLICATE_BYTES_PER_S
-                await self._edge.core.replicate_pack(
-                    place.group, place.repository_id, addition, timeout_s
-                )
+                await self._transactions.replicate(place, addition)
         except BaseException:
             if len(parts) > 1:
-                self._edge.spawn(self._staged.drop(place, origin), f"drop {place.path}")
+                self._tasks.spawn(self._staged.drop(place, origin), f"drop {place.path}")
             raise
         tell(self.COMMITTING)
         series = Series(place, final_path=path)
-        work = self._commit(path, series, verified, parts, content, origin, verifier)
-        return await self._edge.finish(work, f"new repository {path}")
+        work = self._commit(path, series, verified, parts, content, origin, verification)
+        return await self._tasks.finish(work, f"new repository {path}")
 
     async def make_empty(self, path: str, content: Content, origin: Origin) -> Made:
         """Makes the repository of a source that has no ref, with the source's HEAD if that can be a
         branch here. Raises as `make`."""
-        head, hidden = content.head, self._edge.config.git.hidden_prefixes
+        head, hidden = content.head, self._git.hidden_prefixes
         if head_problem(head) or is_hidden(head, hidden):
             head = b""
 
@@ -225,11 +232,11 @@ class NewRepositories:
             return command
 
         async def create() -> Made:
-            result = await self._edge.repositories.reservations.make(path, origin, command_for)
+            result = await self._reservations.make(path, origin, command_for)
             made = Made(path, result.repository.revision, result.repository.repository_id)
             return await self._repeated(made, origin)
 
-        return await self._edge.finish(create(), f"new repository {path}")
+        return await self._tasks.finish(create(), f"new repository {path}")
 
     async def _commit(
         self,
@@ -239,13 +246,13 @@ class NewRepositories:
         parts: Sequence[Sequence[RefChange]],
         content: Content,
         origin: Origin,
-        verifier: Verifier,
+        verification: Verification,
     ) -> Made:
         head = content.head or default_branch([name for name, _oid in content.refs])
         try:
             if len(parts) > 1:
                 result = await self._staged.fill(
-                    path, verified, parts, series, origin, verifier, head
+                    path, verified, parts, series, origin, verification, head
                 )
             else:
                 result = await self._transactions.commit(
@@ -253,7 +260,7 @@ class NewRepositories:
                     parts[0],
                     atomic=True,
                     origin=origin,
-                    verify=verifier.verify,
+                    verify=verification.verify,
                     series=series,
                     answer=Transactions.first_answer(path),
                     must_create=True,
@@ -270,15 +277,17 @@ class NewRepositories:
         if len(parts) > 1 and (record := current_change()) is not None:
             record.asked(_changes(content))
         # Prepares a picture for the next reader, and the derived files of a large pack.
-        look = self._edge.reads.find(path, consistency="local")
-        self._edge.spawn(look, f"look at {path}")
-        await make_creator_admin(self._edge, origin, Place(path, series.place.repository_id))
+        look = self._reads.find(path, consistency="local")
+        self._tasks.spawn(look, f"look at {path}")
+        await self._access_changes.make_creator_admin(
+            origin, Place(path, series.place.repository_id)
+        )
         return Made(path, result.revision, series.place.repository_id)
 
     async def _repeated(self, made: Made, origin: Origin) -> Made:
         """The first attempt may have ended between the repository and its creator's grant."""
-        await check_answer(self._edge, origin, made.repository_id)
-        await make_creator_admin(self._edge, origin, Place(made.path, made.repository_id))
+        await self._repeats.check_answer(origin, made.repository_id)
+        await self._access_changes.make_creator_admin(origin, Place(made.path, made.repository_id))
         return made
 
     async def _made_elsewhere(self, origin: Origin) -> Made | None:
@@ -306,32 +315,33 @@ class NewRepositories:
         finished = self._staged.finished(origin.request_id)
         return None if finished is None else Made(*finished)
 
+    @contextlib.contextmanager
+    def telling_the_end(self, source: str, path: str) -> Iterator[dict[str, object]]:
+        """Counts how a creation ended and adds it to the record of the request, with what is put
+        into the dictionary.
 
-@contextlib.contextmanager
-def telling_the_end(edge: EdgeContext, source: str, path: str) -> Iterator[dict[str, object]]:
-    """Counts how a creation ended and adds it to the record of the request, with what is put into
-    the dictionary.
-
-    `source` is "bundle" or "url".
-    """
-    result, also = "failed", dict[str, object](source=source)
-    record = current_change() or Change("import", "", "")
-    record.path = path
-    try:
-        yield also
-        result = "ok"
-        record.settle("applied")
-    except asyncio.CancelledError:
-        result = "cancelled"
-        record.settle("unknown" if record.is_proposed else "not_applied", "CANCELLED", "cancelled")
-        raise
-    except Exception as error:
-        result = "unknown" if isinstance(error, OutcomeUnknown) else "failed"
-        record.failed(error)
-        raise
-    finally:
-        edge.metrics.imports.labels(source, result).inc()
-        record.details.update(also)
+        `source` is "bundle" or "url".
+        """
+        result, also = "failed", dict[str, object](source=source)
+        record = current_change() or Change("import", "", "")
+        record.path = path
+        try:
+            yield also
+            result = "ok"
+            record.settle("applied")
+        except asyncio.CancelledError:
+            result = "cancelled"
+            record.settle(
+                "unknown" if record.is_proposed else "not_applied", "CANCELLED", "cancelled"
+            )
+            raise
+        except Exception as error:
+            result = "unknown" if isinstance(error, OutcomeUnknown) else "failed"
+            record.failed(error)
+            raise
+        finally:
+            self._metrics.imports.labels(source, result).inc()
+            record.details.update(also)
 
 
 @contextlib.contextmanager

@@ -17,39 +17,56 @@ import asyncio
 import contextlib
 import dataclasses
 import logging
+import shlex
 from collections.abc import Callable, Mapping
 
 import msgspec
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.access.access_changes import make_creator_admin
+from quorepo.rpc.config.git_settings import GitSection
+from quorepo.rpc.config.node_config import PushSection
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import rules_for
-from quorepo.rpc.edge.access.repeats import own_change
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.access.repeats import Repeats
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.rejections import RequestExpired, foreign_request
-from quorepo.rpc.edge.reads.advertisement import check_push_creates
-from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.advertisement import RECEIVE_PACK, Advertisement, encoded_refs
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.record import Change, current_change
+from quorepo.rpc.edge.request.failures import Failures
+from quorepo.rpc.edge.request.origin import Clock, Origins
+from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.reply import Liveness, Reply
 from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
-from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.rpc.edge.writes.push_outcome import Outcome, is_fault
 from quorepo.rpc.edge.writes.push_parts import PushParts
-from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecks
-from quorepo.rpc.edge.writes.transactions import Series, Target, Transactions, Verified
-from quorepo.rpc.edge.writes.verification import Verifier
+from quorepo.rpc.edge.writes.ref_parts import Room
+from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker
+from quorepo.rpc.edge.writes.transactions import Series, Transactions
+from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
+from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import (
     CorruptPack,
     InvalidArgument,
     LimitExceeded,
     OutcomeUnknown,
     QuorepoError,
+    RepositoryNotFound,
     StorageFull,
     Unavailable,
+)
+from quorepo.storage.git.advertise import (
+    PushClient,
+    RefsView,
+    advertise_receive_pack,
+    advertise_unborn,
 )
 from quorepo.storage.git.receive_pack import (
     KEEPALIVE,
@@ -61,6 +78,7 @@ from quorepo.storage.git.receive_pack import (
     push_error,
     push_progress,
 )
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.verify.fsck_policy import can_be_relaxed
 
@@ -72,46 +90,104 @@ _CLOCK_OFF = (
     "the clock of this node is off by hours, and the cluster takes nothing that it dates; nothing "
     "was changed; use another node, and tell its operator: quorepo cluster health"
 )
-# The wait for a majority to take a pack: as long as the wait for a leader, plus a second per MiB.
-_REPLICATE_TIMEOUT_S = 10.0
-_REPLICATE_BYTES_PER_S = 1024 * 1024
 _WARNINGS_MAX = 20
 _NAMED_MAX = 10  # refs in a sentence
 _CHECKED_AT_ONCE_MAX = 100  # refs; of more it takes long enough for others to notice
 _PACK_REFUSALS = (CorruptPack, InvalidArgument, LimitExceeded, StorageFull)
 
 
-async def receive_pack(
-    edge: EdgeContext,
-    identity: Identity,
-    path: str,
-    incoming: Incoming,
-    reply: Reply,
-    request_id: bytes | None = None,
-) -> log_pb2.Revision | None:
-    """Serves the body of one push; everything that goes wrong is part of the answer.
+@dataclasses.dataclass(eq=False, repr=False)
+class Pushes:
+    """Serves pushes for every protocol."""
 
-    Args:
-        path: normalized; need not name a repository when the configuration lets pushes create one.
-        request_id: of a client that may repeat the push: it is done once, and answered as the first
-            time.
+    access_changes: AccessChanges
+    directory: Directory
+    disk: DiskReserve
+    guard: Guard
+    push_slots: Slots
+    reads: Reads
+    repeats: Repeats
+    room: Room
+    rule_checker: RuleChecker
+    transactions: Transactions
+    verifier: Verifier
+    tasks: Tasks
+    origins: Origins
+    clock: Clock
+    failures: Failures
+    metrics: EdgeMetrics
+    git: GitSection
+    limits: StorageLimits
+    push_config: PushSection
 
-    Returns:
-        The revision that the repository is at after it; None: there is none, or it is not known.
+    async def advertise(
+        self, path: str, version: int, preamble: bytes = b"", client: PushClient = "any"
+    ) -> Advertisement:
+        """The refs for a push. A client that asks for protocol 2 gets 0: git has no 2 for pushes.
+        Nothing is created here. `client` decides what is offered where there is no repository yet.
 
-    Raises:
-        NotFound: no such repository, and this push may not create it. `reply` was not used.
-        ConnectionError, CancelledError: the client is gone.
-    """
-    incoming.expect(edge.config.limits.request_bytes_per_s_min)
-    if await _is_probe(incoming):
-        if (record := current_change()) is not None:
-            record.is_read = True
-        return None
-    push = _Push(edge, identity, path, incoming, reply, request_id)
-    with edge.metrics.phase("total"):
-        await push.run()
-    return push.revision
+        Raises:
+            NotFound: no such repository, and a push may not create it.
+            Unavailable
+        """
+        self.metrics.advertisements.labels(RECEIVE_PACK).inc()
+        spoken = 1 if version == 1 else 0
+
+        def encode_refs(refs: RefsView) -> bytes:
+            return preamble + advertise_receive_pack(refs, spoken)
+
+        try:
+            view = await self.reads.find(path)
+        except Unavailable:
+            self.metrics.pushes.labels("failed").inc()  # git ends here: no push comes
+            raise
+        if view is not None:
+            key = f"{RECEIVE_PACK} {spoken} {len(preamble)}"
+            body = await encoded_refs(self.reads, view, key, encode_refs)
+            return Advertisement(body, view)
+        self.check_creates(path)
+        return Advertisement(preamble + advertise_unborn(spoken, client), None)
+
+    async def receive_pack(
+        self,
+        identity: Identity,
+        path: str,
+        incoming: Incoming,
+        reply: Reply,
+        request_id: bytes | None = None,
+    ) -> log_pb2.Revision | None:
+        """Serves the body of one push; everything that goes wrong is part of the answer.
+
+        Args:
+            path: normalized; need not name a repository when the configuration lets pushes create
+            one. request_id: of a client that may repeat the push: it is done once, and answered as
+            the first
+                time.
+
+        Returns:
+            The revision that the repository is at after it; None: there is none, or it is not
+            known.
+
+        Raises:
+            NotFound: no such repository, and this push may not create it. `reply` was not used.
+            ConnectionError, CancelledError: the client is gone.
+        """
+        incoming.expect(self.limits.request_bytes_per_s_min)
+        if await _is_probe(incoming):
+            if (record := current_change()) is not None:
+                record.is_read = True
+            return None
+        push = _Push(self, identity, path, incoming, reply, request_id)
+        with self.metrics.phase("total"):
+            await push.run()
+        return push.revision
+
+    def check_creates(self, path: str) -> None:
+        """Raises RepositoryNotFound unless a push may create a repository at this free path. A push
+        to the old path of a renamed repository is meant for that repository."""
+        if not self.push_config.create_on_push or self.directory.renamed_from(path):
+            next_step = f"create it with: quorepo repo create {shlex.quote(path)}"
+            raise RepositoryNotFound(path, next_step=next_step)
 
 
 async def _is_probe(incoming: Incoming) -> bool:
@@ -126,19 +202,19 @@ async def _is_probe(incoming: Incoming) -> bool:
 class _Push:
     def __init__(
         self,
-        edge: EdgeContext,
+        pushes: Pushes,
         identity: Identity,
         path: str,
         incoming: Incoming,
         reply: Reply,
         request_id: bytes | None,
     ) -> None:
-        self._edge = edge
+        self._pushes = pushes
         self._identity = identity
         self._path = path
         self._incoming = incoming
         self._reply = reply
-        self._origin = edge.origin(identity.user, request_id)
+        self._origin = pushes.origins.new(identity.user, request_id)
         self._may_be_repeated = request_id is not None
         self.revision: log_pb2.Revision | None = None
         self._outcome = Outcome()
@@ -151,7 +227,7 @@ class _Push:
         self._error: QuorepoError | None = None  # that ended the push, though not its answer
         self._record = current_change() or Change("push", "", "")
         self._record.path = path
-        self._transactions = Transactions(edge)
+        self._transactions = pushes.transactions
 
     async def run(self) -> None:
         result = "cancelled"
@@ -164,7 +240,7 @@ class _Push:
             try:
                 target = await self._parse(target)
             except (InvalidArgument, LimitExceeded) as error:
-                self._edge.metrics.errors.labels(error.reason).inc()
+                self._pushes.metrics.errors.labels(error.reason).inc()
                 await self._finish(push_error(str(error), self._capabilities))
                 result = "rejected"
                 self._record.failed(error)
@@ -183,7 +259,7 @@ class _Push:
             result = "abandoned" if self._proposed else "cancelled"
             raise
         finally:
-            self._edge.metrics.pushes.labels(result).inc()
+            self._pushes.metrics.pushes.labels(result).inc()
             self._record.details["bytes"] = self._incoming.received_bytes
             if self._push_options:  # their values may be secrets
                 self._record.details["push_options"] = len(self._push_options)
@@ -192,17 +268,17 @@ class _Push:
         """The repository as this push sees it. Without a leader: the local view, and the error."""
         problem = None
         try:
-            view = await self._edge.reads.find(self._path)
+            view = await self._pushes.reads.find(self._path)
         except Unavailable as error:
             problem = error
-            view = await self._edge.reads.find(self._path, consistency="local")
+            view = await self._pushes.reads.find(self._path, consistency="local")
         if view is None and problem is None:
-            check_push_creates(self._edge, self._path)
+            self._pushes.check_creates(self._path)
         return view, problem
 
     async def _parse(self, target: Target) -> Target:
         """Reads the commands; a repository that the push creates has the client's object format."""
-        limits = self._edge.config.limits
+        limits = self._pushes.limits
         parser = ReceivePackParser(
             target.object_format,
             is_unborn=target.view is None,
@@ -229,8 +305,10 @@ class _Push:
         self._is_shallow = bool(parser.shallow)
         self._expects_pack = parser.expects_pack
         self._parts = PushParts(
-            self._edge,
+            self._pushes.reads,
+            self._pushes.room,
             self._transactions,
+            self._pushes.verifier,
             self._path,
             self._changes,
             self._outcome,
@@ -251,16 +329,16 @@ class _Push:
                 self.revision = self._parts.revision or self.revision
                 if not self._outcome.open():
                     return
-            with self._edge.metrics.phase("check"):
+            with self._pushes.metrics.phase("check"):
                 if len(self._changes) > _CHECKED_AT_ONCE_MAX:
-                    await self._edge.reads.in_thread(lambda: self._refuse_early(target))
+                    await self._pushes.reads.in_thread(lambda: self._refuse_early(target))
                 else:
                     self._refuse_early(target)
                 await self._refuse_by_rules(target)
             if self._outcome.open():
                 if target.view is None:
-                    await self._edge.guard.authorize("create", self._path)
-                with self._edge.push_slots.take():
+                    await self._pushes.guard.authorize("create", self._path)
+                with self._pushes.push_slots.take():
                     await self._receive_and_commit(target)
         except RefsRefused as error:
             self._refuse(error.reasons)
@@ -269,14 +347,14 @@ class _Push:
             if self._may_be_repeated:
                 self._unknown(str(error))
             else:  # its id was made here a moment ago, so nothing can have come of it
-                self._edge.metrics.errors.labels(Unavailable.reason).inc()
+                self._pushes.metrics.errors.labels(Unavailable.reason).inc()
                 self._outcome.settle(Ng(_CLOCK_OFF))
         except OutcomeUnknown as error:
             self._error = error
             self._unknown(str(error))
         except _PACK_REFUSALS as error:
             self._error = error
-            self._edge.metrics.errors.labels(error.reason).inc()
+            self._pushes.metrics.errors.labels(error.reason).inc()
             if self._is_shallow and "missing" in error.metadata:
                 # The pack is not at fault: the history that it continues is missing here.
                 self._outcome.settle(Ng(_SHALLOW))
@@ -284,7 +362,7 @@ class _Push:
                 self._refuse_pack(f"{error}{self._way_out(error)}")
         except QuorepoError as error:
             self._error = error
-            self._edge.metrics.errors.labels(error.reason).inc()
+            self._pushes.metrics.errors.labels(error.reason).inc()
             self._outcome.settle(Ng(str(error)))
         except ConnectionError:
             raise
@@ -299,8 +377,8 @@ class _Push:
             {} if view is None else view.refs,
             None if view is None else view.head,
             target.object_format,
-            self._edge.config.limits,
-            hidden_prefixes=self._edge.config.git.hidden_prefixes,
+            self._pushes.limits,
+            hidden_prefixes=self._pushes.git.hidden_prefixes,
         )
         for index, reason in refused.items():
             self._outcome.statuses[positions[index]] = Ng(reason)
@@ -313,10 +391,10 @@ class _Push:
     async def _refuse_by_rules(self, target: Target, push_bytes: int = 0) -> None:
         """Saves the work on a pack that the gate would refuse without reading it."""
         place = Place(self._path, "" if target.view is None else target.view.repository_id)
-        if rules := rules_for(self._edge.guard, self._identity, place):
+        if rules := rules_for(self._pushes.directory, self._identity, place):
             changes = [self._changes[i] for i in self._outcome.open()]
-            refused = await self._edge.reads.in_thread(
-                lambda: RuleChecks(self._edge, rules, changes).without_objects(push_bytes)
+            refused = await self._pushes.reads.in_thread(
+                lambda: self._pushes.rule_checker.begin(rules, changes).without_objects(push_bytes)
             )
             self._refuse(refused)
 
@@ -332,66 +410,64 @@ class _Push:
         # No keepalives before the request was read to its end: HTTP/1.1 has no answer before that.
         alive = Liveness(self._reply, KEEPALIVE if self._capabilities.side_band_64k else b"")
         say = self._progress(alive)
-        verifier = Verifier(self._edge, changes, say)
+        verification = self._pushes.verifier.begin(changes, say)
         if self._expects_pack and any(change.new for change in changes):
-            async with Upload(self._edge.reads.layout(_group(target)), self._edge.disk) as upload:
-                with self._edge.metrics.phase("receive"):
-                    await upload.receive(self._incoming, self._edge.config.limits.push_bytes_max)
+            async with Upload(self._pushes.reads.layout(target.group), self._pushes.disk) as upload:
+                with self._pushes.metrics.phase("receive"):
+                    await upload.receive(self._incoming, self._pushes.limits.push_bytes_max)
                 await self._refuse_by_rules(target, upload.size_bytes)
                 if not self._outcome.open():
                     return
                 async with alive:
                     refused: dict[bytes, str] | None = None if self._capabilities.atomic else {}
-                    with self._edge.metrics.phase("verify"):
-                        verified = await verifier.verify_upload(target, upload.path, refused)
+                    with self._pushes.metrics.phase("verify"):
+                        verified = await verification.verify_upload(target, upload.path, refused)
                     self._refuse(refused or {})
-                    await self._commit(verified, verifier, say)
+                    await self._commit(verified, verification, say)
         else:
             async with contextlib.nullcontext() if self._expects_pack else alive:
-                await self._commit(await verifier.verify(target), verifier, say)
+                await self._commit(await verification.verify(target), verification, say)
 
     async def _commit(
-        self,
-        verified: Verified,
-        verifier: Verifier,
-        say: Callable[[str], None],
+        self, verified: Verified, verification: Verification, say: Callable[[str], None]
     ) -> None:
-        for warning in verifier.warnings[:_WARNINGS_MAX]:
+        for warning in verification.warnings[:_WARNINGS_MAX]:
             self._outcome.explanation += f"warning: {warning}\n"
         if not self._may_be_repeated:
             # The pack may have been under way for longer than requests are remembered, and nobody
             # else has this id.
-            now_ms = self._edge.clock_ms()
+            now_ms = self._pushes.clock.now_ms()
             self._origin = dataclasses.replace(self._origin, first_seen_ms=now_ms)
         place = await self._transactions.place(verified.target, self._origin)
-        with self._edge.metrics.phase("replicate"):
+        with self._pushes.metrics.phase("replicate"):
             for pack in beside_the_log(verified.packs):
                 say(f"Copying the pack to a majority of nodes ({_size(pack.pack_bytes)})\n")
-                timeout_s = _REPLICATE_TIMEOUT_S + pack.pack_bytes / _REPLICATE_BYTES_PER_S
-                await self._edge.core.replicate_pack(
-                    place.group, place.repository_id, pack, timeout_s
-                )
+                await self._transactions.replicate(place, pack)
         say("Waiting for a majority to agree\n")
         self._proposed = True
         series = Series(place)
-        commit = self._set_refs(verified, verifier, series, say)
-        with self._edge.metrics.phase("commit"):
+        commit = self._set_refs(verified, verification, series, say)
+        with self._pushes.metrics.phase("commit"):
             # From here on a client that goes away changes nothing any more.
-            await self._edge.finish(commit, f"push {self._path}")
+            await self._pushes.tasks.finish(commit, f"push {self._path}")
         if series.is_begun and verified.target.view is None:
             await self._warn_of_names_alike()
         if verified.packs:
             # Prepares a picture for the next reader, and the derived files of a large pack.
-            look = self._edge.reads.find(self._path, consistency="local")
-            self._edge.spawn(look, f"look at {self._path}")
+            look = self._pushes.reads.find(self._path, consistency="local")
+            self._pushes.tasks.spawn(look, f"look at {self._path}")
 
     async def _set_refs(
-        self, verified: Verified, verifier: Verifier, series: Series, say: Callable[[str], None]
+        self,
+        verified: Verified,
+        verification: Verification,
+        series: Series,
+        say: Callable[[str], None],
     ) -> None:
         try:
             await self._parts.commit(
                 verified,
-                verifier,
+                verification,
                 series,
                 self._origin,
                 say,
@@ -412,7 +488,7 @@ class _Push:
         if kept is None:
             return
         if target.view is None:  # the caller's right on this path says nothing of that repository
-            own = await own_change(self._edge, self._origin)
+            own = await self._pushes.repeats.own_change(self._origin)
             if own is None or own.transaction != kept:
                 raise foreign_request()
         elif kept.created:
@@ -420,7 +496,7 @@ class _Push:
 
     async def _become_admin(self, place: Place) -> None:
         try:
-            await make_creator_admin(self._edge, self._origin, place)
+            await self._pushes.access_changes.make_creator_admin(self._origin, place)
         except OutcomeUnknown as error:  # the push itself is done
             self._outcome.explanation += f"warning: {error.message}\n"
 
@@ -428,11 +504,12 @@ class _Push:
         """Warns of similar paths: a name in the wrong case would create a repository unnoticed."""
         others: list[str] = []
         with contextlib.suppress(QuorepoError):  # the push is done, whatever else is known
-            guard = self._edge.guard
             others = [
                 other
-                for other in await self._edge.reads.named_alike(self._path)
-                if guard.may(self._identity, "read", guard.directory.place(other))
+                for other in await self._pushes.reads.named_alike(self._path)
+                if self._pushes.guard.may(
+                    self._identity, "read", self._pushes.directory.place(other)
+                )
             ]
         for other in others[:_WARNINGS_MAX]:
             self._outcome.explanation += (
@@ -449,7 +526,7 @@ class _Push:
 
     def _unknown(self, reason: str) -> None:
         self.revision = None
-        self._edge.metrics.errors.labels(OutcomeUnknown.reason).inc()
+        self._pushes.metrics.errors.labels(OutcomeUnknown.reason).inc()
         positions = self._outcome.open()
         names = ", ".join(_text(self._changes[i].name) for i in positions[:_NAMED_MAX])
         if len(positions) > _NAMED_MAX:
@@ -473,7 +550,7 @@ class _Push:
         self._outcome.settle(Ng(_UNPACKER_ERROR))
 
     def _failed(self, error: Exception) -> None:
-        message = self._edge.failed(log, "push failed", self._path, error)
+        message = self._pushes.failures.report(log, "push failed", self._path, error)
         if self._proposed:
             self._error = OutcomeUnknown(message)
             self._unknown(message)
@@ -483,7 +560,7 @@ class _Push:
 
     async def _finish(self, answer: bytes) -> None:
         """Sends the answer once the request has been read: before that, git would not read it."""
-        if not await self._incoming.drain(self._edge.config.limits.push_bytes_max):
+        if not await self._incoming.drain(self._pushes.limits.push_bytes_max):
             self._reply.close_after()
         await self._reply.write(answer)
 
@@ -494,10 +571,6 @@ class _Push:
         self._record.decided(self._changes, refused)
         if self._error is not None:
             self._record.failed(self._error)
-
-
-def _group(target: Target) -> int:
-    return GROUP_STORAGE if target.view is None else target.view.group
 
 
 def _size(size_bytes: int) -> str:

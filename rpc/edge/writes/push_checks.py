@@ -8,11 +8,11 @@ from __future__ import annotations
 
 import bisect
 import collections
-import dataclasses
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from itertools import takewhile
 
 from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.ref_table import RefMap
 from quorepo.storage.git.refnames import check_new_name, check_ref_name
@@ -24,18 +24,8 @@ HIDDEN_REF = "deny updating a hidden ref"  # git's words, reject_updates_to_hidd
 DELETE_CURRENT = "deletion of the current branch prohibited"  # git's words, update()
 
 
-@dataclasses.dataclass(frozen=True, slots=True)
-class Change:
-    """One ref to move. Raw object ids; `new` None deletes, `expected` None: it must not exist."""
-
-    name: bytes
-    new: bytes | None
-    expected: bytes | None
-    any_old: bool = False  # do not compare with `expected`
-
-
 def early_refusals(
-    changes: Sequence[Change],
+    changes: Sequence[RefChange],
     refs: Mapping[bytes, bytes],
     head: bytes | None,
     object_format: ObjectFormat,
@@ -67,7 +57,7 @@ def early_refusals(
     return refused
 
 
-def stale_reason(change: Change, actual: bytes | None, object_format: ObjectFormat) -> str:
+def stale_reason(change: RefChange, actual: bytes | None, object_format: ObjectFormat) -> str:
     """A compare-and-swap missed; the zero id stands for "does not exist", as in git's protocol.
 
     Tools such as Kargo retry a push only if the reason begins with these words of git.
@@ -92,7 +82,7 @@ def require_usable_name(name: bytes, refs: Container[bytes] = ()) -> None:
 
 
 def _name_reason(
-    change: Change, repeated: set[bytes], limits: StorageLimits, *, is_new: bool
+    change: RefChange, repeated: set[bytes], limits: StorageLimits, *, is_new: bool
 ) -> str | None:
     if change.name in repeated:
         return f"multiple updates for ref '{_text(change.name)}' not allowed"
@@ -102,7 +92,9 @@ def _name_reason(
     return None if problem is None else f"funny refname: {problem}"
 
 
-def _stale(change: Change, refs: Mapping[bytes, bytes], object_format: ObjectFormat) -> str | None:
+def _stale(
+    change: RefChange, refs: Mapping[bytes, bytes], object_format: ObjectFormat
+) -> str | None:
     actual = refs.get(change.name)
     if change.any_old or change.expected == actual:
         return None
@@ -110,7 +102,7 @@ def _stale(change: Change, refs: Mapping[bytes, bytes], object_format: ObjectFor
 
 
 def _add_conflicts(
-    changes: Sequence[Change], refs: Mapping[bytes, bytes], refused: dict[int, str]
+    changes: Sequence[RefChange], refs: Mapping[bytes, bytes], refused: dict[int, str]
 ) -> None:
     accepted = [(i, change) for i, change in enumerate(changes) if i not in refused]
     deleted = {change.name for _i, change in accepted if change.new is None}

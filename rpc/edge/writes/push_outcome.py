@@ -9,8 +9,8 @@ import dataclasses
 from collections.abc import Sequence
 
 from quorepo.rpc.edge.callbacks.callback_sender import CallbackFailed
-from quorepo.rpc.edge.context import TakesNothing
-from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.slots import TakesNothing
 from quorepo.storage.errors import DamagedPack, QuorepoError, StorageFull, Unavailable
 from quorepo.storage.git.receive_pack import (
     Ok,
@@ -58,7 +58,7 @@ class Outcome:
             return "partial"
         return "failed" if error is not None and is_fault(error) else "rejected"
 
-    def report(self, changes: Sequence[Change], capabilities: PushCapabilities) -> bytes:
+    def report(self, changes: Sequence[RefChange], capabilities: PushCapabilities) -> bytes:
         """The bytes that end the answer to a push."""
         statuses = [(change.name, self.statuses[i]) for i, change in enumerate(changes)]
         loud = dataclasses.replace(capabilities, quiet=False)

@@ -15,20 +15,14 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.origin import Origin
-from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.push_outcome import Outcome
 from quorepo.rpc.edge.writes.ref_parts import Room, in_order
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE
-from quorepo.rpc.edge.writes.transactions import (
-    Series,
-    Target,
-    Transactions,
-    Verified,
-    refusal_reason,
-)
-from quorepo.rpc.edge.writes.verification import Verifier
+from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reason
+from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.errors import (
     CorruptPack,
     InvalidArgument,
@@ -51,20 +45,23 @@ class PushParts:
 
     def __init__(
         self,
-        edge: EdgeContext,
+        reads: Reads,
+        room: Room,
         transactions: Transactions,
+        verifier: Verifier,
         path: str,
-        changes: Sequence[Change],
+        changes: Sequence[RefChange],
         outcome: Outcome,
         push_options: Sequence[str],
     ) -> None:
-        self._edge = edge
+        self._reads = reads
         self._transactions = transactions
+        self._verifier = verifier
         self._path = path
         self._changes = changes
         self._outcome = outcome
         self._push_options = push_options
-        self._room = Room.of(edge.config, sum(len(text.encode()) + 8 for text in push_options))
+        self._room = room.beside(sum(len(text.encode()) + 8 for text in push_options))
         self._decided = 0  # parts
         self.revision: log_pb2.Revision | None = None  # after the last part that is known
 
@@ -109,7 +106,7 @@ class PushParts:
         if target.view is not None or not self._outcome.open():
             return target
         # Deleted since; or made a moment ago, by the same push on its way through another node.
-        view = await self._edge.reads.find(self._path)
+        view = await self._reads.find(self._path)
         if view is None:
             self._refuse(order, _GONE)
             return target
@@ -126,7 +123,7 @@ class PushParts:
     async def commit(
         self,
         verified: Verified,
-        verifier: Verifier,
+        verification: Verification,
         series: Series,
         origin: Origin,
         say: Callable[[str], None],
@@ -156,14 +153,14 @@ class PushParts:
                 answer = self._transactions.first_answer(self._path, more=bool(todo))
             changes = first[:count]
             if series.is_begun:
-                verifier = Verifier(self._edge, changes, say)
+                verification = self._verifier.begin(changes, say)
             try:
                 result = await self._transactions.commit(
                     verified,
                     changes,
                     atomic=atomic,
                     origin=_step(origin, self._decided),
-                    verify=verifier.verify,
+                    verify=verification.verify,
                     series=series,
                     push_options=self._push_options,
                     answer=answer,

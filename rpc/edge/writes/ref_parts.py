@@ -12,7 +12,7 @@ import dataclasses
 from collections.abc import Iterator, Sequence
 
 from quorepo.rpc.config.node_config import NodeConfig
-from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.storage.errors import LimitExceeded
 
 _BRANCHES = b"refs/heads/"
@@ -35,18 +35,19 @@ class Room:
     bytes_max: int  # of names and ids
 
     @classmethod
-    def of(cls, config: NodeConfig, other_bytes: int = 0) -> Room:
-        """This node's limits. A low limit on the refs of a push also limits a transaction.
-
-        `other_bytes` is the size of each entry's other content, such as push options.
-        """
+    def of(cls, config: NodeConfig) -> Room:
+        """This node's limits. A low limit on the refs of a push also limits a transaction."""
         limits = config.limits
         refs_max, key = min(
             (limits.refs_per_transaction_max, "limits.refs_per_transaction_max"),
             (limits.refs_per_push_max, "limits.refs_per_push_max"),
             key=lambda limit: limit[0],
         )
-        return cls(refs_max, key, config.raft.command_bytes_max - _OTHER_BYTES - other_bytes)
+        return cls(refs_max, key, config.raft.command_bytes_max - _OTHER_BYTES)
+
+    def beside(self, other_bytes: int) -> Room:
+        """The room that is left beside other content of each entry, such as push options."""
+        return dataclasses.replace(self, bytes_max=self.bytes_max - other_bytes)
 
     def check_count(self, count: int, what: str) -> None:
         """Raises LimitExceeded for too many changes. `what` names them, such as "updates"."""
@@ -57,11 +58,11 @@ class Room:
                 next_step="send them in several requests",
             )
 
-    def fits(self, changes: Sequence[Change]) -> bool:
+    def fits(self, changes: Sequence[RefChange]) -> bool:
         """Whether one entry takes all of them."""
         return self._count(changes, self.refs_max) == len(changes)
 
-    def parts(self, changes: Sequence[Change]) -> Iterator[Sequence[Change]]:
+    def parts(self, changes: Sequence[RefChange]) -> Iterator[Sequence[RefChange]]:
         """All changes as one entry takes them, or in parts, in their order."""
         if self.fits(changes):
             yield changes
@@ -72,11 +73,11 @@ class Room:
             yield changes[start:end]
             start = end
 
-    def next_part(self, changes: Sequence[Change]) -> int:
+    def next_part(self, changes: Sequence[RefChange]) -> int:
         """How many of the first changes go together where not all fit one entry."""
         return self._count(changes, min(PART_REFS_MAX, self.refs_max))
 
-    def _count(self, changes: Sequence[Change], refs_max: int) -> int:
+    def _count(self, changes: Sequence[RefChange], refs_max: int) -> int:
         """How many of the first changes one entry takes; at least one, which is judged later."""
         left = self.bytes_max
         for count, change in enumerate(changes[:refs_max]):
@@ -87,7 +88,7 @@ class Room:
         return min(len(changes), refs_max)
 
 
-def in_order(changes: Sequence[Change]) -> list[int]:
+def in_order(changes: Sequence[RefChange]) -> list[int]:
     """The positions of the changes in the order in which they should reach the log.
 
     The order depends only on the changes, so a repeated request gets the same order.
@@ -110,7 +111,7 @@ def default_branch(names: Sequence[bytes]) -> bytes:
     return next(preferred, branches[0] if branches else b"")
 
 
-def _in_the_way(changes: Sequence[Change]) -> set[bytes]:
+def _in_the_way(changes: Sequence[RefChange]) -> set[bytes]:
     """The refs to delete whose names conflict with a ref to create."""
     deleted = {change.name for change in changes if change.new is None}
     if not deleted:

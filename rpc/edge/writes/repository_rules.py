@@ -1,7 +1,7 @@
-"""What rules say about the changes that are no transactions: HEAD, forks, renames and deletions.
+"""Applies rules and callbacks to changes of HEAD, forks, renames and deletions.
 
-A creator is the admin of the new repository, so being its admin must not be enough to shed the
-rules or the callback of a path above it. All functions judge the current visit.
+These changes are no transactions, so they do not pass the gate. A creator is the admin of the new
+repository, so being its admin must not be enough to shed the rules or the callback of a path above.
 """
 
 from __future__ import annotations
@@ -12,209 +12,309 @@ from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.path_schema import is_temporary
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.grants import is_public, role_on
+from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import RULE, RefRule, rules_for
-from quorepo.rpc.edge.access.visible_refs import shown_to
-from quorepo.rpc.edge.access.visible_repositories import former_role
-from quorepo.rpc.edge.callbacks.beside_the_gate import (
-    ask_about_arrival,
-    ask_about_rename,
-    callbacks_at_arrival,
-    callbacks_at_rename,
-)
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.access.visible_refs import VisibleRefs
+from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
+from quorepo.rpc.edge.callbacks.previews import Previews
+from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
+from quorepo.rpc.edge.callbacks.ref_changes import Callbacks, RefQuestion, first_refusal
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.request.visits import Visit, current_visit
-from quorepo.rpc.edge.writes.push_checks import Change
-from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecks, own_bytes
+from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker, RuleChecks, own_bytes
 from quorepo.storage.errors import PermissionDenied, Unavailable
 
 _HEAD = b"HEAD"
 _ROUNDS_MAX = 5
 
 
-def check_head(edge: EdgeContext, view: RepositoryView, command: log_pb2.SetHead) -> None:
-    """HEAD is under its own rules, and under those of the branch that it leaves. Pins the old
-    value in `command` where the verdict depends on it.
+class RepositoryRules:
+    """All methods judge the current visit."""
 
-    Raises: RefsRefused, and what `Visit.require` raises.
-    """
-    visit, place = _visit(), Place(view.path, view.repository_id)
-    visit.require("write", place)
-    for rule in rules_for(edge.guard, visit.identity, place):
-        # A detached HEAD is what clones check out, and no transaction has judged its commit.
-        may_point = not (command.detached_oid and (rule.no_force or rule.max_file_bytes))
-        if rule.may_push and may_point:
-            continue
-        if command.any_old:
-            command.any_old = False
-            command.expected_detached_oid = view.row.detached_head or b""
-            command.expected_branch = b"" if view.row.detached_head else view.row.head
-        if rule.matches(_HEAD) or (rule.scope and rule.matches(command.expected_branch)):
-            edge.metrics.rule_refusals.labels("head").inc()
-            what = "detaching" if rule.may_push else "update by this user"
-            raise RefsRefused({_HEAD: f"{what} prohibited by {rule.name}"})
+    def __init__(
+        self,
+        callbacks: Callbacks,
+        directory: Directory,
+        guard: Guard,
+        previews: Previews,
+        reads: Reads,
+        rule_checker: RuleChecker,
+        visible_refs: VisibleRefs,
+        visible_repositories: VisibleRepositories,
+        metrics: EdgeMetrics,
+    ) -> None:
+        self._callbacks = callbacks
+        self._directory = directory
+        self._guard = guard
+        self._previews = previews
+        self._reads = reads
+        self._rule_checker = rule_checker
+        self._visible_refs = visible_refs
+        self._visible_repositories = visible_repositories
+        self._metrics = metrics
 
+    def check_head(self, view: RepositoryView, command: log_pb2.SetHead) -> None:
+        """HEAD is under its own rules, and under those of the branch that it leaves. Pins the old
+        value in `command` where the verdict depends on it.
 
-def check_deletion(edge: EdgeContext, view: RepositoryView) -> None:
-    """Raises PermissionDenied if the deletion would take refs that a rule from above protects."""
-    _check_vacating(edge, view.path, f"delete {view.path!r}")
+        Raises: RefsRefused, and what `Visit.require` raises.
+        """
+        visit, place = _visit(), Place(view.path, view.repository_id)
+        visit.require("write", place)
+        for rule in rules_for(self._directory, visit.identity, place):
+            # A detached HEAD is what clones check out, and no transaction has judged its commit.
+            may_point = not (command.detached_oid and (rule.no_force or rule.max_file_bytes))
+            if rule.may_push and may_point:
+                continue
+            if command.any_old:
+                command.any_old = False
+                command.expected_detached_oid = view.row.detached_head or b""
+                command.expected_branch = b"" if view.row.detached_head else view.row.head
+            if rule.matches(_HEAD) or (rule.scope and rule.matches(command.expected_branch)):
+                self._metrics.rule_refusals.labels("head").inc()
+                what = "detaching" if rule.may_push else "update by this user"
+                raise RefsRefused({_HEAD: f"{what} prohibited by {rule.name}"})
 
+    async def ask_about_head(
+        self, origin: Origin, view: RepositoryView, change: log_pb2.SetHead
+    ) -> None:
+        """Makes `change` expect the HEAD that the callbacks were told of.
 
-def check_undeletion(edge: EdgeContext, row: RepositoryRow, new_path: str) -> None:
-    """A deleted repository cannot be examined, so it enters rules only as it leaves them.
+        Raises: RefsRefused, Unavailable.
+        """
+        place = Place(view.path, view.repository_id)
+        callbacks = callbacks_on(self._directory, place.scopes)
+        if not callbacks or await self._reads.kept(
+            view.group, origin.request_id, view.repository_id
+        ):
+            return
+        if change.any_old:
+            change.any_old = False
+            change.expected_branch = b"" if view.row.detached_head else view.row.head
+            change.expected_detached_oid = view.row.detached_head or b""
+        old = _head_value(change.expected_branch, change.expected_detached_oid)
+        new = _head_value(change.branch, change.detached_oid)
+        refs = {b"HEAD": change.detached_oid or None}
+        preview = self._previews.new(view.path, view, view.object_format, refs, head=change.branch)
+        question = RefQuestion(origin, view.repository_id, preview, [(b"HEAD", old, new)])
+        if reason := await self._callbacks.refusal_by(callbacks, question):
+            raise RefsRefused({b"HEAD": reason})
+        directory = self._directory
+        if (
+            directory.place(view.path) != place
+            or callbacks_on(directory, place.scopes) != callbacks
+        ):
+            raise Unavailable(
+                f"{view.path!r} or its callbacks changed meanwhile; HEAD was not changed",
+                next_step="try again",
+            )
 
-    Raises: PermissionDenied.
-    """
-    path = row.deleted_path or new_path
-    crossed = set(Place(path).scopes) ^ set(Place(new_path).scopes)
-    what = f"restore {path!r} as {new_path!r}"
-    _check_crossing(edge, crossed, what)
-    # Its grants ended with it, also one that hid it in a public folder.
-    old, new = former_role(edge, "", row), edge.guard.role("", Place(new_path))
-    edge.guard.require_no_more_public(_visit().identity, old, new, what)
-    if path != new_path:  # after a deletion, this would be a rename that nobody was asked about
-        for callback in callbacks_at_rename(edge, Place(path), new_path):
-            _require_admin(edge, callback.scope, f"the callback on {callback.scope!r}", what)
+    def check_deletion(self, view: RepositoryView) -> None:
+        """Raises PermissionDenied if the deletion would take refs that a rule from above
+        protects."""
+        self._check_vacating(view.path, f"delete {view.path!r}")
 
+    def check_undeletion(self, row: RepositoryRow, new_path: str) -> None:
+        """A deleted repository cannot be examined, so it enters rules only as it leaves them.
 
-async def check_rename(
-    edge: EdgeContext, origin: Origin, view: RepositoryView, new_path: str
-) -> None:
-    """Raises PermissionDenied, and what `Visit.require` and workers raise."""
-    if view.path == new_path:  # a repeat, or there is nothing to rename: apply tells which
-        return
-    source = Place(view.path, view.repository_id)
-    _check_move(edge, source, new_path)
-    callbacks = callbacks_at_rename(edge, source, new_path)
-    await ask_about_rename(edge, callbacks, origin, source, new_path)
-    await _check_arrival(edge, origin, view, new_path, is_fork=False)
-    _check_move(edge, source, new_path)  # rights and rules may have changed
-    if callbacks_at_rename(edge, source, new_path) != callbacks:
-        raise Unavailable(
-            f"the callbacks of {view.path!r} changed meanwhile; it was not renamed",
-            next_step="try again",
+        Raises: PermissionDenied.
+        """
+        path = row.deleted_path or new_path
+        crossed = set(Place(path).scopes) ^ set(Place(new_path).scopes)
+        what = f"restore {path!r} as {new_path!r}"
+        self._check_crossing(crossed, what)
+        # Its grants ended with it, also one that hid it in a public folder.
+        old, new = (
+            self._visible_repositories.former_role("", row),
+            role_on(self._directory, "", Place(new_path)),
         )
+        self._guard.require_no_more_public(_visit().identity, old, new, what)
+        if path != new_path:  # after a deletion, this would be a rename that nobody was asked about
+            for callback in self._callbacks_at_rename(Place(path), new_path):
+                self._require_admin(callback.scope, f"the callback on {callback.scope!r}", what)
 
+    async def check_rename(self, origin: Origin, view: RepositoryView, new_path: str) -> None:
+        """Raises PermissionDenied, and what `Visit.require` and workers raise."""
+        if view.path == new_path:  # a repeat, or there is nothing to rename: apply tells which
+            return
+        source = Place(view.path, view.repository_id)
+        self._check_move(source, new_path)
+        callbacks = self._callbacks_at_rename(source, new_path)
+        await self._ask_about_rename(callbacks, origin, source, new_path)
+        await self._check_arrival(origin, view, new_path, is_fork=False)
+        self._check_move(source, new_path)  # rights and rules may have changed
+        if self._callbacks_at_rename(source, new_path) != callbacks:
+            raise Unavailable(
+                f"the callbacks of {view.path!r} changed meanwhile; it was not renamed",
+                next_step="try again",
+            )
 
-async def check_fork(
-    edge: EdgeContext, origin: Origin, view: RepositoryView, new_path: str
-) -> Callable[[log_pb2.ForkRepository], None]:
-    """Raises as `check_rename`. Returns a last check of the fork's command, which also pins the
-    revision of the source that was judged.
+    async def check_fork(
+        self, origin: Origin, view: RepositoryView, new_path: str
+    ) -> Callable[[log_pb2.ForkRepository], None]:
+        """Raises as `check_rename`. Returns a last check of the fork's command, which also pins the
+        revision of the source that was judged.
 
-    If the path is taken, the request may be a repeat, which apply must answer. So the refusal
-    waits, and spares that one id: apply makes no fork with an id that exists.
-    """
-    if not edge.guard.is_public(Place(view.path, view.repository_id)):
-        new, what = edge.guard.role("", Place(new_path)), f"fork {view.path!r} to {new_path!r}"
-        edge.guard.require_no_more_public(_visit().identity, "none", new, what)
-    try:
-        counter = await _check_arrival(edge, origin, view, new_path, is_fork=True)
-        return lambda command: command.MergeFrom(log_pb2.ForkRepository(judged_counter=counter))
-    except RefsRefused as error:
-        refusal = error
-    taken = await edge.reads.find(new_path, consistency="local")
-    if taken is None:
-        raise refusal
-
-    def check(command: log_pb2.ForkRepository) -> None:
-        if command.repository_id != taken.repository_id:
+        If the path is taken, the request may be a repeat, which apply must answer. So the refusal
+        waits, and spares that one id: apply makes no fork with an id that exists.
+        """
+        if not is_public(self._directory, Place(view.path, view.repository_id)):
+            new, what = (
+                role_on(self._directory, "", Place(new_path)),
+                f"fork {view.path!r} to {new_path!r}",
+            )
+            self._guard.require_no_more_public(_visit().identity, "none", new, what)
+        try:
+            counter = await self._check_arrival(origin, view, new_path, is_fork=True)
+            return lambda command: command.MergeFrom(log_pb2.ForkRepository(judged_counter=counter))
+        except RefsRefused as error:
+            refusal = error
+        taken = await self._reads.find(new_path, consistency="local")
+        if taken is None:
             raise refusal
 
-    return check
+        def check(command: log_pb2.ForkRepository) -> None:
+            if command.repository_id != taken.repository_id:
+                raise refusal
 
+        return check
 
-async def _check_arrival(
-    edge: EdgeContext, origin: Origin, view: RepositoryView, new_path: str, *, is_fork: bool
-) -> int | None:
-    """Judges all refs as if they were pushed, by the rules that are new to them and by
-    callbacks. Returns the revision counter that was judged; None if there is nothing to judge."""
-    visit, source = _visit(), Place(view.path, view.repository_id)
+    async def _check_arrival(
+        self, origin: Origin, view: RepositoryView, new_path: str, *, is_fork: bool
+    ) -> int | None:
+        """Judges all refs as if they were pushed, by the rules that are new to them and by
+        callbacks. Returns the revision counter that was judged; None if there is nothing to
+        judge."""
+        visit, source = _visit(), Place(view.path, view.repository_id)
 
-    def new_rules() -> list[RefRule]:
-        rules = rules_for(edge.guard, visit.identity, Place(new_path))
-        return [rule for rule in rules if rule.scope and rule.scope not in source.scopes]
+        def new_rules() -> list[RefRule]:
+            rules = rules_for(self._directory, visit.identity, Place(new_path))
+            return [rule for rule in rules if rule.scope and rule.scope not in source.scopes]
 
-    rules = new_rules()
-    for _round in range(_ROUNDS_MAX):
-        callbacks = callbacks_at_arrival(edge, source, new_path, is_fork)
-        if not (rules or callbacks):
-            return None
-        await _examine(edge, rules, shown_to(edge, visit.identity, view), is_fork)
-        await ask_about_arrival(edge, callbacks, origin, view, new_path)
-        examined = rules, callbacks, view.row.counter
-        view = await edge.reads.open(source.path)
-        if view.repository_id != source.repository_id:
-            break
-        visit.require("read" if is_fork else "admin", source)
-        visit.require("create", Place(new_path))
         rules = new_rules()
-        callbacks = callbacks_at_arrival(edge, source, new_path, is_fork)
-        if (rules, callbacks, view.row.counter) == examined:
-            return view.row.counter
-    raise Unavailable(
-        f"{source.path!r} changes faster than the rules of {new_path!r} are checked",
-        next_step="try again when it is quieter, or make it read-only first",
-    )
-
-
-async def _examine(
-    edge: EdgeContext, rules: list[RefRule], view: RepositoryView, is_fork: bool
-) -> None:
-    def begin() -> RuleChecks:
-        changes = [Change(*ref, None) for ref in view.refs.items()]
-        checks = RuleChecks(edge, rules, changes)
-        checks.without_objects(repository_bytes=0 if is_fork else own_bytes(view))
-        checks.by_names(changes, {}, view.head, is_new=True)
-        return checks
-
-    checks = await edge.reads.in_thread(begin)
-    if checks.refused or await checks.with_objects(view, view.object_format, is_new=True):
-        raise RefsRefused(checks.refused)
-
-
-def _check_move(edge: EdgeContext, source: Place, new_path: str) -> None:
-    """The checks of a rename that wait for nothing."""
-    _visit().require("admin", source)
-    _visit().require("create", Place(new_path))
-    if not is_temporary(source.path):  # nobody relies on the refs at such a path
-        _check_vacating(edge, source.path, f"rename {source.path!r}")
-    left = set(Place(source.path).scopes) - set(Place(new_path).scopes)
-    _check_crossing(edge, left, f"move {source.path!r} out of it")
-    old, new = (
-        edge.guard.role("", Place(at, source.repository_id)) for at in (source.path, new_path)
-    )
-    what = f"move {source.path!r} to {new_path!r}"
-    edge.guard.require_no_more_public(_visit().identity, old, new, what)
-
-
-def _check_vacating(edge: EdgeContext, path: str, what: str) -> None:
-    """A free path can get another repository, whose protected refs have another history."""
-    for rule in rules_for(edge.guard, _visit().identity, Place(path)):
-        if rule.scope and rule.protects:
-            _require_admin(edge, rule.scope, rule.name, what)
-
-
-def _check_crossing(edge: EdgeContext, scopes: Iterable[str], what: str) -> None:
-    ordered = tuple(sorted(scopes))
-    for kind in (RULE, "callback"):
-        for row in edge.guard.directory.rows(access_lookups.policies_on, kind, ordered):
-            name = f"rule {row.name!r}" if kind == RULE else "the callback"
-            _require_admin(edge, row.scope, f"{name} on {row.scope!r}", what)
-
-
-def _require_admin(edge: EdgeContext, scope: str, name: str, what: str) -> None:
-    if not edge.guard.administers(_visit().identity, Place(scope)):
-        edge.metrics.rule_refusals.labels("repository").inc()
-        raise PermissionDenied(
-            f"because of {name}, only an admin of {scope!r} may {what}; nothing was changed",
-            next_step=f"ask an admin of {scope!r}",
+        for _round in range(_ROUNDS_MAX):
+            callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
+            if not (rules or callbacks):
+                return None
+            await self._examine(rules, self._visible_refs.shown_to(visit.identity, view), is_fork)
+            await self._ask_about_arrival(callbacks, origin, view, new_path)
+            examined = rules, callbacks, view.row.counter
+            view = await self._reads.open(source.path)
+            if view.repository_id != source.repository_id:
+                break
+            visit.require("read" if is_fork else "admin", source)
+            visit.require("create", Place(new_path))
+            rules = new_rules()
+            callbacks = self._callbacks_at_arrival(source, new_path, is_fork)
+            if (rules, callbacks, view.row.counter) == examined:
+                return view.row.counter
+        raise Unavailable(
+            f"{source.path!r} changes faster than the rules of {new_path!r} are checked",
+            next_step="try again when it is quieter, or make it read-only first",
         )
+
+    async def _examine(self, rules: list[RefRule], view: RepositoryView, is_fork: bool) -> None:
+        def begin() -> RuleChecks:
+            changes = [RefChange(*ref, None) for ref in view.refs.items()]
+            checks = self._rule_checker.begin(rules, changes)
+            checks.without_objects(repository_bytes=0 if is_fork else own_bytes(view))
+            checks.by_names(changes, {}, view.head, is_new=True)
+            return checks
+
+        checks = await self._reads.in_thread(begin)
+        if checks.refused or await checks.with_objects(view, view.object_format, is_new=True):
+            raise RefsRefused(checks.refused)
+
+    def _check_move(self, source: Place, new_path: str) -> None:
+        """The checks of a rename that wait for nothing."""
+        _visit().require("admin", source)
+        _visit().require("create", Place(new_path))
+        if not is_temporary(source.path):  # nobody relies on the refs at such a path
+            self._check_vacating(source.path, f"rename {source.path!r}")
+        left = set(Place(source.path).scopes) - set(Place(new_path).scopes)
+        self._check_crossing(left, f"move {source.path!r} out of it")
+        old, new = (
+            role_on(self._directory, "", Place(at, source.repository_id))
+            for at in (source.path, new_path)
+        )
+        what = f"move {source.path!r} to {new_path!r}"
+        self._guard.require_no_more_public(_visit().identity, old, new, what)
+
+    def _check_vacating(self, path: str, what: str) -> None:
+        """A free path can get another repository, whose protected refs have another history."""
+        for rule in rules_for(self._directory, _visit().identity, Place(path)):
+            if rule.scope and rule.protects:
+                self._require_admin(rule.scope, rule.name, what)
+
+    def _check_crossing(self, scopes: Iterable[str], what: str) -> None:
+        ordered = tuple(sorted(scopes))
+        for kind in (RULE, "callback"):
+            for row in self._directory.rows(access_lookups.policies_on, kind, ordered):
+                name = f"rule {row.name!r}" if kind == RULE else "the callback"
+                self._require_admin(row.scope, f"{name} on {row.scope!r}", what)
+
+    def _require_admin(self, scope: str, name: str, what: str) -> None:
+        if not self._guard.administers(_visit().identity, Place(scope)):
+            self._metrics.rule_refusals.labels("repository").inc()
+            raise PermissionDenied(
+                f"because of {name}, only an admin of {scope!r} may {what}; nothing was changed",
+                next_step=f"ask an admin of {scope!r}",
+            )
+
+    def _callbacks_at_arrival(self, source: Place, new_path: str, is_fork: bool) -> list[Callback]:
+        """A fork's refs are new to all callbacks of its path; after a rename, only to some."""
+        found = callbacks_on(self._directory, Place(new_path).scopes)
+        return [callback for callback in found if is_fork or callback.scope not in source.scopes]
+
+    async def _ask_about_arrival(
+        self, callbacks: list[Callback], origin: Origin, view: RepositoryView, path: str
+    ) -> None:
+        """Asks as if a push of all refs of `view` created `path`. Raises RefsRefused,
+        Unavailable."""
+        if not callbacks:
+            return
+        refs = await self._reads.in_thread(
+            lambda: [(n, None, o.hex()) for n, o in view.refs.items()]
+        )
+        if view.row.detached_head:
+            refs.append((b"HEAD", None, view.row.detached_head.hex()))
+        preview = self._previews.new(path, view, view.object_format, {})
+        question = RefQuestion(origin, None, preview, refs, source=view.path)
+        if reason := await self._callbacks.refusal_by(callbacks, question):
+            raise RefsRefused({b"refs/*": reason})
+
+    def _callbacks_at_rename(self, source: Place, new_path: str) -> list[Callback]:
+        """The callbacks over either path that want to be asked about all renames."""
+        scopes = tuple(dict.fromkeys((*source.scopes, *Place(new_path).scopes)))
+        return [callback for callback in callbacks_on(self._directory, scopes) if callback.renames]
+
+    async def _ask_about_rename(
+        self, callbacks: list[Callback], origin: Origin, source: Place, new_path: str
+    ) -> None:
+        """Raises PermissionDenied, Unavailable."""
+        told = {"repository_id": source.repository_id, "source": source.path}
+        verdicts = (
+            self._callbacks.verdict_of(each, "rename", origin, new_path, told) for each in callbacks
+        )
+        if reason := await first_refusal(verdicts):
+            raise PermissionDenied(
+                f"the rename of {source.path!r} was {reason}; nothing was changed"
+            )
 
 
 def _visit() -> Visit:
     visit = current_visit()
     assert visit is not None, "every protocol serves its requests inside a visit"
     return visit
+
+
+def _head_value(branch: bytes, detached: bytes) -> str:
+    """As git's file HEAD has it."""
+    return detached.hex() or f"ref: {branch.decode('utf-8', 'backslashreplace')}"

@@ -5,23 +5,26 @@ Must not know when rules are asked (`rpc/edge/writes/transaction_gate.py`) or wh
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.ref_rules import RefRule
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ambiguous_names import ambiguous
-from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.errors import PermissionDenied
 from quorepo.storage.history.rule_jobs import FindForced, FindLargeFiles, NewPack
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.workers.jobs import Job
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 _T = TypeVar("_T")
 
@@ -45,18 +48,33 @@ def own_bytes(view: RepositoryView | None) -> int:
     return sum(p.pack_bytes for p in view.pack_rows if p.added_counter) if view else 0
 
 
-def is_judged_by_name(change: Change) -> bool:
+def is_judged_by_name(change: RefChange) -> bool:
     """Whether a rule that does not match the ref may refuse this change, in `by_names`."""
     return _may_create(change) or change.name.startswith(_REPLACEMENTS)
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class RuleChecker:
+    """Begins the checks of ref changes against rules."""
+
+    reads: Reads
+    workers: WorkerPool
+    metrics: EdgeMetrics
+    git: GitSection
+    limits: StorageLimits
+
+    def begin(self, rules: Sequence[RefRule], changes: Sequence[RefChange]) -> RuleChecks:
+        """The checks of these changes, none of them made yet."""
+        return RuleChecks(self, rules, changes)
 
 
 class RuleChecks:
     """Collects in `refused` the first reason against each change. `expected` is the old value."""
 
     def __init__(
-        self, edge: EdgeContext, rules: Sequence[RefRule], changes: Sequence[Change]
+        self, checker: RuleChecker, rules: Sequence[RefRule], changes: Sequence[RefChange]
     ) -> None:
-        self._edge = edge
+        self._checker = checker
         self._matched = [(rule, [c for c in changes if rule.matches(c.name)]) for rule in rules]
         self.refused: dict[bytes, str] = {}
 
@@ -81,7 +99,12 @@ class RuleChecks:
         return self.refused
 
     def by_names(
-        self, changes: Sequence[Change], refs: Mapping[bytes, bytes], head: bytes, *, is_new: bool
+        self,
+        changes: Sequence[RefChange],
+        refs: Mapping[bytes, bytes],
+        head: bytes,
+        *,
+        is_new: bool,
     ) -> None:
         """Checks what these changes would do to protected refs of other names.
 
@@ -99,7 +122,7 @@ class RuleChecks:
             for change in changes
             if _may_create(change) and change.name not in refs and change.name not in self.refused
         }
-        hidden = self._edge.config.git.hidden_prefixes
+        hidden = self._checker.git.hidden_prefixes
 
         def exists(name: bytes) -> bool:  # a refusal must not betray a hidden ref
             return name in refs and not is_hidden(name, hidden)
@@ -121,7 +144,7 @@ class RuleChecks:
         Raises: Unavailable, LimitExceeded, as workers do.
         """
         self._packs = [NewPack(pack.digest, pack.pack, pack.index) for pack in packs]
-        layout = self._edge.reads.layout(GROUP_STORAGE)
+        layout = self._checker.reads.layout(GROUP_STORAGE)
         self._objects = (
             view.describe() if view else describe(layout, new_repository_id(), (), object_format)
         )
@@ -146,7 +169,7 @@ class RuleChecks:
                     self._refuse(change, rule, "force", _NON_FAST_FORWARD)
 
     async def _check_files(
-        self, rule: RefRule, changes: Sequence[Change], view: RepositoryView | None
+        self, rule: RefRule, changes: Sequence[RefChange], view: RepositoryView | None
     ) -> None:
         """History that any ref under the rule has already is accepted. There may be very many such
         refs, so the old values and the default branch are tried first."""
@@ -161,7 +184,7 @@ class RuleChecks:
             near.add(refs[head])
         files = await self._run(FindLargeFiles(self._packs, tips, [*near], limit)) if near else []
         if not near or any(files):
-            every = await self._edge.reads.in_thread(
+            every = await self._checker.reads.in_thread(
                 lambda: {oid for name, oid in refs.items() if rule.matches(name)}
             )
             if not near or every != near:
@@ -172,13 +195,13 @@ class RuleChecks:
                 self._refuse(change, rule, "file_bytes", what)
 
     async def _run(self, job: Job[_T]) -> _T:
-        timeout_s = self._edge.config.limits.worker_timeout_s
-        return await self._edge.workers.run(job, self._objects, timeout_s)
+        timeout_s = self._checker.limits.worker_timeout_s
+        return await self._checker.workers.run(job, self._objects, timeout_s)
 
-    def _refuse(self, change: Change, rule: RefRule, check: str, what: str) -> None:
+    def _refuse(self, change: RefChange, rule: RefRule, check: str, what: str) -> None:
         if change.name not in self.refused:
             self.refused[change.name] = f"{what} prohibited by {rule.name}"
-            self._edge.metrics.rule_refusals.labels(check).inc()
+            self._checker.metrics.rule_refusals.labels(check).inc()
 
 
 def _against_replacements(rules: Sequence[RefRule], is_new: bool) -> RefRule | None:
@@ -198,11 +221,11 @@ def _against_replacements(rules: Sequence[RefRule], is_new: bool) -> RefRule | N
     return None
 
 
-def _may_create(change: Change) -> bool:
+def _may_create(change: RefChange) -> bool:
     return change.new is not None and (change.any_old or change.expected is None)
 
 
-def _moves(change: Change) -> bool:
+def _moves(change: RefChange) -> bool:
     return bool(change.expected and change.new and change.expected != change.new)
 
 

@@ -18,19 +18,27 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.node_config import NodeSection, WorkersSection
+from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
-from quorepo.rpc.edge.reads.opened import are_open
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
 from quorepo.rpc.edge.reads.read_deadlines import took_too_long
-from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S
+from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.branch_backoff import BranchBackoff
 from quorepo.rpc.edge.writes.branch_queues import BranchQueues
-from quorepo.rpc.edge.writes.push_checks import Change
-from quorepo.rpc.edge.writes.transactions import Target, Transactions, Verified
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.rpc.edge.writes.transactions import Transactions
+from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import LimitExceeded, Unavailable
+from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations.merging import Answer, CleanMerge, Conflicts
 from quorepo.storage.operations.operation_jobs import (
     CheckMerge,
@@ -43,12 +51,11 @@ from quorepo.storage.operations.operation_jobs import (
     make_small,
 )
 from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 _TIME_LEFT_S_MIN = 0.01  # with less no attempt is worth its work
-_REPLICATE_TIMEOUT_S = 10.0
 _MADE_AT_ONCE_BYTES_MAX = 16 * 1024  # content of files; it is compressed, and read once more
 _MADE_AT_ONCE_ACTIONS_MAX = 100
-_REPLICATE_BYTES_PER_S = 1024 * 1024
 # Turns of the event loop until a question to the core is sent: this task's, its round's, and the
 # write. A small commit is here whole, and is made without another turn.
 _TURNS_UNTIL_ASKED = 3
@@ -70,7 +77,7 @@ class Done:
 
     answer: Answer
     result: log_pb2.TransactionResult
-    change: Change
+    change: RefChange
 
 
 Build = Callable[[RepositoryView], Awaitable[Built]]
@@ -117,17 +124,40 @@ async def _succeeded(confirmed: asyncio.Task[None]) -> bool:
 class Operations:
     """Runs operations on one ref each."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        self._transactions = Transactions(edge)
-        api = edge.config.api
+    def __init__(
+        self,
+        fsck: FsckRules,
+        push_slots: Slots,
+        questions: QuestionWorkers,
+        reads: Reads,
+        transactions: Transactions,
+        workers: WorkerPool,
+        tasks: Tasks,
+        metrics: EdgeMetrics,
+        api: ApiSection,
+        limits: StorageLimits,
+        node: NodeSection,
+        workers_config: WorkersSection,
+    ) -> None:
+        self._fsck = fsck
+        self._push_slots = push_slots
+        self._questions = questions
+        self._reads = reads
+        self._transactions = transactions
+        self._workers = workers
+        self._tasks = tasks
+        self._metrics = metrics
+        self._api = api
+        self._limits = limits
+        self._node = node
+        self._walks = asyncio.Semaphore(workers_config.count)
         self._queues = BranchQueues(api.branch_turn_s, api.branch_writers_max)
-        self._backoff = BranchBackoff(edge.reads)
+        self._backoff = BranchBackoff(reads)
 
     @contextlib.asynccontextmanager
     async def confirming(self, timeout_s: float) -> AsyncIterator[asyncio.Task[None]]:
         """Starts the read index for `run` while the rest of the request arrives."""
-        confirmed = asyncio.create_task(self._edge.reads.confirm(timeout_s))
+        confirmed = asyncio.create_task(self._reads.confirm(timeout_s))
         confirmed.add_done_callback(lambda task: task.cancelled() or task.exception())
         try:
             for _ in range(_TURNS_UNTIL_ASKED):
@@ -161,10 +191,10 @@ class Operations:
         if not self._queues.is_free(branch):
             # A request queues only if it can run now and is not done yet.
             await self._confirm(confirmed, left_s)
-            view = await self._edge.reads.open(path, consistency="local")
+            view = await self._reads.open(path, consistency="local")
             _, result = await self._recorded(origin, 0, view, again)
             if result is not None:
-                return Done(json.loads(result.answer or b"{}"), result, Change(ref, None, None))
+                return Done(json.loads(result.answer or b"{}"), result, RefChange(ref, None, None))
         async with self._queues.turn(branch, left_s(math.inf)):
             await self._backoff.before(branch, left_s(math.inf))
             return await self._race(path, ref, origin, build, True, confirmed, left_s)
@@ -177,26 +207,26 @@ class Operations:
         early = await self._begin(path, origin, build)
         attempt = 0
         while True:
-            with self._edge.metrics.operation_phase("look"):
+            with self._metrics.operation_phase("look"):
                 await self._confirm(confirmed if attempt == 0 else None, left_s)
-                view = await self._edge.reads.open(path, consistency="local")
+                view = await self._reads.open(path, consistency="local")
                 attempt, result = await self._recorded(origin, attempt, view, again)
-            change = Change(ref, None, None)
+            change = RefChange(ref, None, None)
             if result is None:
                 if early is not None and early.still_holds(view):
                     view, built = early.view, early.outcome()
                 else:
                     built = await build(view)
-                change = Change(ref, built.new, built.expected)
+                change = RefChange(ref, built.new, built.expected)
                 work = self._commit(view, change, built, origin.attempt(attempt), left_s)
                 # From here on a client that goes away changes nothing any more.
-                result = await self._edge.finish(work, f"operation {path}")
+                result = await self._tasks.finish(work, f"operation {path}")
                 if result.refs[0].status == log_pb2.REF_STATUS_OK:
                     self._backoff.won((path, ref), change.new)
             early = None
             assert result is not None
             # Prepares the new picture for the next reader, which is often this client.
-            self._edge.spawn(self._edge.reads.find(path, consistency="local"), f"look at {path}")
+            self._tasks.spawn(self._reads.find(path, consistency="local"), f"look at {path}")
             if not (again and _is_stale(result)):
                 return Done(json.loads(result.answer or b"{}"), result, change)
             self._backoff.lost(origin.attempt(attempt).request_id)
@@ -211,7 +241,7 @@ class Operations:
     async def _confirm(self, confirmed: asyncio.Task[None] | None, left_s: LeftS) -> None:
         """Waits until this node's state is new enough; `confirmed` may have shown that already."""
         if confirmed is None or not await _succeeded(confirmed):
-            await self._edge.reads.confirm(left_s(READ_INDEX_TIMEOUT_S))
+            await self._reads.confirm(left_s(READ_INDEX_TIMEOUT_S))
 
     async def _recorded(
         self, origin: Origin, attempt: int, view: RepositoryView, again: bool
@@ -226,7 +256,7 @@ class Operations:
 
     async def _begin(self, path: str, origin: Origin, build: Build) -> _Early | None:
         """Builds on this node's state while it checks whether that state is current."""
-        view = await self._edge.reads.find(path, consistency="local")
+        view = await self._reads.find(path, consistency="local")
         if view is None or await self._kept(origin, view) is not None:
             return None
         try:
@@ -235,31 +265,27 @@ class Operations:
             return _Early(view, error)
 
     async def _kept(self, step: Origin, view: RepositoryView) -> log_pb2.TransactionResult | None:
-        reads = self._edge.reads
+        reads = self._reads
         kept = await reads.kept(view.group, step.request_id, view.repository_id)
         if kept is None or kept.WhichOneof("kind") != "transaction" or not kept.transaction.refs:
             return None
         return kept.transaction
 
     async def _commit(
-        self, view: RepositoryView, change: Change, built: Built, step: Origin,
+        self, view: RepositoryView, change: RefChange, built: Built, step: Origin,
         left_s: LeftS,
     ) -> log_pb2.TransactionResult:  # fmt: skip
-        with self._edge.metrics.operation_phase("replicate"):
+        place = Reservation(view.path, view.repository_id, view.group)
+        with self._metrics.operation_phase("replicate"):
             for pack in beside_the_log(built.packs):
-                await self._edge.core.replicate_pack(
-                    view.group,
-                    view.repository_id,
-                    pack,
-                    left_s(_REPLICATE_TIMEOUT_S + pack.pack_bytes / _REPLICATE_BYTES_PER_S),
-                )
+                await self._transactions.replicate(place, pack, left_s(math.inf))
 
         async def verify(_target: Target) -> Verified:
             raise Unavailable(
                 "objects were pruned meanwhile", next_step="repeat it with the same request id"
             )
 
-        with self._edge.metrics.operation_phase("commit"):
+        with self._metrics.operation_phase("commit"):
             return await self._transactions.commit(
                 Verified(Target(view.path, view, view.object_format), built.packs),
                 [change],
@@ -268,20 +294,21 @@ class Operations:
                 verify=verify,
                 timeout_s=left_s(PROPOSE_TIMEOUT_S),
                 answer=json.dumps(built.answer).encode("ascii"),
+                walks=self._walks,
             )
 
     async def make(
         self, view: RepositoryView, ref: bytes, operation: Operation
     ) -> Made | Conflicts:
         """Makes objects, in a worker unless they are small."""
-        with self._edge.metrics.operation_phase("build"), self._edge.push_slots.take():
+        with self._metrics.operation_phase("build"), self._push_slots.take():
             if isinstance(operation, CommitFiles | MakeTag):
                 with contextlib.suppress(TooMuchWork):
                     return self._make_at_once(view, ref, operation)
-            fsck = self._edge.git.fsck_policy(view.path).overrides
+            fsck = self._fsck.policy(view.path).overrides
             job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
-            timeout_s = self._edge.config.limits.worker_timeout_s
-            return await self._edge.workers.run(job, view.describe(), timeout_s)
+            timeout_s = self._limits.worker_timeout_s
+            return await self._workers.run(job, view.describe(), timeout_s)
 
     def _make_at_once(
         self, view: RepositoryView, ref: bytes, operation: CommitFiles | MakeTag
@@ -293,12 +320,11 @@ class Operations:
             or len(operation.actions) > _MADE_AT_ONCE_ACTIONS_MAX
         ):
             raise TooMuchWork
-        if not are_open(self._edge, view, with_graph=False):
+        if not self._reads.are_open(view, with_graph=False):
             raise TooMuchWork
-        config = self._edge.config
-        fsck = self._edge.git.fsck_policy(view.path)
+        fsck = self._fsck.policy(view.path)
         return at_once(
-            lambda: make_small(view.packs, ref, operation, config.limits, fsck), Patience()
+            lambda: make_small(view.packs, ref, operation, self._limits, fsck), Patience()
         )
 
     async def check_merge(
@@ -317,15 +343,15 @@ class Operations:
                 api.read_timeout_s, or what the caller's deadline left of it.
         """
         try:
-            async with self._edge.questions.one() as workers:
-                fsck = self._edge.git.fsck_policy(view.path).overrides
+            async with self._questions.one() as workers:
+                fsck = self._fsck.policy(view.path).overrides
                 job = CheckMerge(ours, theirs, self._merge_folder(), allow_unrelated, fsck)
                 return await workers.run(job, view.describe(), timeout_s)
         except LimitExceeded as error:
             if error.limit != "limits.worker_timeout_s":
                 raise
-            api = self._edge.config.api
+            api = self._api
             raise took_too_long(api, "the operation", timeout_s, "read_timeout_s") from None
 
     def _merge_folder(self) -> Path:
-        return self._edge.config.node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}"
+        return self._node.data_dir / "tmp" / f"merge-{uuid.uuid4().hex}"

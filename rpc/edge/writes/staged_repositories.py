@@ -17,23 +17,15 @@ import logging
 import os
 from collections.abc import Sequence
 
-from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.context import EdgeContext
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.core_client.rejections import foreign_request
-from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY
+from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.origin import Origin
-from quorepo.rpc.edge.writes.push_checks import Change
-from quorepo.rpc.edge.writes.reservations import Reservation
-from quorepo.rpc.edge.writes.transactions import (
-    Series,
-    Target,
-    Transactions,
-    Verified,
-    refusal_reasons,
-)
-from quorepo.rpc.edge.writes.verification import Verifier
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
+from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
+from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
 from quorepo.storage.errors import NotFound, OutcomeUnknown, QuorepoError, Rejected, Unavailable
 from quorepo.storage.logs import fields, request_text
 
@@ -45,17 +37,19 @@ STAGING_PREFIX = ".importing/"  # the start of these paths
 class StagedRepositories:
     """Repositories that are being filled."""
 
-    def __init__(self, edge: EdgeContext, transactions: Transactions, storage: StateReader) -> None:
-        """`storage` reads the group that new repositories are made in."""
-        self._edge = edge
-        self._reservations = edge.repositories.reservations
+    def __init__(
+        self,
+        reads: Reads,
+        reservations: Reservations,
+        transactions: Transactions,
+        verifier: Verifier,
+    ) -> None:
+        self._reads = reads
+        self._reservations = reservations
         self._transactions = transactions
-        self._storage = storage
-        self._directory = StateReader(edge.reads.layout(GROUP_DIRECTORY))
-
-    def close(self) -> None:
-        """Closes the connection to the directory."""
-        self._directory.close()
+        self._verifier = verifier
+        self._storage = reads.reader(GROUP_STORAGE)
+        self._directory = reads.reader(GROUP_DIRECTORY)
 
     async def place(self, target: Target, origin: Origin) -> tuple[Target, Reservation]:
         """Where the repository of this request is filled; what an earlier attempt left is deleted.
@@ -64,9 +58,9 @@ class StagedRepositories:
             Unavailable: not known; nothing happened.
         """
         start = STAGING_PREFIX + request_text(origin.request_id)
-        for left, counter in await self._edge.reads.in_thread(lambda: self._living(start)):
+        for left, counter in await self._reads.in_thread(lambda: self._living(start)):
             needs_grants = origin.visit is not None and not origin.visit.identity.reads_all
-            if needs_grants and await self._edge.reads.creator(left.repository_id) != origin.actor:
+            if needs_grants and await self._reads.creator(left.repository_id) != origin.actor:
                 raise foreign_request()
             aside = Reservation(f"{left.path}-left", left.repository_id, left.group)
             try:
@@ -84,10 +78,10 @@ class StagedRepositories:
         self,
         path: str,
         verified: Verified,
-        parts: Sequence[Sequence[Change]],
+        parts: Sequence[Sequence[RefChange]],
         series: Series,
         origin: Origin,
-        verifier: Verifier,
+        verification: Verification,
         head: bytes,
     ) -> log_pb2.TransactionResult:
         """Makes the repository, sets all its refs and gives it its path.
@@ -102,13 +96,13 @@ class StagedRepositories:
             for number, part in enumerate(parts, 1):
                 is_last = number == len(parts)
                 if series.is_begun:
-                    verifier = Verifier(self._edge, part, _nobody_listens)
+                    verification = self._verifier.begin(part, _nobody_listens)
                 result = await self._transactions.commit(
                     verified,
                     part,
                     atomic=True,
                     origin=origin if is_last else origin.another(),
-                    verify=verifier.verify,
+                    verify=verification.verify,
                     series=series,
                     answer=json.dumps({"path": path, "filled": is_last}).encode(),
                     must_create=not series.is_begun,
@@ -171,7 +165,7 @@ class StagedRepositories:
 
     def _living(self, start: str) -> list[tuple[Reservation, int]]:
         """The repositories whose paths have this prefix, each with its revision."""
-        views = [self._edge.reads.look(row.path) for row in self._directory.paths(prefix=start)]
+        views = [self._reads.look(row.path) for row in self._directory.paths(prefix=start)]
         return [
             (Reservation(view.path, view.repository_id, view.group), view.row.counter)
             for view in views

@@ -9,34 +9,32 @@ proposal.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import dataclasses
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING
 
 from quorepo.cluster.state import access_lookups
 from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
-from quorepo.rpc.edge.callbacks.previews import Preview
+from quorepo.rpc.edge.callbacks.previews import Previews
 from quorepo.rpc.edge.callbacks.records import Callback, callbacks_on
-from quorepo.rpc.edge.callbacks.ref_changes import RefQuestion, refusal_by
-from quorepo.rpc.edge.context import EdgeContext
+from quorepo.rpc.edge.callbacks.ref_changes import Callbacks, RefQuestion
 from quorepo.rpc.edge.core_client.rejections import Reverify
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.request.visits import Visit
-from quorepo.rpc.edge.writes.push_checks import Change
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.rule_checks import (
     RefsRefused,
-    RuleChecks,
+    RuleChecker,
     is_judged_by_name,
     own_bytes,
 )
+from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
-
-if TYPE_CHECKING:
-    from quorepo.rpc.edge.writes.transactions import Verified
-
 
 REFUSED_BEFORE = "refused when this request was first made"
 _ROUNDS_MAX = 5
@@ -49,11 +47,12 @@ class Proposal:
     origin: Origin  # with the request id of this one command
     reservation: Reservation
     verified: Verified  # with the packs of the whole request
-    changes: Sequence[Change]
+    changes: Sequence[RefChange]
     atomic: bool
     push_options: Sequence[str]
     is_begun: bool  # an earlier part of the request has stored the packs
     final_path: str  # of an import, which may fill a temporary path; else empty
+    walks: asyncio.Semaphore | None  # held while a worker examines the objects
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -68,7 +67,7 @@ class Terms:
         """Whether a verdict on this ref depends on its values."""
         return bool(self.callbacks) or any(rule.matches(name) for rule in self.rules)
 
-    def may_refuse(self, changes: Sequence[Change]) -> bool:
+    def may_refuse(self, changes: Sequence[RefChange]) -> bool:
         """Whether the changes must be examined."""
         if any(rule.protects for rule in self.rules) and any(map(is_judged_by_name, changes)):
             return True
@@ -79,17 +78,26 @@ class Terms:
 class Verdict:
     """All changes in their order, with the old values that apply must compare."""
 
-    changes: Sequence[Change]
+    changes: Sequence[RefChange]
     refused: Mapping[bytes, str]  # reasons by ref name
 
 
 class Gate:
     """Lives in the edge's event loop."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._edge = edge
-        # A batch has more transactions than the workers' queue has places.
-        self._walks = asyncio.Semaphore(edge.config.workers.count)
+    def __init__(
+        self,
+        callbacks: Callbacks,
+        directory: Directory,
+        previews: Previews,
+        reads: Reads,
+        rule_checker: RuleChecker,
+    ) -> None:
+        self._callbacks = callbacks
+        self._directory = directory
+        self._previews = previews
+        self._reads = reads
+        self._rule_checker = rule_checker
 
     async def judge(self, proposal: Proposal) -> Verdict:
         """The caller must propose without waiting for anything else.
@@ -124,15 +132,14 @@ class Gate:
 
     async def _terms(self, visit: Visit, proposal: Proposal) -> Terms:
         """Raises unless the caller has the right, now and on the repository's present path."""
-        guard, reservation = self._edge.guard, proposal.reservation
-        directory, paths = guard.directory, []
+        directory, reservation, paths = self._directory, proposal.reservation, []
         if visit.identity.voucher is not None:
             await visit.identity.voucher.renewed()
         if directory.is_in_use:
             if directory.is_due:
                 await directory.confirm()
             if directory.is_cut_off:  # the proposal could outwait the cut
-                await self._edge.reads.confirm()
+                await self._reads.confirm()
             paths = directory.rows(access_lookups.paths_of, reservation.repository_id)
         if proposal.final_path:
             place = Place(proposal.final_path)
@@ -146,13 +153,13 @@ class Gate:
             except RepositoryNotFound:  # the caller must not learn a new path
                 raise RepositoryNotFound(reservation.path) from None
         callbacks = callbacks_on(directory, place.scopes)
-        return Terms(place, rules_for(guard, visit.identity, place), callbacks)
+        return Terms(place, rules_for(directory, visit.identity, place), callbacks)
 
     async def _view(self, proposal: Proposal, terms: Terms) -> RepositoryView | None:
         """The repository as it is now, with all refs; None if the proposal creates it."""
         reservation = proposal.reservation
         path = reservation.path if proposal.final_path else terms.place.path
-        view = await self._edge.reads.find(path, consistency="local")
+        view = await self._reads.find(path, consistency="local")
         if view is not None and view.repository_id == reservation.repository_id:
             return view
         if proposal.verified.target.view is not None or proposal.is_begun:
@@ -161,14 +168,14 @@ class Gate:
 
     async def _is_answered(self, proposal: Proposal) -> bool:
         place, request_id = proposal.reservation, proposal.origin.request_id
-        return await self._edge.reads.kept(place.group, request_id, place.repository_id) is not None
+        return await self._reads.kept(place.group, request_id, place.repository_id) is not None
 
     async def _examine(
         self,
         proposal: Proposal,
         terms: Terms,
         view: RepositoryView | None,
-        changes: Sequence[Change],
+        changes: Sequence[RefChange],
     ) -> dict[bytes, str]:
         """The slow steps. Each change expects the value that `view` has. Returns the refusals."""
         target, packs = proposal.verified.target, proposal.verified.packs
@@ -177,7 +184,7 @@ class Gate:
         stored = view.pack_digests if view else ()
         new = [] if proposal.is_begun else [pack for pack in packs if pack.digest not in stored]
         added = sum(pack.pack_bytes for pack in new)
-        checks = RuleChecks(self._edge, terms.rules, changes)
+        checks = self._rule_checker.begin(terms.rules, changes)
         checks.without_objects(
             push_bytes=sum(pack.thin_bytes + target.object_format.hash_bytes for pack in packs),
             repository_bytes=added and added + own_bytes(view),
@@ -185,12 +192,10 @@ class Gate:
         if by_name := [change for change in proposal.changes if is_judged_by_name(change)]:
             refs, head = (view.refs, view.head) if view else ({}, b"")
             is_new = not (target.view and target.view.refs)
-            await self._edge.reads.in_thread(
-                lambda: checks.by_names(by_name, refs, head, is_new=is_new)
-            )
+            await self._reads.in_thread(lambda: checks.by_names(by_name, refs, head, is_new=is_new))
         if not changes:
             return checks.refused
-        async with self._walks:
+        async with proposal.walks or contextlib.nullcontext():
             return await checks.with_objects(view, target.object_format, new)
 
     async def _ask_callbacks(
@@ -198,7 +203,7 @@ class Gate:
         proposal: Proposal,
         terms: Terms,
         view: RepositoryView | None,
-        changes: Sequence[Change],
+        changes: Sequence[RefChange],
     ) -> dict[bytes, str]:
         """A no refuses all of these changes."""
         verified, new = proposal.verified, {change.name: change.new for change in changes}
@@ -206,11 +211,11 @@ class Gate:
         question = RefQuestion(
             proposal.origin,
             proposal.reservation.repository_id,
-            Preview(self._edge, terms.place.path, view, verified.target.object_format, new, packs),
+            self._previews.new(terms.place.path, view, verified.target.object_format, new, packs),
             [(change.name, _hex(change.expected), _hex(change.new)) for change in changes],
             proposal.push_options,
         )
-        reason = await refusal_by(self._edge, terms.callbacks, question)
+        reason = await self._callbacks.refusal_by(terms.callbacks, question)
         return dict.fromkeys(new, reason) if reason else {}
 
 
@@ -220,7 +225,7 @@ def _hex(oid: bytes | None) -> str | None:
 
 def _pin(
     proposal: Proposal, terms: Terms, view: RepositoryView | None
-) -> tuple[list[Change], list[Change]]:
+) -> tuple[list[RefChange], list[RefChange]]:
     """All changes as they are proposed, and those among them that must be examined."""
     pinned, examined = [], []
     for change in proposal.changes:
@@ -228,9 +233,9 @@ def _pin(
         if not terms.concern(change.name):
             pinned.append(change)
         elif change.any_old or change.expected == old:
-            pinned.append(Change(change.name, change.new, old))
+            pinned.append(RefChange(change.name, change.new, old))
             examined.append(pinned[-1])
         else:  # stale now, and it must stay so: no ref ever has the zero id
             zero = proposal.verified.target.object_format.zero
-            pinned.append(Change(change.name, change.new, zero))
+            pinned.append(RefChange(change.name, change.new, zero))
     return pinned, examined

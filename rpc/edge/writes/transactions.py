@@ -7,67 +7,39 @@ necessary again.
 
 from __future__ import annotations
 
+import asyncio
 import dataclasses
 import itertools
 import json
+import math
 import time
 from collections.abc import Awaitable, Callable, Sequence
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify, check_result
-from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
-from quorepo.rpc.edge.request.record import REFS_MAX, current_change
+from quorepo.rpc.edge.request.record import REFS_MAX, RefChange, current_change
 from quorepo.rpc.edge.writes.push_checks import (
     ATOMIC_FAILURE,
-    Change,
     conflict_reason,
     require_usable_name,
     stale_reason,
 )
 from quorepo.rpc.edge.writes.ref_parts import Room
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
-from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.rpc.edge.writes.transaction_gate import REFUSED_BEFORE, Gate, Proposal, Verdict
+from quorepo.rpc.edge.writes.verification import Target, Verified
 from quorepo.storage.errors import AppliedBefore, NotFound, RepositoryNotFound, Unavailable
 from quorepo.storage.objectformat import ObjectFormat
 
 _ATTEMPTS_MAX = 4  # of prunes or deletions that come between verifying and applying
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Target:
-    """Where a transaction goes: a repository as it was seen, or a path that has none yet."""
-
-    path: str
-    view: RepositoryView | None
-    object_format: ObjectFormat
-
-    @property
-    def prune_epoch(self) -> int:
-        """What the objects were checked under."""
-        return 0 if self.view is None else self.view.row.prune_epoch
-
-    @property
-    def revision(self) -> int:
-        """The revision counter the objects were checked at."""
-        return 0 if self.view is None else self.view.row.counter
-
-    @property
-    def checksum(self) -> bytes:
-        """What this node's replica has at that revision."""
-        return b"" if self.view is None else self.view.row.checksum
-
-
-@dataclasses.dataclass(frozen=True, slots=True)
-class Verified:
-    """What verification says: every new object id is stored, given the packs that come with it."""
-
-    target: Target
-    packs: Sequence[log_pb2.PackAddition] = ()
+# The wait for a majority to take a pack: as long as the wait for a leader, plus a second per MiB.
+_REPLICATE_TIMEOUT_S = 10.0
+_REPLICATE_BYTES_PER_S = 1024 * 1024
 
 
 @dataclasses.dataclass(slots=True)
@@ -87,12 +59,14 @@ Verify = Callable[[Target], Awaitable[Verified]]
 class Transactions:
     """Proposes ref changes until they have a certain result, or none can be had."""
 
-    def __init__(self, edge: EdgeContext) -> None:
-        self._core = edge.core
-        self._reads = edge.reads
-        self._reservations = edge.repositories.reservations
-        self._room = Room.of(edge.config)
-        self._gate = Gate(edge)
+    def __init__(
+        self, core: Core, gate: Gate, reads: Reads, reservations: Reservations, room: Room
+    ) -> None:
+        self._core = core
+        self._gate = gate
+        self._reads = reads
+        self._reservations = reservations
+        self._room = room
 
     @staticmethod
     def steps(origin: Origin) -> list[Origin]:
@@ -148,10 +122,19 @@ class Transactions:
             raise AppliedBefore(f"this request id made {place.path!r}, which was renamed since")
         return place
 
+    async def replicate(
+        self, place: Reservation, pack: log_pb2.PackAddition, timeout_s_max: float = math.inf
+    ) -> None:
+        """Copies a verified pack to a majority. Raises Unavailable, StorageFull."""
+        timeout_s = _REPLICATE_TIMEOUT_S + pack.pack_bytes / _REPLICATE_BYTES_PER_S
+        await self._core.replicate_pack(
+            place.group, place.repository_id, pack, min(timeout_s, timeout_s_max)
+        )
+
     async def commit(
         self,
         verified: Verified,
-        changes: Sequence[Change],
+        changes: Sequence[RefChange],
         *,
         atomic: bool,
         origin: Origin,
@@ -163,6 +146,7 @@ class Transactions:
         must_create: bool = False,
         head: bytes = b"",
         any_names: bool = False,
+        walks: asyncio.Semaphore | None = None,
     ) -> log_pb2.TransactionResult:
         """Proposes one transaction; all attempts at one verification carry one request id.
 
@@ -175,6 +159,7 @@ class Transactions:
             must_create: the repository must come into being here, with HEAD at the branch `head`
                 (empty: HEAD follows the branches).
             any_names: new refs may have names that `git branch` refuses, as in git's pushes.
+            walks: bounds the gate's jobs for workers, for a caller with many transactions.
 
         Returns:
             Apply's verdict on every change, in their order.
@@ -204,7 +189,7 @@ class Transactions:
             # is not, so that a request that was verified again stays one request.
             step = self.step(origin, deletions)
             proposal = Proposal(
-                step, place, verified, changes, atomic, push_options, bool(begun), final_path
+                step, place, verified, changes, atomic, push_options, bool(begun), final_path, walks
             )
             try:
                 result = await self._propose(proposal, extras, timeout_s)
@@ -258,7 +243,7 @@ class Transactions:
     def _former(
         self,
         place: Reservation,
-        changes: Sequence[Change],
+        changes: Sequence[RefChange],
         result: log_pb2.TransactionResult,
         step: Origin,
     ) -> dict[bytes, bytes | None] | None:
@@ -272,7 +257,7 @@ class Transactions:
 
 
 def refusal_reasons(
-    result: log_pb2.TransactionResult, changes: Sequence[Change], object_format: ObjectFormat
+    result: log_pb2.TransactionResult, changes: Sequence[RefChange], object_format: ObjectFormat
 ) -> dict[int, str]:
     """Apply's refusals by position of the change, in the words that a git client is shown."""
     judged = enumerate(zip(changes, result.refs, strict=True))
@@ -283,7 +268,7 @@ def refusal_reasons(
     }
 
 
-def refusal_reason(change: Change, ref: log_pb2.RefResult, object_format: ObjectFormat) -> str:
+def refusal_reason(change: RefChange, ref: log_pb2.RefResult, object_format: ObjectFormat) -> str:
     """Why apply refused one change."""
     if ref.status == log_pb2.REF_STATUS_STALE:
         return stale_reason(change, ref.actual_old_oid or None, object_format)
@@ -298,20 +283,20 @@ def refusal_reason(change: Change, ref: log_pb2.RefResult, object_format: Object
     return f"refused ({log_pb2.RefStatus.Name(ref.status)})"
 
 
-def _check_names(changes: Sequence[Change], view: RepositoryView | None) -> None:
+def _check_names(changes: Sequence[RefChange], view: RepositoryView | None) -> None:
     for change in changes:
         if change.new is not None:
             require_usable_name(change.name, () if view is None else view.refs)
 
 
-def _sets_a_ref(changes: Sequence[Change], result: log_pb2.TransactionResult) -> bool:
+def _sets_a_ref(changes: Sequence[RefChange], result: log_pb2.TransactionResult) -> bool:
     return any(
         change.new and ref.status == log_pb2.REF_STATUS_OK
         for change, ref in zip(changes, result.refs, strict=False)
     )
 
 
-def _missed_a_pin(changes: Sequence[Change], result: log_pb2.TransactionResult) -> bool:
+def _missed_a_pin(changes: Sequence[RefChange], result: log_pb2.TransactionResult) -> bool:
     """Whether nothing changed, and a ref was stale of which the caller expected no value."""
     return all(ref.status != log_pb2.REF_STATUS_OK for ref in result.refs) and any(
         change.any_old and ref.status == log_pb2.REF_STATUS_STALE

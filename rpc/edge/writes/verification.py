@@ -7,32 +7,90 @@ protocol; what is checked is decided in `quorepo.storage.verify.ingest`.
 from __future__ import annotations
 
 import asyncio
+import dataclasses
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.context import EdgeContext
-from quorepo.rpc.edge.reads.forks import unusable
-from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
-from quorepo.rpc.edge.writes.push_checks import Change
-from quorepo.rpc.edge.writes.transactions import Target, Verified
+from quorepo.rpc.edge.config_watch import FsckRules
+from quorepo.rpc.edge.reads.fork_walks import ForkWalks
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.git.fork_reach import Without
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.verify.connectivity import check_tips
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.verify.ingest_job import Ingest
+from quorepo.storage.workers.worker_pool import WorkerPool
 
 
+@dataclasses.dataclass(frozen=True, slots=True)
+class Target:
+    """Where a transaction goes: a repository as it was seen, or a path that has none yet."""
+
+    path: str
+    view: RepositoryView | None
+    object_format: ObjectFormat
+
+    @property
+    def prune_epoch(self) -> int:
+        """What the objects were checked under."""
+        return 0 if self.view is None else self.view.row.prune_epoch
+
+    @property
+    def revision(self) -> int:
+        """The revision counter the objects were checked at."""
+        return 0 if self.view is None else self.view.row.counter
+
+    @property
+    def checksum(self) -> bytes:
+        """What this node's replica has at that revision."""
+        return b"" if self.view is None else self.view.row.checksum
+
+    @property
+    def group(self) -> int:
+        """The Raft group that has the repository, or will have it."""
+        return GROUP_STORAGE if self.view is None else self.view.group
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class Verified:
+    """What verification says: every new object id is stored, given the packs that come with it."""
+
+    target: Target
+    packs: Sequence[log_pb2.PackAddition] = ()
+
+
+@dataclasses.dataclass(eq=False, repr=False)
 class Verifier:
+    """Begins the verifications of pushes and imports."""
+
+    fork_walks: ForkWalks
+    fsck: FsckRules
+    reads: Reads
+    workers: WorkerPool
+    limits: StorageLimits
+
+    def begin(
+        self, changes: Sequence[RefChange], on_progress: Callable[[str], None]
+    ) -> Verification:
+        """The verification of the objects that these changes need."""
+        return Verification(self, changes, on_progress)
+
+
+class Verification:
     """Verifies one push: once with its upload, and again when objects were pruned since."""
 
     def __init__(
-        self, edge: EdgeContext, changes: Sequence[Change], on_progress: Callable[[str], None]
+        self, verifier: Verifier, changes: Sequence[RefChange], on_progress: Callable[[str], None]
     ) -> None:
-        self._edge = edge
+        self._verifier = verifier
         self._tips = [(c.name, c.new) for c in changes if c.new is not None]
         self._on_progress = on_progress
         self._ingested: IngestResult | None = None
@@ -50,14 +108,14 @@ class Verifier:
             CorruptPack, LimitExceeded, StorageFull: in git's words; nothing is left behind.
             Unavailable: the workers are busy.
         """
-        fsck = self._edge.git.fsck_policy(target.path).overrides
-        reads, view, fork = self._edge.reads, target.view, None
+        fsck = self._verifier.fsck.policy(target.path).overrides
+        reads, view, fork = self._verifier.reads, target.view, None
         if view is not None and view.row.forked_from:
             fork = await reads.in_thread(lambda: reads.forks.values(view))
-        done = await self._edge.workers.run(
+        done = await self._verifier.workers.run(
             Ingest(upload, self._tips, fsck, each_ref=refused is not None, fork=fork),
             self._describe(target),
-            self._edge.config.limits.worker_timeout_s,
+            self._verifier.limits.worker_timeout_s,
             self._on_progress,
         )
         self._ingested = done.pack
@@ -78,18 +136,18 @@ class Verifier:
         if self._ingested is not None:
             return await self._verify_staged(target, self._ingested)
         view, oids = target.view, [oid for _, oid in self._tips]
-        withheld = set() if view is None else await unusable(self._edge, view, oids)
+        withheld = set() if view is None else await self._verifier.fork_walks.unusable(view, oids)
 
         def check() -> None:
             packs = PackSet((), target.object_format) if view is None else view.packs
             check_tips(Without(packs, lambda oid: oid not in withheld), self._tips)
 
-        await self._edge.reads.in_thread(check)
+        await self._verifier.reads.in_thread(check)
         return Verified(target)
 
     async def _verify_staged(self, target: Target, ingested: IngestResult) -> Verified:
         """The pack is complete, in quarantine or here: it goes through all checks a second time."""
-        layout = self._edge.reads.layout(_group(target))
+        layout = self._verifier.reads.layout(target.group)
         staged, _index = layout.quarantine_paths(ingested.digest)
         upload = layout.new_upload()
         try:
@@ -109,12 +167,8 @@ class Verifier:
         if target.view is not None:
             return target.view.describe()
         # Nothing is read from a repository without packs: which id it will get does not matter.
-        layout = self._edge.reads.layout(_group(target))
+        layout = self._verifier.reads.layout(target.group)
         return describe(layout, new_repository_id(), (), target.object_format)
-
-
-def _group(target: Target) -> int:
-    return GROUP_STORAGE if target.view is None else target.view.group
 
 
 def pack_addition(result: IngestResult) -> log_pb2.PackAddition:

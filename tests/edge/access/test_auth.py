@@ -14,8 +14,8 @@ from quorepo.storage.errors import Unauthenticated
 @pytest.fixture(scope="module")
 def log_in(tmp_path_factory):
     with running_edge(edge_config(tmp_path_factory.mktemp("logins") / "data")) as server:
-        server.edge.file_users = FileUsers({"alice": "token-of-alice", "bob": "token-of-bob"})
-        yield lambda header: server.do(server.edge.guard.logins.by_header(header))
+        server.edge.users_file.users = FileUsers({"alice": "token-of-alice", "bob": "token-of-bob"})
+        yield lambda header: server.do(server.edge.logins.by_header(header))
 
 
 def basic(text: str) -> str:

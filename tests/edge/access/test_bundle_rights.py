@@ -78,7 +78,7 @@ def test_a_caller_without_a_proof_gets_no_url(api):
 
     async def query():
         with Visit(edge.guard, Identity("forge:ada", "read")):
-            return await bundle_urls.signed_query(edge, "id", "digest")
+            return await edge.bundle_urls.signed_query("id", "digest")
 
     assert api.under_test.do(query()) is None
 

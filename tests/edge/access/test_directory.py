@@ -7,7 +7,7 @@ from support.access import add_user
 from support.edge import edge_config, running_edge
 from support.waiting import eventually
 
-from quorepo.rpc.edge.access.access_changes import new_key, propose
+from quorepo.rpc.edge.access.access_changes import new_key
 from quorepo.rpc.edge.access.ref_rules import rules_for
 from quorepo.rpc.edge.reads import directory
 from quorepo.rpc.edge.request.origin import Origin
@@ -34,17 +34,17 @@ def test_questions_about_deep_paths_do_not_fill_the_memory(api, monkeypatch):
 
 def test_a_busy_state_file_does_not_pass_for_a_directory_without_rules(api):
     add_user(api)
-    guard = api.under_test.edge.guard
+    lookups = api.under_test.edge.directory
 
     def busy(_function):
         raise Unavailable("database is locked")
 
     async def rules():
-        assert guard.directory.is_in_use
+        assert lookups.is_in_use
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(guard.directory, "_remembered", {})
-            patch.setattr(guard.directory, "_read", busy)
-            return rules_for(guard, Identity("admin"), Place("team/app"))
+            patch.setattr(lookups, "_remembered", {})
+            patch.setattr(lookups, "_read", busy)
+            return rules_for(lookups, Identity("admin"), Place("team/app"))
 
     with pytest.raises(Unavailable, match="locked"):
         api.under_test.do(rules())
@@ -57,6 +57,6 @@ def test_an_idle_edge_reads_no_state_on_its_event_loop(tmp_path, monkeypatch):
         "quorepo.cluster.state.nonblocking_reader.Glance.moment", lambda _: looks.append(1)
     )
     with running_edge(edge_config(tmp_path / "data")) as server:
-        server.do(propose(server.edge, new_key(replace=False), Origin.new("test")))
+        server.do(server.edge.access_changes.propose(new_key(replace=False), Origin.new("test")))
         eventually((tmp_path / "data" / "directory-seen").exists, what="the watch has made a turn")
     assert not looks

@@ -23,8 +23,8 @@ from quorepo.v1 import access_pb2, event_pb2, import_pb2
 
 def as_user(api, token, function):
     async def run():
-        guard = api.under_test.edge.guard
-        with Visit(guard, await guard.logins.by_header(f"Bearer {token}") if token else ANONYMOUS):
+        guard, logins = api.under_test.edge.guard, api.under_test.edge.logins
+        with Visit(guard, await logins.by_header(f"Bearer {token}") if token else ANONYMOUS):
             return function()
 
     return api.under_test.do(run())

@@ -174,7 +174,9 @@ def test_a_reader_of_all_folders_does_not_see_the_exception(api, team, monkeypat
     create(api, team)
     user = add_user(api, "read")
     grant(api, user.user, "none", team)
-    monkeypatch.setattr(api.under_test.edge, "upkeep", [f"prune {team}", "prune an/other"])
+    monkeypatch.setattr(
+        api.under_test.edge.pack_switch, "running", [f"prune {team}", "prune an/other"]
+    )
     status = str(api.call(api.cluster.GetStatus, cluster_pb2.GetStatusRequest(), user.token))
     assert "an/other" in status
     assert team not in status

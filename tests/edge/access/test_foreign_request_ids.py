@@ -29,7 +29,7 @@ CALLS = [name for name in once.CASES if not any(word in name for word in LEFT_OU
 @pytest.fixture(scope="module")
 def other(api):
     """The token of a second admin, on a cluster that has reached level 7."""
-    command = api.under_test.edge.origin("node:n1").command()
+    command = api.under_test.edge.origins.new("node:n1").command()
     command.raise_level.level = 7
     api.under_test.do(api.under_test.core.propose(DIRECTORY_GROUP, command, 10))
     return add_user(api, "admin").token

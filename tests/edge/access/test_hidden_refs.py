@@ -13,7 +13,7 @@ from support.git import WorkTree, git
 from support.raw_http import FETCH_TYPE, packet, packets, request
 
 from quorepo.rpc.config.git_settings import GitSection
-from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.request.record import RefChange
 
 HIDDEN = b"refs/internal/keep"
 
@@ -44,12 +44,12 @@ def secret(server: EdgeUnderTest, work: WorkTree, path: str) -> tuple[str, str]:
 def hide(server: EdgeUnderTest, path: str, oid: str) -> None:
     """As the API would: a hidden ref that is set on the server."""
     view = server.do(server.edge.reads.open(path))
-    command = server.edge.origin("admin").command()
+    command = server.edge.origins.new("admin").command()
     transaction = command.transaction
     transaction.repository_id = view.repository_id
     transaction.verified_revision = view.row.counter
     transaction.prune_epoch = view.row.prune_epoch
-    change = Change(HIDDEN, bytes.fromhex(oid), None)
+    change = RefChange(HIDDEN, bytes.fromhex(oid), None)
     transaction.ref_updates.add(name=change.name, new_oid=change.new or b"")
     server.core.apply(1, command)
 

@@ -91,7 +91,9 @@ def test_ssh_tells_the_new_path(tmp_path, work):
         work.commit("first")
         work.git("push", ssh.url("old"), "main", environment=key)
         place = ssh.server.do(edge.repositories.resolve("old"))
-        ssh.server.do(edge.repositories.reservations.rename(place, "new", 1, edge.origin("boss")))
+        ssh.server.do(
+            edge.repositories.reservations.rename(place, "new", 1, edge.origins.new("boss"))
+        )
         for command in ("push", "fetch"):
             result = work.git(command, ssh.url("old"), "main", environment=key, check=False)
             assert "it was renamed to 'new'" in result.stderr

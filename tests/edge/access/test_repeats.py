@@ -129,7 +129,9 @@ def test_a_repeat_after_the_grant_went_says_that_it_was_applied(api, team, work,
 def test_a_repeated_push_finishes_the_grant_of_its_creator(api, team, monkeypatch):
     user, path, request_id = add_user(api, "write", f"{team}/"), f"{team}/app", new_id()
     with monkeypatch.context() as patch:
-        patch.setattr(access_changes, "propose", AsyncMock(side_effect=Unavailable("no leader")))
+        patch.setattr(
+            access_changes.AccessChanges, "propose", AsyncMock(side_effect=Unavailable("no leader"))
+        )
         report = push(api, path, request_id, user.token)
     assert outcome(delete, api, path, user.token) == "PERMISSION_DENIED"
     assert push(api, path, request_id, user.token) == report

@@ -89,7 +89,7 @@ def test_leaving_a_group_names_what_is_left_on_its_paths(api, admin, team, monke
         grant(api, group, role, path)
     create(api, f"{team}/a/own", user.token)
     grant(api, user.user, "write", f"{team}/b/")
-    monkeypatch.setitem(api.under_test.edge.file_users.roles, user.user, "read")
+    monkeypatch.setitem(api.under_test.edge.users_file.users.roles, user.user, "read")
     change = admin.users.remove_from_group(first, user.user)
     left = [(user.user, "admin", f"{team}/a/own"), (second, "read", f"{team}/")]
     assert (grants(change.remaining), change.remaining_count) == (left, 2)

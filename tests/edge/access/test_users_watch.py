@@ -5,7 +5,6 @@ from support.access import add_user, create, reading
 from support.edge import TOKEN
 
 from quorepo.rpc.edge.access.users_file import FileUsers, TokenDigest
-from quorepo.rpc.edge.access.users_watch import UsersWatch
 from quorepo.rpc.edge.health import node_reports
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.request_ids import new_request_uuid
@@ -17,7 +16,7 @@ OTHER = "the-token-of-another-user"
 class File:
     def __init__(self, api):
         self._server = api.under_test
-        self._watch = UsersWatch(self._server.edge)
+        self._watch = self._server.edge.users_file
         self.path = self._server.edge.config.auth.tokens_file
 
     def write(self, text, checks=2):

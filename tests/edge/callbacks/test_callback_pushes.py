@@ -312,12 +312,12 @@ def test_a_plain_openssl_ca_is_trusted_also_with_the_defaults_of_python_3_13(
     monkeypatch.setattr(ssl, "create_default_context", strict)
     with serving_hook(tls) as hook:
         admin.callbacks.set(team, hook.url.replace("http", "https"), secret=SECRET, timeout_s=60)
-        monkeypatch.setattr(edge.callbacks, "_tls", None)
+        monkeypatch.setattr(edge.sender, "_tls", None)
         monkeypatch.setitem(edge.config.callbacks.__dict__, "ca_file", None)
         assert "unable to get local issuer" in push("main", check=False).stderr
         [failed] = [each for each in caplog.records if each.message == "callback failed"]
         assert "CERTIFICATE_VERIFY_FAILED" in failed.fields["cause"]
-        edge.callbacks._tls, edge.config.callbacks.__dict__["ca_file"] = None, tmp_path / "ca.pem"
+        edge.sender._tls, edge.config.callbacks.__dict__["ca_file"] = None, tmp_path / "ca.pem"
         push("main")
 
 

@@ -19,10 +19,8 @@ from support.waiting import eventually
 import quorepo
 from quorepo import errors
 from quorepo.cluster.state import machine_erasure
-from quorepo.rpc.edge.fetch.purged_answers import drop_purged_answers
 from quorepo.rpc.edge.grpc.conversions import PageKey
 from quorepo.rpc.edge.grpc.event_cursors import WHOLE, Cursor, Mark
-from quorepo.rpc.edge.upkeep.history_cuts import cut_history, cut_regularly
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.types import RefUpdate, Revision
 from quorepo.v1.repository_pb2 import GetRepositoryRequest
@@ -59,7 +57,7 @@ def long_ago(api, client, work):
     """30 days ago, a force push made revision 1.2 of APP and left a commit unreachable."""
     node = api.under_test
     node.core.ahead_ms = -30 * DAY_S * 1000
-    node.edge.clock_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+    node.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
     work.git("push", node.url(APP), "main")
     node.core.ahead_ms += DAY_S * 1000
     work.git("push", node.url(APP), "+main~:main")
@@ -79,7 +77,7 @@ def run(tmp_path, endpoint):
 
 def begin_timeline(api, number):
     async def begin():
-        command = api.under_test.edge.origin("restore").command()
+        command = api.under_test.edge.origins.new("restore").command()
         command.begin_timeline.number, command.begin_timeline.cause = number, "restore"
         for group in (0, 1):
             await api.under_test.core.propose(group, command, 10)
@@ -93,7 +91,7 @@ def events(client, count, cursor=b""):
 
 
 def run_until(api, work, is_done):
-    task = asyncio.run_coroutine_threadsafe(work(api.under_test.edge), api.under_test.loop)
+    task = asyncio.run_coroutine_threadsafe(work(), api.under_test.loop)
     try:
         eventually(is_done)
     finally:
@@ -142,7 +140,7 @@ def test_cached_answers_go_after_a_purge(api, client, work, tmp_path):
     work.git("clone", "--depth=1", api.under_test.url(APP), str(tmp_path / "clone"))
     assert edge.fetch_cache.answers_held
     client.repositories.purge(client.repositories.delete(APP).repository_id)
-    run_until(api, drop_purged_answers, lambda: not edge.fetch_cache.answers_held)
+    run_until(api, edge.fetches.drop_purged_answers, lambda: not edge.fetch_cache.answers_held)
     assert not edge.small_replies.bytes_held
 
 
@@ -150,7 +148,7 @@ def test_only_revisions_before_the_branch_point_work(api, client, tag, run):
     tag("old")
     token = next(client.refs.log(APP, page_size=1).pages()).next_token
     begin_timeline(api, 3)
-    assert not api.under_test.edge.guard.directory.is_in_use
+    assert not api.under_test.edge.directory.is_in_use
     assert tag("new") == Revision(3, 3)
     assert [str(entry.revision) for entry in client.refs.log(APP)] == ["3.3", "1.2", "1.1"]
     assert len(next(client.refs.log(APP).pages(token)).items) == 1
@@ -191,9 +189,9 @@ def test_a_cursor_before_a_rename_that_was_cut_is_refused(api, client, tag):
     _created, pushed, renamed = events(client, 3)
     node = api.under_test
     node.core.ahead_ms = 30 * DAY_S * 1000
-    node.edge.clock_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
-    node.do(cut_history(node.edge, node.edge.origin("admin"), node.edge.clock_ms()))
-    node.do(node.edge.repositories.create("team/later", origin=node.edge.origin("admin")))
+    node.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+    node.do(node.edge.history_cuts.cut(node.edge.origins.new("admin"), node.edge.clock.now_ms()))
+    node.do(node.edge.repositories.create("team/later", origin=node.edge.origins.new("admin")))
     with pytest.raises(errors.CursorOutOfRange, match="history was cut"):
         events(client, 1, pushed.cursor)
     assert [events(client, 1, at)[0].path for at in (b"", renamed.cursor)] == ["team/later"] * 2
@@ -234,4 +232,8 @@ def test_every_reader_works_after_a_cut_or_names_it(client, run, monkeypatch):
 
 @pytest.mark.usefixtures("long_ago")
 def test_the_leader_cuts_by_its_retention(api, client):
-    run_until(api, cut_regularly, lambda: len(list(client.refs.log(APP))) == 1)
+    run_until(
+        api,
+        api.under_test.edge.history_cuts.cut_regularly,
+        lambda: len(list(client.refs.log(APP))) == 1,
+    )

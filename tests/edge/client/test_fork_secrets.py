@@ -274,7 +274,7 @@ def test_the_ids_of_the_history_that_a_cut_leaves_keep_working(tmp_path, work):
     ):
         node = api.under_test
         node.core.ahead_ms = -30 * 86_400_000
-        node.edge.clock_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
+        node.edge.clock.now_ms = lambda: time.time_ns() // 1_000_000 + node.core.ahead_ms
         work.git("push", node.url(SOURCE), f"{first}:refs/heads/main")
         client.repositories.fork(SOURCE, "fork", request_id=str(uuid.uuid4()))  # it holds no time
         assert found(client, "fork", first) == [first]

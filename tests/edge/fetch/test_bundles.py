@@ -125,7 +125,7 @@ def test_sha256_repositories_have_bundles_of_version_3(
     server.do(
         server.edge.repositories.create(
             "bundles/long",
-            origin=server.edge.origin("admin"),
+            origin=server.edge.origins.new("admin"),
             object_format=ObjectFormat.SHA256,
         )
     )
@@ -174,13 +174,13 @@ def test_whether_there_is_a_repository_is_told_to_nobody(
 
 def test_a_url_ends(server: EdgeUnderTest, pushed: WorkTree) -> None:
     uri = url_of(ask(server, "bundles/app"))
-    usual = server.edge.clock_ms
+    usual = server.edge.clock.now_ms
     late_ms = usual() + int(server.edge.config.limits.bundle_url_s * 1000) + 2000
-    server.edge.clock_ms = lambda: late_ms
+    server.edge.clock.now_ms = lambda: late_ms
     try:
         answer = get(server, uri)
     finally:
-        server.edge.clock_ms = usual
+        server.edge.clock.now_ms = usual
     assert answer.status == 403
     assert b"the time of this bundle URL is over" in answer.body
 

@@ -407,7 +407,7 @@ def test_an_answer_whose_file_is_gone_is_made_anew(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(server.edge, "small_replies", SmallReplies(0))
+    monkeypatch.setattr(server.edge.fetches, "small_replies", SmallReplies(0))
     work.commit("first")
     work.git("push", server.url(path), "main")
     clone(server.url(path), tmp_path / "one")
@@ -488,7 +488,7 @@ def test_a_fetch_of_one_commit_needs_no_worker(
     git("fetch", "--quiet", cwd=targets[0])  # opens what the next one needs
     server.settle()
     counted.clear()
-    server.edge.small_replies = SmallReplies(0)
+    server.edge.fetches.small_replies = SmallReplies(0)
     git("fetch", "--quiet", cwd=targets[1])
     assert counted == []
     for target in targets:

@@ -40,9 +40,7 @@ def test_a_job_gets_the_commit_that_it_was_queued_for(server, path, amended, tmp
 
 
 def test_it_is_refused_once_a_prune_may_take_it(server, path, amended, tmp_path, monkeypatch):
-    storage = server.edge.config.storage.model_copy(update={"prune_grace_s": 0.0})
-    config = server.edge.config.model_copy(update={"storage": storage})
-    monkeypatch.setattr(server.edge, "config", config)
+    monkeypatch.setitem(vars(server.edge.config.storage), "prune_grace_s", 0.0)
     refused = fetch(server, path, tmp_path / "late", amended[0])
     assert f"not our ref {amended[0]}" in refused.stderr
 

@@ -65,7 +65,7 @@ def test_ls_remote_shows_peeled_tags_and_head(
 def test_an_empty_repository_can_be_cloned(
     server: EdgeUnderTest, path: str, tmp_path: Path
 ) -> None:
-    origin = server.edge.origin("admin")
+    origin = server.edge.origins.new("admin")
     server.do(
         server.edge.repositories.create(path, origin=origin, default_branch=b"refs/heads/trunk")
     )
@@ -203,25 +203,25 @@ def test_repositories_are_created_listed_and_deleted(server: EdgeUnderTest, path
     repositories, edge = server.edge.repositories, server.edge
     names = [f"{path}/{letter}" for letter in "abcde"]
     for name in names:
-        view = server.do(repositories.create(f"/{name}.git", origin=edge.origin("admin")))
+        view = server.do(repositories.create(f"/{name}.git", origin=edge.origins.new("admin")))
         assert view.path == name
         assert view.refs == {}
     first, after = server.do(repositories.list(limit=3, prefix=path + "/"))
     rest, end = server.do(repositories.list(limit=3, prefix=path + "/", after=after))
     assert [view.path for view in first + rest] == names
     assert end == ""
-    server.do(repositories.delete(names[0], origin=edge.origin("admin")))
+    server.do(repositories.delete(names[0], origin=edge.origins.new("admin")))
     with pytest.raises(NotFound):
         server.do(repositories.get(names[0]))
     with pytest.raises(NotFound):
-        server.do(repositories.delete(names[0], origin=edge.origin("admin")))
+        server.do(repositories.delete(names[0], origin=edge.origins.new("admin")))
     assert server.do(repositories.resolve(names[0])) is None
 
 
 def test_creating_again_with_the_same_request_gives_the_same_repository(
     server: EdgeUnderTest, path: str
 ) -> None:
-    repositories, origin = server.edge.repositories, server.edge.origin("admin")
+    repositories, origin = server.edge.repositories, server.edge.origins.new("admin")
     first = server.do(repositories.create(path, origin=origin))
     again = server.do(repositories.create(path, origin=origin))
     assert first.repository_id == again.repository_id
@@ -232,7 +232,7 @@ def test_a_reservation_alone_is_no_repository(
 ) -> None:
     """A crash after the first step of a creation."""
     edge = server.edge
-    reserved = server.do(edge.repositories.reservations.reserve(path, edge.origin("admin")))
+    reserved = server.do(edge.repositories.reservations.reserve(path, edge.origins.new("admin")))
     with pytest.raises(NotFound):
         server.do(edge.repositories.get(path))
     assert server.do(edge.repositories.list(prefix=path))[0] == []
@@ -266,7 +266,7 @@ def test_an_advertisement_is_encoded_once_per_revision(
         encoded.append(view)
         return advertise_upload_pack_v0(view, version)
 
-    monkeypatch.setattr("quorepo.rpc.edge.reads.advertisement.advertise_upload_pack_v0", encode)
+    monkeypatch.setattr("quorepo.rpc.edge.fetch.fetch.advertise_upload_pack_v0", encode)
     for number in range(2):
         oid = work.commit(f"{number}")
         work.git("push", server.url(path), "main")
@@ -282,7 +282,7 @@ def test_a_sha256_repository_is_pushed_to_and_cloned(
 ) -> None:
     server.do(
         server.edge.repositories.create(
-            path, origin=server.edge.origin("admin"), object_format=ObjectFormat.SHA256
+            path, origin=server.edge.origins.new("admin"), object_format=ObjectFormat.SHA256
         )
     )
     tree = tmp_path / "sha256"

@@ -56,11 +56,11 @@ def test_an_answer_whose_beginning_was_sent_before_is_not_kept(
         body = want + packet(f"have {first}\n".encode()) + packet(b"done\n")
         ask = ("POST", "/team/app/git-upload-pack", body, {"Content-Type": FETCH_TYPE})
         kept = server.edge.small_replies
-        monkeypatch.setattr(server.edge, "small_replies", SmallReplies(0))
+        monkeypatch.setattr(server.edge.fetches, "small_replies", SmallReplies(0))
         request(server, *ask)  # opens what the next one needs
         server.settle()
         whole = request(server, *ask).body
-        monkeypatch.setattr(server.edge, "small_replies", kept)
+        monkeypatch.setattr(server.edge.fetches, "small_replies", kept)
         happened: list[str] = []
         begun = asyncio.Event()
         run_job, take_preamble = server.edge.workers.run, _Fetch._take_preamble

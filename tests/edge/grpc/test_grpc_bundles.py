@@ -253,8 +253,7 @@ def test_more_refs_than_the_limit(
     assert b" HEAD\n" in bundle
     refs = len(refs_of(str(history.path))) - len(("HEAD", "refs/tags/v1^{}"))
     for refs_max in (refs - 1, refs):
-        limits = edge.config.limits.model_copy(update={"refs_per_push_max": refs_max})
-        monkeypatch.setattr(edge, "config", edge.config.model_copy(update={"limits": limits}))
+        monkeypatch.setitem(vars(edge.config.limits), "refs_per_push_max", refs_max)
         if refs_max < refs:
             error = refused(api, path, bundle)
             assert error.info.metadata["limit"] == "limits.refs_per_push_max"

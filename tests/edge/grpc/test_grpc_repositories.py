@@ -194,7 +194,7 @@ def test_a_taken_address_is_a_configuration_error(
     edge = api.under_test.edge
 
     async def start() -> None:
-        second = server.GrpcServer(edge, edge.config.listen.grpc)
+        second = edge.grpc_server(edge.config.listen.grpc)
         try:
             await second.start()
         finally:

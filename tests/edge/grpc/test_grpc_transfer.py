@@ -41,7 +41,7 @@ def api(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Api]:
             "admin": TOKEN,
             "reader": TokenDigest.of(READER, "read"),
         }
-        api.under_test.edge.file_users = FileUsers(tokens)
+        api.under_test.edge.users_file.users = FileUsers(tokens)
         yield api
 
 
@@ -420,7 +420,7 @@ def test_a_push_that_is_being_served_is_answered_before_the_server_ends(tmp_path
         address = under_test.edge.config.listen.grpc
 
         async def start() -> GrpcServer:
-            server = GrpcServer(under_test.edge, address)
+            server = under_test.edge.grpc_server(address)
             await server.start()
             return server
 
@@ -431,7 +431,7 @@ def test_a_push_that_is_being_served_is_answered_before_the_server_ends(tmp_path
             body = commands(CREATE) + pack(blob_entry(BLOB))
             pushing = threads.submit(push, one, "team/app", body)
             eventually(under_test.core.holding.is_set, timeout_s=60, what="it is proposed")
-            under_test.edge.stop_taking()
+            under_test.edge.stopping.set()
             stopping = threads.submit(under_test.do, server.stop(0.1))
             with pytest.raises(Refused, match="stopping"):
                 fetch(one, header("team/app", advertise=True))

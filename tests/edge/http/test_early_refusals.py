@@ -110,7 +110,7 @@ def test_git_lfs_is_told_that_it_is_not_served(server: EdgeUnderTest, path: str)
 def test_git_sees_the_status_when_it_announces_too_much(
     strict: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
-    strict.do(strict.edge.repositories.create(path, origin=strict.edge.origin("admin")))
+    strict.do(strict.edge.repositories.create(path, origin=strict.edge.origins.new("admin")))
     work.commit("large", {"noise.bin": random.Random(5).randbytes(20_000_000)})
     refused = work.git(
         "-c", "http.postBuffer=100000000", "push", strict.url(path), "main", check=False
@@ -123,7 +123,7 @@ def test_git_sees_the_status_when_it_announces_too_much(
 def test_git_is_told_the_limit_when_it_sends_in_chunks(
     strict: EdgeUnderTest, work: WorkTree, path: str
 ) -> None:
-    strict.do(strict.edge.repositories.create(path, origin=strict.edge.origin("admin")))
+    strict.do(strict.edge.repositories.create(path, origin=strict.edge.origins.new("admin")))
     work.commit("large", {"noise.bin": random.Random(6).randbytes(2_000_000)})
     refused = work.git("push", strict.url(path), "main", check=False)
     assert "unpack failed: pack exceeds limits.push_bytes_max" in refused.stderr

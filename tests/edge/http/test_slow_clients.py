@@ -99,12 +99,10 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeUnderTest]:
 
 
 @pytest.fixture
-def full(stored: EdgeUnderTest) -> Iterator[None]:
+def full(stored: EdgeUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     """Nothing is free on the disk of this edge, and it keeps a MiB in reserve."""
-    usual = stored.edge.disk
-    stored.edge.disk = full_disk(stored.edge.config.node.data_dir)
-    yield
-    stored.edge.disk = usual
+    disk = full_disk(stored.edge.config.node.data_dir)
+    monkeypatch.setattr(stored.edge.disk, "__dict__", vars(disk))
 
 
 def full_disk(path: Path) -> DiskReserve:
@@ -120,7 +118,7 @@ def test_answers_in_files_leave_the_reserve_and_other_reads_go_on(
     kept = ask(stored, path, oid, "filter blob:limit=9m")
     assert len(kept.bands()[1]) > 3 * MIB
     request.getfixturevalue("full")
-    stored.edge.small_replies = SmallReplies(0)
+    stored.edge.fetches.small_replies = SmallReplies(0)
     again = ask(stored, path, oid, "filter blob:limit=9m")
     assert again.without_progress() == kept.without_progress(), "it is there already"
     refused = ask(stored, path, oid).bands()

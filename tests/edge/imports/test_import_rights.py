@@ -52,7 +52,9 @@ def test_a_repeated_import_finishes_the_grant_of_its_creator(api, source, monkey
     user, reader = (add_user(api, role, f"{team}/") for role in ("write", "read"))
     outsider, (method, request) = add_user(api, "admin", "else/"), importing(api, source, team)
     with monkeypatch.context() as patch:
-        patch.setattr(access_changes, "propose", AsyncMock(side_effect=Unavailable("no leader")))
+        patch.setattr(
+            access_changes.AccessChanges, "propose", AsyncMock(side_effect=Unavailable("no leader"))
+        )
         operation = end_of(api, api.call(method, request, user.token).operation)
     assert operation.error_reason == "OUTCOME_UNKNOWN"
     assert api.call(method, request, user.token).operation.state == STATES.STATE_DONE

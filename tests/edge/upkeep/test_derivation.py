@@ -13,7 +13,6 @@ from support.git import WorkTree
 from support.waiting import eventually
 
 from quorepo.rpc.edge.upkeep import derivation
-from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.storage.disk.layout import CHANGES_KIND
 
 
@@ -30,7 +29,7 @@ def test_a_pushed_pack_is_given_its_table_in_every_repository_and_a_fetch_hit_is
     ):
 
         async def start() -> asyncio.Task[None]:
-            return asyncio.create_task(Derivation(server.edge).run())
+            return asyncio.create_task(server.edge.derivation.run())
 
         async def stop() -> None:
             running.cancel()

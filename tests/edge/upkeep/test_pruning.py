@@ -58,7 +58,7 @@ def test_pushes_in_between_cost_one_more_attempt_each_and_nothing_is_built_again
 
     async def push() -> None:
         nonlocal overtaken
-        assert api.under_test.edge.upkeep == [f"prune {path}"]
+        assert api.under_test.edge.pack_switch.running == [f"prune {path}"]
         if overtaken < 5:
             overtaken += 1
             await asyncio.to_thread(push_many, api, work, path, 1)
@@ -69,7 +69,7 @@ def test_pushes_in_between_cost_one_more_attempt_each_and_nothing_is_built_again
     finally:
         core.before_prune = None
     assert outcome.objects_dropped > 0
-    assert api.under_test.edge.upkeep == []
+    assert api.under_test.edge.pack_switch.running == []
     # The pack went to the replicas once; one check of everything, one look at what came since. The
     # first attempt is for the revision that was checked.
     assert len(core.replicated) == 1

@@ -212,7 +212,9 @@ def test_a_repository_that_came_to_the_path_meanwhile_is_not_touched(
     api: Api, path: str, before: Before
 ) -> None:
     edge = api.under_test.edge
-    before("rename_path", 1, lambda: edge.repositories.create(path, origin=edge.origin("other")))
+    before(
+        "rename_path", 1, lambda: edge.repositories.create(path, origin=edge.origins.new("other"))
+    )
     with pytest.raises(Refused, match="exists already; nothing was made"):
         create(api, path)
     assert refs_of(api.under_test.url(path)) == {}

@@ -19,13 +19,10 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeUnderTest]:
 
 
 @pytest.fixture
-def full(server: EdgeUnderTest) -> Iterator[None]:
+def full(server: EdgeUnderTest, monkeypatch: pytest.MonkeyPatch) -> None:
     """The disk of this edge has less free than its reserve, until the test ends."""
-    usual = server.edge.disk
-    free = usual.free_bytes()
-    server.edge.disk = DiskReserve(server.edge.config.node.data_dir, 2 * free)
-    yield
-    server.edge.disk = usual
+    disk = DiskReserve(server.edge.config.node.data_dir, 2 * server.edge.disk.free_bytes())
+    monkeypatch.setattr(server.edge.disk, "__dict__", vars(disk))
 
 
 def test_a_push_is_refused_by_name_and_nothing_is_changed(
@@ -56,8 +53,6 @@ def test_reads_and_deletions_go_on_below_the_reserve(
 def test_a_push_that_would_eat_into_the_reserve_is_refused_while_it_arrives(
     server: EdgeUnderTest, work: WorkTree
 ) -> None:
-    usual = server.edge.disk
-
     class Shrinking(DiskReserve):
         """Has room when the push begins, and none for its second megabyte."""
 
@@ -69,12 +64,11 @@ def test_a_push_that_would_eat_into_the_reserve_is_refused_while_it_arrives(
 
         asked = False
 
-    server.edge.disk = Shrinking(server.edge.config.node.data_dir, 1)
-    try:
+    shrinking = Shrinking(server.edge.config.node.data_dir, 1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(server.edge.disk, "check_new", shrinking.check_new)
         work.commit("large", {"large": os.urandom(5_000_000)})
         refused = work.git("push", server.url("disk/shrinks"), "main", check=False)
-    finally:
-        server.edge.disk = usual
     assert refused.returncode != 0
     assert RESERVE_KEY in refused.stderr
     server.settle()
@@ -85,16 +79,11 @@ def test_a_push_that_would_eat_into_the_reserve_is_refused_while_it_arrives(
 def test_consolidation_waits_for_room(
     server: EdgeUnderTest, work: WorkTree, request: pytest.FixtureRequest
 ) -> None:
-    from quorepo.rpc.edge.upkeep.consolidation import Upkeep
     from quorepo.storage.errors import StorageFull
 
     for number in range(2):
         work.commit(f"change {number}")
         work.git("push", "--quiet", server.url("disk/packs"), "main")
     request.getfixturevalue("full")
-    upkeep = Upkeep(server.edge)
-    try:
-        with pytest.raises(StorageFull, match=RESERVE_KEY):
-            server.do(upkeep.optimize("disk/packs", server.edge.origin("admin")))
-    finally:
-        upkeep.close()
+    with pytest.raises(StorageFull, match=RESERVE_KEY):
+        server.do(server.edge.upkeep.optimize("disk/packs", server.edge.origins.new("admin")))

@@ -56,7 +56,7 @@ def create(server, path, object_format):
     edge, chosen = server.edge, ObjectFormat(object_format)
 
     async def make():
-        await edge.repositories.create(path, origin=edge.origin("admin"), object_format=chosen)
+        await edge.repositories.create(path, origin=edge.origins.new("admin"), object_format=chosen)
 
     server.do(make())
 

@@ -37,7 +37,7 @@ def test_a_name_that_differs_from_another_in_case_alone_is_made_with_a_warning(
     assert "warning" not in work.git("push", server.url(mistyped), "main").stderr
     edge = server.edge
     for gone in (path, mistyped):
-        server.do(edge.repositories.delete(gone, origin=edge.origin("admin")))
+        server.do(edge.repositories.delete(gone, origin=edge.origins.new("admin")))
     assert "warning" not in work.git("push", server.url(path), "main").stderr
 
 
@@ -269,7 +269,7 @@ def test_a_deleted_repository_is_created_anew_by_a_push(
     work.git("push", server.url(path), "main")
     edge = server.edge
     old = server.do(edge.repositories.get(path)).repository_id
-    command = edge.origin("admin").command()
+    command = edge.origins.new("admin").command()
     command.delete_repository.repository_id = old
     server.core.apply(1, command)
     gone = git("ls-remote", server.url(path), check=False)

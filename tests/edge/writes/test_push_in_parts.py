@@ -201,7 +201,7 @@ def test_a_repository_that_is_deleted_between_two_parts_does_not_come_back(
     api: Api, path: str, before: Callable[..., None]
 ) -> None:
     edge = api.under_test.edge
-    before(2, lambda: edge.repositories.delete(path, origin=edge.origin("admin")))
+    before(2, lambda: edge.repositories.delete(path, origin=edge.origins.new("admin")))
     request_id, body = str(new_request_uuid()), commands(*CREATE_ALL) + PACK
     for _ in range(2):  # nor does a repeat bring it back
         told = push(api, path, body, request_id)
@@ -252,7 +252,7 @@ def test_the_pack_comes_with_the_first_part_that_sets_a_ref(
 
     async def take_names() -> None:
         view = await api.under_test.edge.reads.open(path)
-        command = api.under_test.edge.origin("other").command()
+        command = api.under_test.edge.origins.new("other").command()
         command.transaction.repository_id = view.repository_id
         for name in TAGS[:3]:
             command.transaction.ref_updates.add(

@@ -57,20 +57,20 @@ def test_a_push_may_take_longer_than_requests_are_remembered(
 ) -> None:
     """After two hours of upload its request was refused as one that may have been done before."""
     edge = server.edge
-    clock_ms, hours = edge.clock_ms, 3
+    clock_ms, hours = edge.clock.now_ms, 3
     content = random.Random(1).randbytes(1 << 20)  # a smaller pack needs no file
     body = commands(f"{ZERO} {blob_id(content)} {TAG_REF}") + pack(blob_entry(content))
 
     def slowly() -> Iterator[bytes]:
         yield body[:-10]
         eventually(lambda: bool(server.uploads()), timeout_s=60, what="the pack is received")
-        edge.clock_ms = lambda: clock_ms() + hours * 3_600_000
+        edge.clock.now_ms = lambda: clock_ms() + hours * 3_600_000
         yield body[-10:]
 
     try:
         assert push(server, path, slowly()).report() == ["unpack ok", f"ok {TAG_REF}"]
     finally:
-        edge.clock_ms = clock_ms
+        edge.clock.now_ms = clock_ms
     assert server.core.commands[-1].first_seen_ms > clock_ms() + (hours - 1) * 3_600_000
 
 
@@ -257,7 +257,7 @@ def test_a_repository_deleted_meanwhile_is_told_per_ref(server: EdgeUnderTest, p
 
     async def delete() -> None:
         await server.core.holding.wait()
-        command = edge.origin("admin").command()
+        command = edge.origins.new("admin").command()
         command.delete_repository.repository_id = view.repository_id
         server.core.apply(1, command)
         assert server.core.hold is not None
@@ -411,7 +411,7 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeUnderTest]:
 
 @pytest.fixture
 def small_path(small: EdgeUnderTest, path: str) -> str:
-    small.do(small.edge.repositories.create(path, origin=small.edge.origin("admin")))
+    small.do(small.edge.repositories.create(path, origin=small.edge.origins.new("admin")))
     return path
 
 
@@ -475,7 +475,7 @@ def test_a_node_that_stops_refuses_new_pushes_and_ends_running_ones(
         connection = _begin_push(server, path, len(GOOD))
         connection.sendall(GOOD)
         eventually(server.core.holding.is_set, what="the push is proposed")
-        server.edge.stop_taking()
+        server.edge.stopping.set()
         answer = push(server, path, GOOD)
         assert "shutting down" in answer.report()[1]
         server.loop.call_soon_threadsafe(server.core.hold.set)

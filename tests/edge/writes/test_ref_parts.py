@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from support.edge import edge_config
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.edge.writes.push_checks import Change
+from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.writes.ref_parts import PART_REFS_MAX, Room, in_order
 from quorepo.storage.errors import LimitExceeded
 
@@ -23,7 +23,7 @@ sizes = st.lists(st.integers(1, 1000), min_size=1, max_size=200)
 
 def room(**limits: Any) -> Room:
     raft = {"command_bytes_max": ENTRY_BYTES}
-    return Room.of(edge_config(Path("/nowhere/data"), limits=limits, raft=raft), other_bytes=1000)
+    return Room.of(edge_config(Path("/nowhere/data"), limits=limits, raft=raft)).beside(1000)
 
 
 ROOM = room(refs_per_transaction_max=40)
@@ -32,7 +32,7 @@ ROOM = room(refs_per_transaction_max=40)
 @given(sizes)
 def test_every_part_fits_an_entry_and_all_are_there(lengths: list[int]) -> None:
     changes = [
-        Change(b"refs/tags/%d-" % number + b"n" * length, OID, OID)
+        RefChange(b"refs/tags/%d-" % number + b"n" * length, OID, OID)
         for number, length in enumerate(lengths)
     ]
     parts = list(ROOM.parts(changes))
@@ -52,7 +52,7 @@ def test_every_part_fits_an_entry_and_all_are_there(lengths: list[int]) -> None:
 
 def test_what_has_to_be_cut_goes_in_small_parts_for_whom_else_waits() -> None:
     wide = Room.of(edge_config(Path("/nowhere/data")))
-    changes = [Change(b"refs/tags/%d" % number, OID, None) for number in range(10_001)]
+    changes = [RefChange(b"refs/tags/%d" % number, OID, None) for number in range(10_001)]
     assert [len(part) for part in wide.parts(changes[:-1])] == [10_000]
     assert {len(part) for part in wide.parts(changes)} == {PART_REFS_MAX, 1}
 
@@ -74,11 +74,11 @@ def test_who_allows_few_refs_in_a_push_allows_no_more_in_a_transaction(
 
 
 def test_what_makes_room_goes_first_then_the_branch_for_head_then_all_as_they_came() -> None:
-    def create(name: str) -> Change:
-        return Change(name.encode(), OID, None)
+    def create(name: str) -> RefChange:
+        return RefChange(name.encode(), OID, None)
 
-    def delete(name: str) -> Change:
-        return Change(name.encode(), None, OID)
+    def delete(name: str) -> RefChange:
+        return RefChange(name.encode(), None, OID)
 
     changes = [
         create("refs/heads/b"),
@@ -88,6 +88,6 @@ def test_what_makes_room_goes_first_then_the_branch_for_head_then_all_as_they_ca
         delete("refs/heads/topic"),
         create("refs/tags/v"),
         delete("refs/tags/v/1"),
-        Change(b"refs/heads/master", OID, OID),
+        RefChange(b"refs/heads/master", OID, OID),
     ]
     assert in_order(changes) == [4, 6, 3, 0, 1, 2, 5, 7]

@@ -14,7 +14,6 @@ from support.load.operators import ADA
 
 from quorepo.errors import PermissionDenied, ReferenceMismatch
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
-from quorepo.rpc.edge.access.access_changes import propose
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.types import FileAction, RefTransaction, RefUpdate
 
@@ -216,7 +215,9 @@ def test_a_callback_cannot_be_left_either(api, admin, writer, user, team):
     admin.access.grant(user.user, "admin", f"{team}watched/mine/")
     writer.repositories.create(path)
     policy = SetPolicy(kind="callback", scope=f"{team}watched/", record=b"\xf8\x07\x01")
-    api.under_test.do(propose(edge, ChangeAccess(set_policy=policy), Origin.new("admin")))
+    api.under_test.do(
+        edge.access_changes.propose(ChangeAccess(set_policy=policy), Origin.new("admin"))
+    )
     with denied("the callback"):
         writer.repositories.rename(path, f"{team}a")
     deleted = writer.repositories.delete(path).repository_id

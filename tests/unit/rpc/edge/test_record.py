@@ -17,9 +17,8 @@ from hypothesis import strategies as st
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.access.refused_logins import ADDRESSES_MAX, LINES_MAX, RefusedLogins
-from quorepo.rpc.edge.request.record import REFS_MAX, Change, current_change
+from quorepo.rpc.edge.request.record import REFS_MAX, Change, RefChange, current_change
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.writes.push_checks import Change as RefChange
 from quorepo.storage.errors import (
     AppliedBefore,
     InvalidArgument,

@@ -13,7 +13,6 @@ from support.grpc_api import Api, serving_api
 from quorepo.cluster.members.formation import voter
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.membership_plan import removal_way_out
 from quorepo.rpc.request_ids import new_request_uuid
 from quorepo.v1 import cluster_pb2
@@ -42,7 +41,7 @@ def n4(api: Api, *, votes: bool) -> None:
 
 def ordered(api: Api, kind: log_pb2.BeginMembershipChange | log_pb2.EndMembershipChange) -> bytes:
     """A command of somebody else's: the leader's, for instance. Returns the change's id."""
-    command = api.under_test.edge.origin("admin").command()
+    command = api.under_test.edge.origins.new("admin").command()
     if isinstance(kind, log_pb2.BeginMembershipChange):
         command.begin_membership_change.CopyFrom(kind)
     else:
@@ -89,13 +88,12 @@ def test_a_learner_that_was_to_be_promoted_is_not_kept_one_after_cancel(api: Api
         keep_learner=True, level=LEVEL,
     )  # fmt: skip
     done(api, ordered(api, add))
-    members = Members(api.under_test.edge)
+    members = api.under_test.edge.members
     assert api.under_test.do(members.intentions()).kept_learners == {"n4@a"}
     begun(api, PROMOTE)
     assert run("node", "cancel").exit_code == 0
     wanted = api.under_test.do(members.intentions())
     assert (wanted.running, wanted.kept_learners) == (None, frozenset())
-    members.close()
 
 
 def test_a_promotion_that_was_done_at_the_same_moment_is_told_as_done(api: Api, run: Run) -> None:

@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from quorepo.rpc.edge.writes.push_checks import Change, early_refusals
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.writes.push_checks import early_refusals
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -15,27 +16,27 @@ LIMITS = StorageLimits()
 
 
 def refused(
-    changes: list[Change], refs: dict[bytes, bytes], head: bytes | None = None
+    changes: list[RefChange], refs: dict[bytes, bytes], head: bytes | None = None
 ) -> dict[int, str]:
     return early_refusals(changes, refs, head, ObjectFormat.SHA1, LIMITS)
 
 
-def create(name: str) -> Change:
-    return Change(name.encode(), A, None)
+def create(name: str) -> RefChange:
+    return RefChange(name.encode(), A, None)
 
 
-def delete(name: str, expected: bytes | None = A) -> Change:
-    return Change(name.encode(), None, expected)
+def delete(name: str, expected: bytes | None = A) -> RefChange:
+    return RefChange(name.encode(), None, expected)
 
 
 def test_a_fine_change_is_not_refused() -> None:
     assert refused([create("refs/heads/main")], {}) == {}
-    assert refused([Change(b"refs/heads/main", B, A)], {b"refs/heads/main": A}) == {}
+    assert refused([RefChange(b"refs/heads/main", B, A)], {b"refs/heads/main": A}) == {}
 
 
 def test_a_stale_old_value_is_told_with_both_values() -> None:
     lost = "cannot lock ref 'refs/heads/main': stale info"
-    reasons = refused([Change(b"refs/heads/main", B, A)], {b"refs/heads/main": B})
+    reasons = refused([RefChange(b"refs/heads/main", B, A)], {b"refs/heads/main": B})
     assert reasons == {0: f"{lost}: expected {A.hex()}, is {B.hex()}"}
     reasons = refused([create("refs/heads/main")], {b"refs/heads/main": B})
     assert reasons == {0: f"{lost}: expected {'0' * 40}, is {B.hex()}"}
@@ -73,8 +74,8 @@ def test_a_new_name_of_very_many_levels_is_refused_and_an_old_one_can_be_deleted
     """Each level costs apply a look: a few thousand such names held up all nodes for seconds."""
     name = "refs/heads" + "/a" * LIMITS.ref_name_levels_max
     assert "limits.ref_name_levels_max" in refused([create(name)], {})[0]
-    assert refused([Change(name.encode(), None, A)], {name.encode(): A}) == {}
-    assert refused([Change(name.encode(), B, A)], {name.encode(): A}) == {}
+    assert refused([RefChange(name.encode(), None, A)], {name.encode(): A}) == {}
+    assert refused([RefChange(name.encode(), B, A)], {name.encode(): A}) == {}
 
 
 @pytest.mark.parametrize(

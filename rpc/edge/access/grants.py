@@ -1,0 +1,46 @@
+"""The roles that the directory's grants give on a place. Must not know what a role allows."""
+
+from __future__ import annotations
+
+from quorepo.cluster.state import access_lookups
+from quorepo.cluster.state.access_lookups import GrantRow
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import (
+    ANONYMOUS,
+    ANYONE,
+    Identity,
+    Place,
+    Role,
+    deciding_grants,
+    highest,
+)
+
+
+def subjects_of(directory: Directory, account: str) -> tuple[str, ...]:
+    """The names whose grants count for a user of the directory, or for nobody ("")."""
+    if not account:
+        return (ANYONE,)
+    return (account, *directory.rows(access_lookups.groups_of, account), ANYONE)
+
+
+def grants_on(directory: Directory, account: str, place: Place) -> list[GrantRow]:
+    """For each name of a user, the grant that counts on a place."""
+    found = directory.rows(access_lookups.grants_on, subjects_of(directory, account), place.scopes)
+    return deciding_grants(found, place)
+
+
+def role_on(directory: Directory, account: str, place: Place) -> Role:
+    """The highest role among a user's grants on a place."""
+    return highest(grant.role for grant in grants_on(directory, account, place))
+
+
+def granted_role(directory: Directory, identity: Identity, place: Place) -> Role:
+    """The role that a caller has by grants. A stale directory grants a user of the file none."""
+    if not identity.is_replicated and (directory.is_stale or not directory.is_in_use):
+        return "none"
+    return directory.remembered(role_on, directory, identity.account, place)
+
+
+def is_public(directory: Directory, place: Place) -> bool:
+    """Whether the place is a repository that `@anyone` may read, and so every caller."""
+    return not place.path.endswith("/") and granted_role(directory, ANONYMOUS, place) != "none"

@@ -1,0 +1,95 @@
+"""This node's own status: the core's part, and the edge's load. Must not ask another edge."""
+
+from __future__ import annotations
+
+from quorepo import __version__
+from quorepo.internal.v1 import core_pb2
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
+from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
+from quorepo.rpc.edge.imports.running import Imports
+from quorepo.rpc.edge.members.member_views import condition_message
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.upkeep.derivation import Derivation
+from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.workers.worker_pool import WorkerPool
+from quorepo.v1 import cluster_pb2
+
+
+class OwnStatus:
+    """Collects the figures of the parts that do work."""
+
+    def __init__(
+        self,
+        core: Core,
+        derivation: Derivation,
+        directory: Directory,
+        fetch_cache: FetchCache,
+        imports: Imports,
+        pack_switch: PackSwitch,
+        stale_reads: StaleReads,
+        workers: WorkerPool,
+        config: NodeConfig,
+    ) -> None:
+        self._core = core
+        self._derivation = derivation
+        self._directory = directory
+        self._fetch_cache = fetch_cache
+        self._imports = imports
+        self._pack_switch = pack_switch
+        self._stale_reads = stale_reads
+        self._workers = workers
+        self._config = config
+
+    async def core_status(
+        self, timeout_s: float, *, this_node_only: bool = False
+    ) -> core_pb2.CoreStatus:
+        """The core's status, or a phase that says that the core does not answer."""
+        try:
+            return await self._core.status(
+                min(timeout_s, CORE_TIMEOUT_S), this_node_only=this_node_only
+            )
+        except Unavailable:  # the edge lives, its core does not: that is worth showing
+            return core_pb2.CoreStatus(phase="core is not running")
+
+    def message(self, status: core_pb2.CoreStatus, *, caught_up: bool) -> cluster_pb2.NodeStatus:
+        """This node in the words of the API."""
+        config, behind_ms = self._config, self._stale_reads.behind_ms
+        return cluster_pb2.NodeStatus(
+            name=config.node.name,
+            replica_id=status.replica_id,
+            reachable=True,
+            ready=status.ready and caught_up,
+            phase=status.phase,
+            problem=status.problem,
+            http_url=config.advertise.http_url,
+            grpc_address=config.advertise.grpc_address,
+            metrics_url=config.advertise.metrics_url,
+            peer_address=config.advertise.peer_address,
+            ssh_address=config.advertise.ssh_address,
+            version=__version__,
+            level=status.level,
+            serving=self._serving(),
+            serves_without_majority=status.serves_without_majority,
+            condition=condition_message(status),
+            behind_s=None if behind_ms is None else behind_ms / 1000,
+        )
+
+    def _serving(self) -> cluster_pb2.ServingStatus:
+        return cluster_pb2.ServingStatus(
+            answers_kept=self._fetch_cache.answers_held,
+            answers_bytes=self._fetch_cache.bytes_held,
+            answers_bytes_max=self._config.limits.fetch_cache_bytes_max,
+            workers=self._config.workers.count,
+            jobs_running=self._workers.running,
+            jobs_waiting=self._workers.queued,
+            jobs_waiting_max=self._config.workers.queue_max,
+            packs_to_derive=self._derivation.waiting,
+            upkeep=self._pack_switch.running,
+            imports_running=self._imports.running,
+            imports_running_max=self._config.imports.concurrent_max,
+            state_age_ms=self._stale_reads.age_ms,
+            access_age_ms=self._directory.age_ms,
+        )

@@ -1,0 +1,92 @@
+"""Runs the long walks through a fork's history in a worker (`rpc/edge/reads/forks.py`)."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Collection
+from typing import TypeVar
+
+from quorepo.cluster.state.fork_lookups import pushed_packs
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.forks import NeedsLongWalk
+from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.storage.git.fork_reach import FindReached
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.packs.packfile import BLOB, TREE
+from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once, charge
+
+_T = TypeVar("_T")
+
+
+class ForkWalks:
+    """Decides which stored objects the refs of a fork ever reached."""
+
+    def __init__(
+        self, questions: QuestionWorkers, reads: Reads, metrics: EdgeMetrics, limits: StorageLimits
+    ) -> None:
+        self._questions = questions
+        self._reads = reads
+        self._metrics = metrics
+        self._limits = limits
+
+    async def with_long_walks(self, view: RepositoryView, read: Callable[[], _T]) -> _T:
+        """Runs `read` in a reader thread, and again after a worker has decided what it left open.
+
+        Raises:
+            LimitExceeded: a walk took longer than limits.worker_timeout_s.
+            Unavailable: too many wait for a worker.
+        """
+        while True:
+            try:
+                return await self._reads.in_thread(read)
+            except NeedsLongWalk as need:
+                oids = list(need.oids)
+            await self._ask_worker(view, oids)
+
+    async def _ask_worker(self, view: RepositoryView, oids: list[bytes]) -> None:
+        reads = self._reads
+        async with self._questions.one() as workers:
+            values, repository = await reads.in_thread(
+                lambda: (reads.forks.values(view), view.describe())
+            )
+            assert values is not None
+            timeout_s = self._limits.worker_timeout_s
+            reached = await workers.run(FindReached(values, oids), repository, timeout_s)
+        self._metrics.questions.labels(FindReached.name, "worker").inc()
+        await reads.in_thread(lambda: reads.forks.remember(view, oids, reached))
+
+    async def unreached(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+        """The commits and tags among `oids` that a fork stores and its refs never reached."""
+        if not view.row.forked_from or not oids:
+            return set()
+
+        def find() -> set[bytes]:
+            packs, guarded = view.packs, set()
+            for oid in oids:
+                charge(0)
+                if oid in packs and packs.object_type(oid) not in (TREE, BLOB):
+                    guarded.add(oid)
+            return guarded - self._reads.forks.reached(view, guarded)
+
+        with contextlib.suppress(TooMuchWork):
+            return at_once(find, Patience())
+        return await self.with_long_walks(view, find)
+
+    async def unusable(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:
+        """The `unreached` objects that may not become the value of a ref, because no writer of the
+        fork sent them. A restore and a push in parts send their objects first and set refs
+        later."""
+        found = await self.unreached(view, oids)
+        if not found:
+            return found
+        digests = await self._reads.in_group(
+            view.group, lambda state: pushed_packs(state, view.repository_id)
+        )
+
+        def unsent() -> set[bytes]:
+            packs = [pack for pack in view.packs.packs if pack.digest in digests]
+            return {oid for oid in found if all(pack.find(oid) is None for pack in packs)}
+
+        return await self._reads.in_thread(unsent)

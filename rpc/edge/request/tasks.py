@@ -1,0 +1,49 @@
+"""Work that must come to its end even when its client goes away."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from quorepo.rpc.edge.request.record import current_change
+from quorepo.storage.logs import fields
+
+log = logging.getLogger(__name__)
+
+_T = TypeVar("_T")
+
+
+class Tasks:
+    """The running work of one edge, which a stopping node waits for."""
+
+    def __init__(self) -> None:
+        self._running: set[asyncio.Task[Any]] = set()
+
+    async def finish(self, work: Coroutine[Any, Any, _T], name: str) -> _T:
+        """Spawns work and awaits it. If the client leaves, the record waits for the work."""
+        task = self.spawn(work, name)
+        change = current_change()
+        if change is not None:
+            change.follow(task)
+        result: _T = await asyncio.shield(task)
+        return result
+
+    def spawn(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
+        """Starts work that must come to its end even when its client goes away."""
+        task = asyncio.create_task(work, name=name)
+        self._running.add(task)
+        task.add_done_callback(self._ended)
+        return task
+
+    async def drain(self, timeout_s: float) -> int:
+        """Waits for spawned work. Returns how many are still running after `timeout_s`."""
+        if self._running:
+            await asyncio.wait(set(self._running), timeout=timeout_s)
+        return len(self._running)
+
+    def _ended(self, task: asyncio.Task[Any]) -> None:
+        self._running.discard(task)
+        if not task.cancelled() and (error := task.exception()) is not None:
+            log.debug("spawned work failed", extra=fields(task=task.get_name()), exc_info=error)
