@@ -24,6 +24,7 @@ from quorepo.rpc.cli.common.output import (
     visible,
 )
 from quorepo.rpc.cli.common.unit_options import Duration
+from quorepo.rpc.common.units import age_text
 from quorepo.storage.empty_disk_advice import EXPORT_THEN_EMPTY
 
 _WIDE = "wide"  # the table, with addresses
@@ -193,8 +194,6 @@ def _serving_lines(document: dict[str, Any]) -> str:
 
 
 def _ages(serving: dict[str, Any]) -> str:
-    from quorepo.rpc.edge.reads.stale_reads import age_text
-
     text = ""
     if (state_age_ms := serving.get("state_age_ms")) is not None:
         text += f"; no majority: git clients get what may be {age_text(state_age_ms)} old"

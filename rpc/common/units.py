@@ -97,3 +97,11 @@ def parse_bytes(text: str) -> int:
     if factor > 1 and re.fullmatch("[0-9]+,[0-9]+", number):
         raise ValueError(f"the comma in {text!r} is ambiguous; leave it out, or write a point")
     return int(Decimal(number.replace(",", "")) * factor)
+
+
+def age_text(age_ms: int) -> str:
+    """An age for people, rounded up."""
+    for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
+        if age_ms >= 2 * unit_ms:
+            return f"{-(-age_ms // unit_ms)} {unit}"
+    return f"{max(1, -(-age_ms // 1000))} seconds"

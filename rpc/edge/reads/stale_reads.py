@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 import logging
 
+from quorepo.rpc.common.units import age_text
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
@@ -176,11 +177,3 @@ class StaleReads:
         """What is known from before this process: when a majority was seen, or what the newest
         entries say that it gave this node."""
         return max(self._noted.read(), self._reads.log_time_ms())
-
-
-def age_text(age_ms: int) -> str:
-    """For people, rounded up: it may be as old as that."""
-    for unit, unit_ms in (("days", 86_400_000), ("hours", 3_600_000), ("minutes", 60_000)):
-        if age_ms >= 2 * unit_ms:
-            return f"{-(-age_ms // unit_ms)} {unit}"
-    return f"{max(1, -(-age_ms // 1000))} seconds"

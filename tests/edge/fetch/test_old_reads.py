@@ -9,7 +9,7 @@ from support.ssh import needs_openssh, running_ssh, with_key
 from support.waiting import eventually
 
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.edge.reads.stale_reads import age_text
+from quorepo.rpc.common.units import age_text
 
 WARNING = "remote: warning: no majority of this cluster answers: what you get may be "
 
