@@ -104,10 +104,11 @@ simulate: export PYTHONPATH := tests
 simulate: $(VENV)/.dev
 	$(WHOLE) $(BIN)/python -m simulation.run --processes 2 $(SIMULATE_ARGS)
 
-# Exactly what CI runs before the tests: lint, types, style of the protos.
+# Exactly what CI runs before the tests: lint, order of imports, types, style of the protos.
 check: $(VENV)/.dev
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
+	$(BIN)/lint-imports --no-cache --no-logo
 	$(BIN)/mypy
 	$(BIN)/buf lint
 
