@@ -115,7 +115,8 @@ def surface() -> dict[str, Any]:
     taken = taken_by(client)
     for module in (quorepo.types, quorepo.errors):
         for name in module.__all__:
-            is_taken = re.search(rf"\b{name}\b", taken) is not None
+            # No method takes an error, but the tests of applications raise them.
+            is_taken = name == "ApiError" or re.search(rf"\b{name}\b", taken) is not None
             known = described(getattr(module, name), is_made_by_users=is_taken)
             python[f"{module.__name__}.{name}"] = known
     return {
