@@ -25,20 +25,14 @@ from quorepo.storage.errors import (
 )
 
 _TEXT_CHARACTERS_MAX = 300
-_ACTIONS = {
-    **dict.fromkeys(("git-upload-pack", "UploadPack"), "fetch"),
-    **dict.fromkeys(("git-receive-pack", "ReceivePack"), "push"),
-    "git-upload-archive": "archive",
-}
+_ACTIONS = {"git-upload-pack": "fetch", "git-receive-pack": "push", "git-upload-archive": "archive"}
 _NO_REPOSITORY = {"": ""}
-# They hand a repository on, and its own history does not show that.
-_READING_CHANGES = ("ForkRepository", "MintToken")
 
 
 class AuditedVisit(Visit):
     """A visit that leaves its read or its refusal in the trail."""
 
-    __slots__ = ("_action", "_auditor", "_client", "_is_change", "_via", "is_read_due")
+    __slots__ = ("_action", "_auditor", "_client", "_is_change", "_is_read_due", "_via", "is_read")
 
     def __init__(
         self,
@@ -49,12 +43,15 @@ class AuditedVisit(Visit):
         client: str,
         change: Change | None,
     ) -> None:
-        """`action`: git's service or the API's method. `change`: None for a read."""
+        """`action`: git's service or the API method's action. `change`: None for a read."""
         Visit.__init__(self, auditor.guard, identity)
         self._auditor = auditor
         self._action, self._via = _ACTIONS.get(action, action), via
         self._client = client
-        self._is_change, self.is_read_due = change is not None, change is None
+        self._is_change, self._is_read_due = change is not None, change is None
+        # The API sets it by `audited_as_read`. A fork or a minted token hands a repository on, and
+        # its history does not show that. Monitoring, and the audit's own pages, are not counted.
+        self.is_read = change is None
         if change is not None:
             change.on_end = self._changed
 
@@ -76,8 +73,8 @@ class AuditedVisit(Visit):
 
     def note_read(self) -> None:
         """Counts the read, once. A request that may last for days calls this at its start."""
-        if self.is_read_due:
-            self.is_read_due = False
+        if self.is_read and self._is_read_due:
+            self._is_read_due = False
             for path, repository_id in (self.used or _NO_REPOSITORY).items():
                 self._read(path, repository_id)
 
@@ -94,7 +91,7 @@ class AuditedVisit(Visit):
         (trail.reads if user else trail.public_reads).count(entry, self.identity.minted_by or user)
 
     def _changed(self, change: Change) -> None:
-        if change.outcome == "applied" and change.action in _READING_CHANGES:
+        if change.outcome == "applied" and self.is_read:
             self._read(*self._auditor.place(self._path_of(change)))
         if change.has_parts or change.outcome not in ("refused", "partial"):
             return

@@ -261,8 +261,7 @@ class Methods(grpc.GenericRpcHandler):
             self._push_slots.check_open()
         client = address_of(context.peer())
         visit = self._auditor.visit(identity, facts.action, "grpc", client, change)
-        if not facts.audited_as_read:
-            visit.is_read_due = False
+        visit.is_read = facts.audited_as_read
         return visit
 
     def _cancelled(self, name: str, change: Change | None, error: asyncio.CancelledError) -> None:

@@ -308,7 +308,7 @@ def test_tokens_are_users_with_tokens_of_their_own(tmp_path: Path) -> None:
 
 def test_the_reference_documentation_is_that_of_the_model() -> None:
     path = Path(__file__).resolve().parents[4] / "docs" / "configuration.md"
-    hint = "run `python -m quorepo.rpc.config_reference > docs/configuration.md`"
+    hint = "run `make generate` and commit the result"
     assert path.read_text(encoding="utf-8") == reference(), hint
 
 
