@@ -20,7 +20,7 @@ def collect_seldom() -> None:
     atexit.register(gc.freeze)
 
 
-def spare_what_stays() -> None:
+def freeze_imports() -> None:
     """Exempts all present objects from collections, because they live as long as the process.
     Called once, when everything is imported."""
     gc.freeze()

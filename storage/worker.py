@@ -24,7 +24,7 @@ from typing import IO, Final, cast
 from msgspec import Raw
 
 from quorepo.storage.errors import CorruptPack, FatalError, QuorepoError
-from quorepo.storage.garbage import collect_seldom, spare_what_stays
+from quorepo.storage.garbage import collect_seldom, freeze_imports
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import LogLevel, configure_logging
 from quorepo.storage.packs.pack_set import REMOVED_PACKS_S, configure_process_cache, process_cache
@@ -67,7 +67,7 @@ def main() -> int:
     configure_process_cache(limits.open_packs_max, limits.worker_cache_bytes_max)
     for module in _PRELOADED:
         importlib.import_module(module)
-    spare_what_stays()
+    freeze_imports()
     _send(answers, Ready())
     try:
         return _serve(requests, answers, limits)

@@ -9,7 +9,7 @@ import click
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.options import output_option
 from quorepo.rpc.cli.common.output import emit_done
-from quorepo.rpc.node.places import DEFAULT_FOLDER
+from quorepo.rpc.node.default_paths import DEFAULT_FOLDER
 
 
 @click.command("init")

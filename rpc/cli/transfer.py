@@ -23,7 +23,7 @@ from quorepo.rpc.cli.common.failures import (
     Failure,
 )
 from quorepo.rpc.cli.common.options import resolve_settings
-from quorepo.rpc.common.stateful import Sections, look_at, parse_command
+from quorepo.rpc.common.git_over_ssh import Sections, parse_command, read_commands
 from quorepo.storage.errors import InvalidArgument
 from quorepo.storage.git.pktline import FLUSH
 
@@ -178,7 +178,7 @@ class _Input:
 
 def _push_body(git: _Input, commands: bytes) -> Iterator[bytes]:
     yield commands
-    announced = look_at(commands)
+    announced = read_commands(commands)
     if announced.has_options:
         yield git.section()
     if announced.creates:

@@ -1,1 +1,1 @@
-"""A node's configuration: `node_config.py` is the whole, and each section has a file."""
+"""A node's configuration: `node_config.py` reads the file and joins its sections."""

@@ -1,6 +1,6 @@
 """Whether files changed since they were read.
 
-Must not know what is in them.
+Must not know their content.
 """
 
 from __future__ import annotations
@@ -11,8 +11,8 @@ from pathlib import Path
 CHECK_INTERVAL_S = 5.0  # between two looks at files that are taken while a node runs
 
 
-def look_of(paths: Iterable[Path]) -> tuple[object, ...]:
-    """Changes when one of the files does; a file that is gone counts as a change too."""
+def file_stamps(paths: Iterable[Path]) -> tuple[object, ...]:
+    """A value that changes when one of the files changes or disappears."""
     seen: list[object] = []
     for path in paths:
         try:

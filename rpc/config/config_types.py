@@ -1,4 +1,4 @@
-"""Values of the configuration file that several sections share: addresses and names.
+"""Values of the configuration file that several sections share: addresses, names and units.
 
 Owns their rules and their error messages. Must not know any section.
 """
@@ -12,6 +12,7 @@ from typing import Annotated
 from pydantic import AfterValidator
 
 NODE_NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,30}[a-z0-9])?")
+_TAKES_UNIT = re.compile(r"(^|_)(bytes|s)(_|$)")
 _WILDCARDS = ("0.0.0.0", "::")  # noqa: S104 - what a listener may be told
 
 
@@ -37,7 +38,7 @@ def split_address(address: str) -> tuple[str, int]:
 
 
 def is_wildcard(host: str) -> bool:
-    """Is it every address of a machine?"""
+    """Whether the host stands for every address of a machine."""
     return host in _WILDCARDS
 
 
@@ -47,8 +48,13 @@ def machine_host() -> str:
 
 
 def machine_name() -> str:
-    """The same up to its first dot."""
+    """The host name of the machine up to its first dot."""
     return machine_host().partition(".")[0]
+
+
+def takes_unit(key: str) -> bool:
+    """Whether the name of a key says that it is seconds or bytes."""
+    return _TAKES_UNIT.search(key) is not None
 
 
 def _check_address(address: str) -> str:

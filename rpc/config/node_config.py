@@ -7,31 +7,27 @@ work; their own limits live beside them (`quorepo.storage.limits`,
 
 from __future__ import annotations
 
-import dataclasses
 import datetime
 import difflib
 import os
+import re
 import tomllib
 from collections.abc import Iterator, Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, get_args
+from typing import Any, get_args
 
-from pydantic import BaseModel, Field, ValidationError, create_model, model_validator
+from pydantic import BaseModel, Field, ValidationError, model_validator
 
 from quorepo.cluster.backup.archive.store_url import StoreUrl
 from quorepo.cluster.backup.backup_config import BackupSection
-from quorepo.cluster.config_section import AbsolutePath, Section
+from quorepo.cluster.config_section import Section
 from quorepo.cluster.peer.certificates import Credentials, load_credentials
 from quorepo.cluster.raft.interface import RaftConfig
-from quorepo.rpc.config.api_config import ApiSection
-from quorepo.rpc.config.audit_config import AuditSection
-from quorepo.rpc.config.callbacks_config import CallbacksSection
+from quorepo.rpc.common.units import parse_bytes, parse_seconds, refuse_unclear_minutes
 from quorepo.rpc.config.cluster_config import ClusterSection
 from quorepo.rpc.config.config_environment import apply_environment, effective
-from quorepo.rpc.config.config_types import NodeName, machine_name
-from quorepo.rpc.config.config_units import convert_units
+from quorepo.rpc.config.config_types import takes_unit
 from quorepo.rpc.config.git_settings import GitSection
-from quorepo.rpc.config.imports_config import ImportsSection
 from quorepo.rpc.config.listener_config import (
     AdvertiseSection,
     GrpcSection,
@@ -40,90 +36,24 @@ from quorepo.rpc.config.listener_config import (
     MetricsSection,
     check_listeners,
 )
-from quorepo.rpc.config.log_config import LogSection
-from quorepo.rpc.config.proposals_config import ProposalsSection
-from quorepo.rpc.config.ssh_config import SshSection
-from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.config.sections import (
+    ApiSection,
+    AuditSection,
+    AuthSection,
+    CallbacksSection,
+    ImportsSection,
+    LimitsSection,
+    LogSection,
+    NodeSection,
+    ProposalsSection,
+    PushSection,
+    SshSection,
+    StorageSection,
+    WorkersSection,
+)
 from quorepo.storage.errors import ConfigError
-from quorepo.storage.limits import StorageLimits
 
-
-class NodeSection(Section):
-    """This node's name and files."""
-
-    name: NodeName = Field(
-        default_factory=machine_name,
-        validate_default=True,
-        description="Name of this node, unique in its cluster, never changed; default: the host "
-        "name of the machine up to its first dot.",
-    )
-    data_dir: AbsolutePath = Field(description="Directory that holds everything this node stores.")
-    pid_file: AbsolutePath | None = Field(
-        None, description="File that names the node's supervisor while it runs; outside data_dir."
-    )
-
-
-class AuthSection(Section):
-    """The users and their roles."""
-
-    tokens_file: AbsolutePath = Field(
-        description="TOML file, outside data_dir, mode 0600, of lines `user = { role = "
-        '"read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with `ssh_keys = '
-        '["ssh-ed25519 …"]` beside the digest or in its place, or `user = "token"` for an admin '
-        "whose token may be stored in plain text. A change is in force within a second."
-    )
-    stale_max_s: float = Field(
-        default=900.0,
-        ge=0,
-        description="How long a node that hears no majority goes by the users and grants that it "
-        "last knew. After that it lets in only the users of `tokens_file`.",
-    )
-    credentials_per_user_max: int = Field(
-        default=1000, ge=1, description="Tokens and SSH keys that one user may have."
-    )
-
-
-class PushSection(Section):
-    """What a push may do."""
-
-    create_on_push: bool = Field(
-        False,
-        description="Whether a push to an unknown path creates the repository. It gets the "
-        "client's object format; for SHA-256 over SSH that takes git 2.41 or newer.",
-    )
-
-
-class WorkersSection(Section):
-    """The processes that verify and build packs."""
-
-    count: int = Field(
-        2,
-        ge=1,
-        le=256,
-        description="Worker processes of this node. With three or more, a single user never "
-        "occupies all of them. History queries that would wait long may start two more.",
-    )
-    queue_max: int = Field(
-        64,
-        ge=1,
-        le=65536,
-        description="Jobs waiting for a worker before new ones are refused. Also the most pushes, "
-        "and fetches, at a time, plus a quarter for users that have few.",
-    )
-
-
-if TYPE_CHECKING:  # mypy cannot follow create_model
-    LimitsSection = StorageLimits
-else:
-    LimitsSection = create_model(
-        "StorageLimits",
-        __base__=(Section, StorageLimits),
-        __doc__=StorageLimits.__doc__,
-        **{
-            limit.name: (limit.type, Field(limit.default, **limit.metadata))
-            for limit in dataclasses.fields(StorageLimits)
-        },
-    )
+_DELETES = re.compile("retention|grace")
 
 
 class NodeConfig(Section):
@@ -203,7 +133,7 @@ def load_config(path: Path | str, environment: Mapping[str, str] | None = None) 
 def load_with_origins(
     path: Path | str, environment: Mapping[str, str] | None = None
 ) -> tuple[NodeConfig, list[dict[str, Any]]]:
-    """The same, and every setting with its value and origin (`config_environment.effective`).
+    """The configuration, and every setting with its value and origin (see `effective`).
 
     Raises:
         ConfigError: as `load_config`.
@@ -211,7 +141,7 @@ def load_with_origins(
     path = Path(path).absolute()
     data = _read_toml(path)
     variables = apply_environment(data, os.environ if environment is None else environment)
-    unit_problems = convert_units(data)
+    unit_problems = _convert_units(data)
     try:
         config = NodeConfig.model_validate(data, context={"base": path.parent})
     except ValidationError as error:
@@ -252,6 +182,31 @@ def _read_toml(path: Path) -> dict[str, Any]:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
         raise ConfigError(f"configuration {str(path)!r} is not TOML: {error}") from error
+
+
+def _convert_units(table: dict[str, Any], prefix: str = "") -> dict[str, str]:
+    """Replaces values such as "14d" or "10GiB" by numbers, in sections too. Returns the problems
+    by dotted key."""
+    problems: dict[str, str] = {}
+    for key, value in table.items():
+        if isinstance(value, dict):
+            problems |= _convert_units(value, f"{prefix}{key}.")
+        elif isinstance(value, str) and takes_unit(key) and not _is_number(value):
+            try:
+                if _DELETES.search(key):
+                    refuse_unclear_minutes(value)
+                table[key] = parse_bytes(value) if "bytes" in key else parse_seconds(value)
+            except ValueError as error:
+                problems[f"{prefix}{key}"] = str(error)
+    return problems
+
+
+def _is_number(text: str) -> bool:
+    try:
+        float(text)
+    except ValueError:
+        return False
+    return True
 
 
 def _problems(

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from pydantic import BaseModel
 
-from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, look_of
+from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.rpc.config.git_settings import GitSection
 from quorepo.rpc.config.node_config import NodeConfig, load_config
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -69,7 +69,7 @@ class ConfigWatch:
 
     def refresh(self) -> None:
         """One look at the file."""
-        look = look_of([self._path])
+        look = file_stamps([self._path])
         if look == self._look:
             if self._problem:  # counted at each look: the alert lasts as long as the mistake
                 self._metrics.config_reloads.labels("failed").inc()

@@ -25,8 +25,8 @@ def _run() -> int:
     from quorepo.cluster.backup.archiver.archiver_node import OwnNode
     from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
     from quorepo.cluster.backup.archiver.trial_schedule import TrialProcess, TrialSchedule
-    from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config
+    from quorepo.rpc.config.sections import start_logging
     from quorepo.storage.disk.disk_space import DiskReserve
 
     os.nice(_NICENESS)  # before the first thread, because each thread has its own value

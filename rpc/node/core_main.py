@@ -36,13 +36,13 @@ def _run() -> int:
     from quorepo.cluster.members.admission import AuthorityFiles
     from quorepo.cluster.packs.sweep import Retention
     from quorepo.cluster.state.changes import Changes
-    from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
-    from quorepo.storage.garbage import spare_what_stays
+    from quorepo.rpc.config.sections import start_logging
+    from quorepo.storage.garbage import freeze_imports
 
     config = load_config(arguments.config)
     start_logging("core", config.node.name, config.log)
-    spare_what_stays()
+    freeze_imports()
     changes = None if arguments.changes_fd is None else Changes(arguments.changes_fd)
     url = config.backup.url and StoreUrl.parse(config.backup.url).location
     return core.run(

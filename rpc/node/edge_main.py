@@ -35,14 +35,14 @@ _GRPC_GRACE_S = 2.0
 
 async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) -> int:
     # Imported here: a child first ties its life to its parent's, and that must not take long.
-    from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config
+    from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.edge.access.tls import listener_certificates
     from quorepo.rpc.edge.access.users_file import load_users
     from quorepo.rpc.edge.config_watch import ConfigWatch
     from quorepo.rpc.edge.http.http_server import start_server
     from quorepo.rpc.edge.wiring import open_edge
-    from quorepo.storage.garbage import spare_what_stays
+    from quorepo.storage.garbage import freeze_imports
     from quorepo.storage.logs import fields
 
     config = load_config(config_path)
@@ -79,7 +79,7 @@ async def _serve(config_path: Path, runtime_dir: Path, changes: Changes | None) 
         config_watch = ConfigWatch(edge.fsck, edge.metrics, config, config_path)
         _in_background(stack, config_watch.watch(), "configuration")
         caretakers = _look_after(stack, edge)
-        spare_what_stays()
+        freeze_imports()
         log.info(
             "edge is serving",
             extra=fields(

@@ -16,7 +16,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 from quorepo.rpc.config.config_types import is_wildcard, split_address
 from quorepo.rpc.config.node_config import NodeConfig, load_config
 from quorepo.rpc.edge.access.tls import trusted_by
-from quorepo.rpc.node.places import DEFAULT_CONFIG
+from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 from quorepo.storage.errors import QuorepoError
 
 _TIMEOUT_S = 4.0

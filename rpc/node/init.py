@@ -15,7 +15,7 @@ from pathlib import Path
 
 from quorepo.cluster.peer.authority import make_bootstrap_secret
 from quorepo.rpc.config.node_config import load_config
-from quorepo.rpc.node.places import DEFAULT_CONFIG
+from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError
 

@@ -21,8 +21,8 @@ def _run() -> int:
     arguments = parser.parse_args()
 
     from quorepo.cluster.members.joining import JoinPlan, enrol_with_token
-    from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config
+    from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.node.enrol import tls_files
 
     config = load_config(arguments.config)

@@ -17,8 +17,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO
 
-from quorepo.rpc.node.fitness import refuse_unfit
 from quorepo.rpc.node.pid_file import AlreadyRunning, pid_file
+from quorepo.rpc.node.requirements import check_machine
 from quorepo.rpc.node.runtime_dir import runtime_directory
 from quorepo.rpc.node.supervisor import Supervisor, archiver_child, node_children
 from quorepo.storage.errors import FatalError
@@ -67,8 +67,8 @@ def _ending_on_sigterm() -> Iterator[None]:
 
 
 def _serve(config_argument: str) -> int:
-    from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config, load_peer_credentials
+    from quorepo.rpc.config.sections import start_logging
     from quorepo.rpc.edge.access.users_file import load_tokens
     from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
     from quorepo.rpc.node.enrol import enrol
@@ -76,7 +76,7 @@ def _serve(config_argument: str) -> int:
     path = Path(config_argument).absolute()
     config = load_config(path)
     name = config.node.name
-    warnings = refuse_unfit(config.node.data_dir)
+    warnings = check_machine(config.node.data_dir)
     start_logging("supervisor", name, config.log)
     for warning in warnings:
         log.warning(f"{warning.what}; {warning.next_step}")

@@ -28,8 +28,8 @@ def _run() -> int:
     from quorepo.cluster.backup.archive.upkeep.trial_report import record_report
     from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
     from quorepo.cluster.backup.archive.vault import Archive
-    from quorepo.rpc.config.log_config import start_logging
     from quorepo.rpc.config.node_config import load_config
+    from quorepo.rpc.config.sections import start_logging
     from quorepo.storage.disk.disk_space import DiskReserve
 
     config_file, scratch = map(Path, sys.argv[1:])

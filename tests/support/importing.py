@@ -6,7 +6,7 @@ import threading
 from http.server import BaseHTTPRequestHandler
 from typing import Any
 
-from quorepo.rpc.config.imports_config import ImportsSection
+from quorepo.rpc.config.sections import ImportsSection
 from quorepo.v1 import import_pb2, repository_pb2
 from support.grpc_api import Api
 from support.http_backend import Backend

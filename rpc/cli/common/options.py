@@ -20,7 +20,7 @@ import click
 from quorepo.rpc.cli.common.failures import EXIT_USAGE, Failure
 from quorepo.rpc.cli.common.unit_options import TIMEOUT
 from quorepo.rpc.common.endpoints import DEFAULT_ENDPOINT, needs_tls, parse_endpoint
-from quorepo.rpc.node.places import DEFAULT_CONFIG
+from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 
 OUTPUT_FORMATS = ("table", "json", "yaml")
 _DEFAULT_TIMEOUT_S = 15.0

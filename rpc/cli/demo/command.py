@@ -99,7 +99,7 @@ def command(
     """
     from quorepo.rpc.cli.demo.demo_folder import prepare
     from quorepo.rpc.cli.demo.run_demo import run_demo
-    from quorepo.rpc.node.fitness import refuse_unfit
+    from quorepo.rpc.node.requirements import check_machine
     from quorepo.storage.errors import ConfigError, Unavailable
 
     if restore_from is None and (at or key_file):
@@ -111,7 +111,7 @@ def command(
         data_dir = Path(click.get_current_context().with_resource(folder))
     data_dir = data_dir or Path(_DEFAULT_DATA_DIR)
     try:
-        refuse_unfit(data_dir / "n1")  # a trial may be in memory; what prevents a node is told once
+        check_machine(data_dir / "n1")  # no warnings: a demo may be in memory
         layout = prepare(
             data_dir,
             nodes,

@@ -30,7 +30,7 @@ from quorepo.cluster.peer.certificates import (
     make_authority,
 )
 from quorepo.rpc.common.public_keys import openssh_line
-from quorepo.rpc.config.config_units import takes_unit
+from quorepo.rpc.config.config_types import takes_unit
 from quorepo.rpc.edge.access.users_file import load_ssh_keys
 from quorepo.storage.disk.layout import write_durably
 from quorepo.storage.errors import ConfigError

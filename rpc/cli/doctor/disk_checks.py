@@ -18,7 +18,7 @@ from pathlib import Path
 from quorepo.cluster.disk.identity import FORMAT_VERSION
 from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
-from quorepo.rpc.node.fitness import file_system, unfitness
+from quorepo.rpc.node.requirements import file_system, machine_problems
 from quorepo.storage.empty_disk_advice import emptying
 
 _SYNCS = 20
@@ -136,7 +136,7 @@ def _identity_problem(path: Path, name: str) -> Finding | None:
 def check_machine(machine: Machine) -> Iterator[Finding]:
     """What a node asks before its first write: system, SQLite, kind of file system."""
     data_dir, good = machine.config.node.data_dir, True
-    for found in unfitness(data_dir):
+    for found in machine_problems(data_dir):
         good = False
         yield Finding(15, "error" if found.prevents else "warning", found.what, found.next_step)
     if good:

@@ -36,7 +36,7 @@ from quorepo.rpc.cli.common.progress import progress
 from quorepo.rpc.config.node_config import NodeConfig, load_config
 from quorepo.rpc.edge.access.narrowed_records import narrowed_callback, narrowed_issuer
 from quorepo.rpc.node.enrol import tls_files
-from quorepo.rpc.node.fitness import refuse_unfit
+from quorepo.rpc.node.requirements import check_machine
 from quorepo.storage.errors import FatalError, QuorepoError, Rejected
 from quorepo.types import Revision
 
@@ -83,7 +83,7 @@ def restore_cluster(
             confirm(_question(plan, node), yes=yes, again="run this again with --yes")
             _make_startable(node)
 
-        refuse_unfit(node.node.data_dir)
+        check_machine(node.node.data_dir)
         report = _restore(order, consent)
     steps = _next_steps(node, config)
     done = f"done: {node.node.name} is the only member of the new cluster {report['cluster_id']}"

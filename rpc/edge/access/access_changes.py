@@ -21,7 +21,7 @@ from quorepo.internal.v1.access_pb2 import (
     SetGrant,
     SetSigningKey,
 )
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.callbacks.records import KIND

@@ -27,7 +27,7 @@ from quorepo.cluster.peer.certificates import (
     checked_key,
     read_certificates,
 )
-from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, look_of
+from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.rpc.config.cluster_config import TlsSection
 from quorepo.rpc.config.config_types import is_wildcard, machine_host, split_address
 from quorepo.rpc.config.listener_config import ListenerTls
@@ -154,7 +154,7 @@ class ListenerCertificate:
         ends = self._shown.expires_at - now < EXPIRY_WARNING
         if self._tls.certificate_file is None and ends and now - self._loaded > _TOLD_INTERVAL:
             return True
-        return look_of(self._paths()) != self._shown.files
+        return file_stamps(self._paths()) != self._shown.files
 
     def _tell_of_the_end(self) -> None:
         now = self._now()
@@ -185,7 +185,7 @@ class ListenerCertificate:
     def _load(self) -> _Shown:
         self._loaded = self._now()
         section = f"{self.name}.tls"
-        files = look_of(self._paths())  # before they are read: what changes meanwhile is read again
+        files = file_stamps(self._paths())  # first: a change during the read is read again
         if self._tls.certificate_file is not None and self._tls.key_file is not None:
             path = self._tls.certificate_file
             chain = read_certificates(path, "certificate_file", section)

@@ -26,7 +26,7 @@ from cryptography.hazmat.primitives.serialization import load_ssh_public_key
 from quorepo.cluster.peer.certificates import read_private
 from quorepo.rpc.common.public_keys import CERTIFICATE, openssh_line
 from quorepo.rpc.common.tokens import token_digest
-from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, look_of
+from quorepo.rpc.config.changed_files import CHECK_INTERVAL_S, file_stamps
 from quorepo.rpc.edge.request.rights import NAME, Identity, Proof, Role
 from quorepo.storage.errors import ConfigError
 from quorepo.storage.logs import fields
@@ -112,7 +112,7 @@ class UsersFile:
     async def refresh(self) -> None:
         """Takes the file once it has stayed the same between two checks. A half-written file may
         be valid, and would end the connections of the users in its other half."""
-        before, self._seen = self._seen, look_of([self._path])
+        before, self._seen = self._seen, file_stamps([self._path])
         retries = self.problem and time.monotonic() > self._retry_at
         if self._seen != before or (self._seen == self._read and not retries):
             return
@@ -130,7 +130,7 @@ class UsersFile:
             self.problem = str(error)
             return
         is_new = self.problem or users.digest != self.users.digest
-        if is_new and look_of([self._path]) == self._read:
+        if is_new and file_stamps([self._path]) == self._read:
             self.users, self.problem = users, ""
             log.info("file of users changed", extra=fields(users=len(users.roles)))
 

@@ -25,7 +25,7 @@ import aiohttp
 from pydantic import AfterValidator, BaseModel, StrictBool, ValidationError
 
 from quorepo.rpc.common.client_tls import client_context
-from quorepo.rpc.config.callbacks_config import CallbacksSection
+from quorepo.rpc.config.sections import CallbacksSection
 from quorepo.rpc.edge.callbacks.records import Callback
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.origin import Clock

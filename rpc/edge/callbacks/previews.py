@@ -19,7 +19,7 @@ from quorepo.cluster.state.machine_transactions import first_head
 from quorepo.cluster.state.rows import PackRow, PathRow, RefRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1.log_pb2 import PackAddition
 from quorepo.rpc.common.tokens import TOKEN_PREFIX, token_digest
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock

@@ -14,7 +14,7 @@ import grpc
 
 from quorepo.cluster.core_calls import CoreCalls
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.config.proposals_config import ProposalsSection
+from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.storage.errors import InvalidArgument
 
 _Answer = asyncio.Future[core_pb2.ProposeResponse]

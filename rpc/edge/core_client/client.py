@@ -21,7 +21,7 @@ import grpc.aio
 
 from quorepo.cluster.core_calls import MESSAGE_BYTES_MAX, NEXT_STEP_KEY, NO_MAJORITY_STEP, CoreCalls
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc, log_pb2
-from quorepo.rpc.config.proposals_config import ProposalsSection
+from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.rpc.edge.core_client.batches import ProposalBatches
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld, NeededAgain, check_result
 from quorepo.rpc.edge.request.record import current_change

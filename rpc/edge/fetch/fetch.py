@@ -25,7 +25,7 @@ from typing import TypeVar
 
 from quorepo.cluster.state.purge_lookups import last_purge_index
 from quorepo.rpc.config.git_settings import GitSection
-from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.fetch.bundles import Bundles
 from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
 from quorepo.rpc.edge.fetch.fetch_keys import (

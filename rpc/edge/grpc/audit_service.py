@@ -8,7 +8,7 @@ import functools
 
 from quorepo.cluster.state.recovery_schema import group_cut
 from quorepo.cluster.state.rows import NodeRow
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.audit.audit_entries import Query

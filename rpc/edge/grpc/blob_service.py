@@ -7,7 +7,7 @@ import hashlib
 from collections.abc import AsyncIterator
 from typing import Any
 
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, revision_message
 from quorepo.rpc.edge.grpc.error_status import Context

@@ -6,7 +6,7 @@ from urllib.parse import urlsplit
 
 from quorepo.cluster.state import access_lookups
 from quorepo.internal.v1.access_pb2 import ChangeAccess, SetPolicy
-from quorepo.rpc.config.callbacks_config import CallbacksSection
+from quorepo.rpc.config.sections import CallbacksSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.callbacks.records import KIND, callbacks_on, record_of
 from quorepo.rpc.edge.grpc.access_service import AccessCalls

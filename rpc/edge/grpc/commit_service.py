@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.grpc.blame_stream import blame_messages
 from quorepo.rpc.edge.grpc.commit_signatures import split_commit, split_tag

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import AsyncIterator, Sequence
 from typing import Any
 
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.grpc.byte_streams import CHUNK_BYTES_MAX
 from quorepo.storage.errors import InvalidArgument, LimitExceeded
 from quorepo.storage.objectformat import ObjectFormat

@@ -21,8 +21,8 @@ from quorepo.cluster.state.path_lookups import PathChange, renames_after, rename
 from quorepo.cluster.state.recovery_schema import group_cut
 from quorepo.cluster.state.rows import TransactionRow
 from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
-from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories

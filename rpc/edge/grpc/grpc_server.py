@@ -20,7 +20,7 @@ from grpc_health.v1.health import aio as health_aio
 from grpc_reflection.v1alpha import reflection, reflection_pb2_grpc
 
 from quorepo.rpc.common.methods import PACKAGE
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.grpc.interceptor import Methods
 from quorepo.rpc.edge.grpc.transfer_service import TransferService
 from quorepo.rpc.edge.health.readiness import Readiness

@@ -10,7 +10,7 @@ from typing import Any, cast
 
 from google.protobuf.message import Message
 
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.grpc.byte_streams import ByteRequest
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s

@@ -21,8 +21,8 @@ import grpc.aio
 from google.protobuf.message import DecodeError, Message
 
 from quorepo.rpc.common.methods import PACKAGE, method_named
-from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins

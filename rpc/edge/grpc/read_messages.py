@@ -12,7 +12,7 @@ from typing import Any
 
 from dulwich.objects import Commit
 
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.commit_signatures import split_commit, split_tag
 from quorepo.rpc.edge.grpc.conversions import PageKey

@@ -9,8 +9,8 @@ from sqlite3 import Connection
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
 from quorepo.cluster.state.undo_lookups import changes_before
-from quorepo.rpc.config.api_config import ApiSection
 from quorepo.rpc.config.git_settings import is_hidden
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.grpc.conversions import (

@@ -7,7 +7,7 @@ with its own effect.
 from __future__ import annotations
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core

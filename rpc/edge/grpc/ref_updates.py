@@ -15,7 +15,8 @@ import uuid
 from collections.abc import Container, Iterable, Sequence
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.config.node_config import NodeConfig, WorkersSection
+from quorepo.rpc.config.node_config import NodeConfig
+from quorepo.rpc.config.sections import WorkersSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.repeats import Repeats
 from quorepo.rpc.edge.access.visible_refs import VisibleRefs

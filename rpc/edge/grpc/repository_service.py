@@ -13,7 +13,7 @@ from functools import partial
 
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.minting import Minter, Minting

@@ -14,7 +14,7 @@ from quorepo.cluster.state.access_schema import ID_BYTES
 from quorepo.internal.v1 import access_pb2 as entries
 from quorepo.rpc.common.public_keys import openssh_line
 from quorepo.rpc.common.tokens import new_token, token_digest
-from quorepo.rpc.config.node_config import AuthSection
+from quorepo.rpc.config.sections import AuthSection
 from quorepo.rpc.edge.access.grants import role_on
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.minting import checked_ttl_s

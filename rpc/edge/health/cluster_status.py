@@ -22,7 +22,7 @@ from quorepo.cluster.state.members import configurations, intentions
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.cluster_config import ClusterSection
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Mapping
 from typing import get_args
 
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.health.cluster_status import ClusterStatus
 from quorepo.rpc.edge.health.judgement import (
     KINDS,

@@ -11,7 +11,7 @@ import time
 from collections.abc import Iterable
 
 from quorepo.internal.v1 import core_pb2
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.reads.directory import Directory

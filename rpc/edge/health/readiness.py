@@ -14,7 +14,7 @@ import asyncio
 import time
 from collections.abc import Callable
 
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.health.judgement import Service, service_of
 from quorepo.rpc.edge.health.node_reports import NodeReports

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from quorepo.rpc.config.imports_config import ImportsSection
+from quorepo.rpc.config.sections import ImportsSection
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, QuorepoError, Rejected
 from quorepo.storage.logs import level_of_workers, pass_on
 from quorepo.storage.objectformat import ObjectFormat

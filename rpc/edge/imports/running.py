@@ -18,8 +18,7 @@ from collections.abc import Callable
 from typing import Literal
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.config.imports_config import ImportsSection
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import ImportsSection, NodeSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.repeats import Repeats
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories

@@ -21,7 +21,7 @@ from quorepo.cluster.state.nonblocking_reader import Glance, Moment
 from quorepo.cluster.state.path_lookups import renamed_from
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import uses_access
-from quorepo.rpc.config.node_config import AuthSection, NodeSection
+from quorepo.rpc.config.sections import AuthSection, NodeSection
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads
 from quorepo.rpc.edge.reads.timestamp_file import TimestampFile

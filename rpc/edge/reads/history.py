@@ -22,8 +22,7 @@ from typing import IO, TypeVar
 
 from msgspec.structs import replace
 
-from quorepo.rpc.config.api_config import ApiSection
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import ApiSection, NodeSection
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks

@@ -5,7 +5,7 @@ Must not know what the worker did.
 
 from __future__ import annotations
 
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 
 

@@ -17,7 +17,7 @@ import logging
 
 from quorepo.rpc.common.units import age_text
 from quorepo.rpc.config.git_settings import GitSection
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.core_client.client import CORE_TIMEOUT_S, Core
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads

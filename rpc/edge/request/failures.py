@@ -6,7 +6,7 @@ import logging
 import os
 from collections.abc import Callable
 
-from quorepo.rpc.config.node_config import NodeSection
+from quorepo.rpc.config.sections import NodeSection
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.storage.errors import FatalError, QuorepoError
 from quorepo.storage.logs import fields

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-from quorepo.rpc.common.stateful import DONE
+from quorepo.rpc.common.git_over_ssh import DONE
 from quorepo.rpc.edge.request.reply import Bytes, Reply
 from quorepo.rpc.edge.ssh.ssh_client import Client
 from quorepo.storage.git.pktline import FLUSH, read_all

@@ -10,7 +10,7 @@ import hashlib
 from collections.abc import AsyncIterator, Callable
 from typing import Protocol
 
-from quorepo.rpc.common.stateful import Commands, Sections, look_at
+from quorepo.rpc.common.git_over_ssh import Commands, Sections, read_commands
 from quorepo.rpc.edge.request.reply import Bytes
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import InvalidArgument
@@ -116,7 +116,7 @@ class Client:
     async def push(self, commands: bytes) -> Incoming:
         """The push that begins with these commands, once its pack begins to arrive: a client counts
         and compresses before, and holds no place here meanwhile."""
-        announced = look_at(commands)
+        announced = read_commands(commands)
         if announced.has_options:
             commands += await self.section()
         if announced.creates:

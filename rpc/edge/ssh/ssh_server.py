@@ -14,9 +14,9 @@ import warnings
 from collections.abc import Iterator
 
 from quorepo.cluster.peer.sockets import host_to_bind
-from quorepo.rpc.common.stateful import ARCHIVE, TRANSFERS, parse_command
+from quorepo.rpc.common.git_over_ssh import ARCHIVE, TRANSFERS, parse_command
 from quorepo.rpc.config.config_types import split_address
-from quorepo.rpc.config.ssh_config import SshSection
+from quorepo.rpc.config.sections import SshSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
 from quorepo.rpc.edge.access.refused_logins import RefusedLogins

@@ -9,8 +9,8 @@ from __future__ import annotations
 import dataclasses
 from collections.abc import Callable
 
-from quorepo.rpc.common.stateful import ARCHIVE, TRANSFERS, parse_command
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.common.git_over_ssh import ARCHIVE, TRANSFERS, parse_command
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.fetch.fetch import Fetches

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Sequence
 
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.archives import Archive
 from quorepo.rpc.edge.reads.history import HistoryReads

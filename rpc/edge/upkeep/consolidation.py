@@ -25,8 +25,7 @@ import time
 from collections.abc import Callable, Sequence
 
 from quorepo.cluster.state.rows import PackRow, PackUse
-from quorepo.rpc.config.node_config import NodeSection
-from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import PacksChanged, check_result
 from quorepo.rpc.edge.metrics import EdgeMetrics

@@ -6,8 +6,7 @@ import asyncio
 import logging
 from datetime import UTC, datetime
 
-from quorepo.rpc.config.node_config import NodeSection
-from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import check_result
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, Reads

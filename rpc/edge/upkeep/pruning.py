@@ -28,7 +28,7 @@ from quorepo.cluster.state.recovery_schema import repository_cut, retention_hori
 from quorepo.cluster.state.rows import PackRow, PackUse, PruneRoots
 from quorepo.cluster.state.undo_lookups import log_time_ms
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.config.sections import StorageSection
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.core_client.rejections import NeededAgain, PacksChanged, check_result
 from quorepo.rpc.edge.metrics import EdgeMetrics

@@ -11,8 +11,7 @@ import os
 from collections.abc import AsyncIterator
 from sqlite3 import Connection
 
-from quorepo.rpc.config.node_config import NodeSection
-from quorepo.rpc.config.storage_config import StorageSection
+from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView

@@ -24,7 +24,7 @@ import msgspec
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection
-from quorepo.rpc.config.node_config import PushSection
+from quorepo.rpc.config.sections import PushSection
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.ref_rules import rules_for

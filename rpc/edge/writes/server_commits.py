@@ -18,8 +18,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from pathlib import Path
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.rpc.config.api_config import ApiSection
-from quorepo.rpc.config.node_config import NodeSection, WorkersSection
+from quorepo.rpc.config.sections import ApiSection, NodeSection, WorkersSection
 from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S

@@ -18,7 +18,7 @@ from quorepo.cluster.core_service import _refuse, _response, serve_edge
 from quorepo.cluster.proposals import Answer
 from quorepo.cluster.raft.interface import Outcome
 from quorepo.internal.v1 import core_pb2, core_pb2_grpc, log_pb2
-from quorepo.rpc.config.proposals_config import ProposalsSection
+from quorepo.rpc.config.sections import ProposalsSection
 from quorepo.rpc.edge.access.users_file import FileUsers
 from quorepo.rpc.edge.core_client.client import CoreClient
 from quorepo.rpc.edge.core_client.rejections import (

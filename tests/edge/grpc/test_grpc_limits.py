@@ -16,7 +16,7 @@ from support.git import WorkTree, refs_of
 from support.grpc_api import Api, Refused, push_history, serving_api
 from support.waiting import eventually
 
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.reads.read_deadlines import took_too_long
 from quorepo.storage.errors import LimitExceeded

@@ -18,7 +18,7 @@ from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.common.methods import all_methods
-from quorepo.rpc.config.api_config import ApiSection
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.grpc.commit_stream import CommitStream
 from quorepo.rpc.edge.writes.server_commits import Operations
 from quorepo.storage.objectformat import ObjectFormat

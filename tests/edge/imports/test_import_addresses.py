@@ -18,7 +18,7 @@ from support.importing import answer, configure, failed, imported
 from support.peer_certificates import authority, now
 
 from quorepo.cluster.peer.authority import issue_listener_certificate
-from quorepo.rpc.config.imports_config import ImportsSection
+from quorepo.rpc.config.sections import ImportsSection
 from quorepo.rpc.edge.allowed_connections import AddressRefused, is_public, pool_manager
 from quorepo.v1 import import_pb2
 

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from quorepo.rpc.config.node_config import WorkersSection
+from quorepo.rpc.config.sections import WorkersSection
 from quorepo.storage.limits import StorageLimits
 
 README = Path(__file__).parents[3] / "README.md"

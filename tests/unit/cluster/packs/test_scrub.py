@@ -165,7 +165,7 @@ def configured(
         monkeypatch.setattr(node_config, "load_config", lambda path: config)
         monkeypatch.setattr(node_config, "load_peer_credentials", lambda config: None)
         monkeypatch.setattr(logs, "configure_logging", lambda *_: None)
-        monkeypatch.setattr(garbage, "spare_what_stays", lambda: None)  # here nothing stays
+        monkeypatch.setattr(garbage, "freeze_imports", lambda: None)  # here nothing stays
         monkeypatch.setattr(core, "run", started.append)
         monkeypatch.setattr("sys.argv", ["core", "--config", "n1.toml", "--runtime-dir", "run"])
         core_main._run()

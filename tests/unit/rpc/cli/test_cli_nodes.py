@@ -8,7 +8,7 @@ import pytest
 from support.cli import Run, Stub, runner
 
 from quorepo.rpc.cli.node import wait as node_wait
-from quorepo.rpc.node.places import DEFAULT_CONFIG
+from quorepo.rpc.node.default_paths import DEFAULT_CONFIG
 from quorepo.v1 import cluster_pb2
 
 

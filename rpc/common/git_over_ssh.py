@@ -1,8 +1,7 @@
 """git's stateful protocol, as it runs through `ssh`: the command, and the end of each request.
 
 HTTP and gRPC carry one request at a time; here a client waits for its answer, and goes on.
-Owns that difference, for the SSH server and for `quorepo transfer`. Must not know who carries the
-bytes.
+Owns that difference, for the SSH server and for `quorepo transfer`. Must not know the transport.
 """
 
 from __future__ import annotations
@@ -88,7 +87,7 @@ class Commands(NamedTuple):
         return b"push-options" in self.capabilities
 
 
-def look_at(commands: bytes) -> Commands:
+def read_commands(commands: bytes) -> Commands:
     """Reads the first section of a push. Raises InvalidArgument when it is no pkt-line."""
     reader = PktLineReader()
     reader.feed(commands)

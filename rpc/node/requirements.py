@@ -1,7 +1,7 @@
-"""Can a node work on this machine at all? Asked before it writes anything, and by the doctor.
+"""A node's requirements of its machine. The node's start and the doctor check them.
 
-Owns what a node needs of the system: Linux, a recent SQLite, a data directory on a disk of this
-machine. Must not know who asks.
+Owns the requirements: Linux, a recent SQLite, a data directory on a disk of this machine. Must not
+know the caller.
 """
 
 from __future__ import annotations
@@ -32,19 +32,18 @@ _FEW_FOLDERS = frozenset(("ext2", "ext3"))
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
-class Unfitness:
-    """What is wrong with the machine. `prevents`: a node must not start so."""
+class MachineProblem:
+    """A requirement that the machine misses. `prevents`: a node must not start there."""
 
     what: str
     next_step: str
     prevents: bool
 
 
-def unfitness(data_dir: Path) -> Iterator[Unfitness]:
-    """All that is wrong with this machine for a node with this data directory, which need not
-    exist."""
+def machine_problems(data_dir: Path) -> Iterator[MachineProblem]:
+    """The problems of this machine for a node with this data directory, which need not exist."""
     if sys.platform != "linux":
-        yield Unfitness(
+        yield MachineProblem(
             f"a node runs on Linux only, and this is {platform.system() or sys.platform}",
             "run it on a Linux machine, or in a container or a virtual machine with Linux",
             prevents=True,
@@ -52,7 +51,7 @@ def unfitness(data_dir: Path) -> Iterator[Unfitness]:
         return
     if sqlite3.sqlite_version_info < SQLITE_VERSION_MIN:
         wanted = ".".join(str(part) for part in SQLITE_VERSION_MIN[:2])
-        yield Unfitness(
+        yield MachineProblem(
             f"Python's SQLite is {sqlite3.sqlite_version}, and a node needs {wanted} or newer",
             "use a newer distribution, or a Python that brings its own SQLite, as that of uv, "
             "conda-forge or the image in deploy/ does",
@@ -61,7 +60,7 @@ def unfitness(data_dir: Path) -> Iterator[Unfitness]:
     kind = file_system(data_dir)
     if kind in _NETWORK:
         is_new = not os.path.exists(data_dir / "node.json")
-        yield Unfitness(
+        yield MachineProblem(
             f"the data directory {data_dir} is on a network file system ({kind}), which can lose "
             "or mix up what was acknowledged",
             "set node.data_dir (of a demo: --data-dir) to a folder on a disk of this machine"
@@ -71,7 +70,7 @@ def unfitness(data_dir: Path) -> Iterator[Unfitness]:
             prevents=is_new,
         )
     elif kind in _IN_MEMORY:
-        yield Unfitness(
+        yield MachineProblem(
             f"the data directory {data_dir} is in memory ({kind}): it is lost with the next "
             "restart of the machine",
             "set node.data_dir to a folder on a disk, unless this node is a trial",
@@ -79,7 +78,7 @@ def unfitness(data_dir: Path) -> Iterator[Unfitness]:
         )
 
     elif kind in _FEW_FOLDERS:
-        yield Unfitness(
+        yield MachineProblem(
             f"the data directory {data_dir} is on {kind}, whose folders hold too few folders: the "
             "node stops at 32,000 to 65,000 repositories",
             "move the data directory of the stopped node to ext4 or XFS",
@@ -87,13 +86,13 @@ def unfitness(data_dir: Path) -> Iterator[Unfitness]:
         )
 
 
-def refuse_unfit(data_dir: Path) -> list[Unfitness]:
+def check_machine(data_dir: Path) -> list[MachineProblem]:
     """Returns the problems that need only a warning.
 
     Raises:
         ConfigError: a node must not start here.
     """
-    found = list(unfitness(data_dir))
+    found = list(machine_problems(data_dir))
     for one in found:
         if one.prevents:
             raise ConfigError(f"{one.what}; nothing was written", next_step=one.next_step)

@@ -15,7 +15,7 @@ from support.nodes.small_disks import can_mount, namespace
 
 from quorepo.cluster.state.store import StateStore
 from quorepo.rpc.cli.demo.demo_folder import prepare
-from quorepo.rpc.node import fitness
+from quorepo.rpc.node import requirements
 from quorepo.rpc.node.init import InitPlan, initialize
 from quorepo.rpc.node.serve import serve
 from quorepo.storage.disk.layout import GroupLayout
@@ -37,7 +37,7 @@ def on(kind: str, folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     listed = Path("/proc/self/mountinfo").read_text()
     point = str(folder).replace(" ", "\\040")
     mounts.write_text(f"{listed}99 1 0:99 / {point} rw,relatime shared:1 - {kind} far:/away rw\n")
-    monkeypatch.setattr(fitness, "_MOUNTS", mounts)
+    monkeypatch.setattr(requirements, "_MOUNTS", mounts)
 
 
 def refusal(config: Path, capfd: pytest.CaptureFixture[str]) -> str:
@@ -73,7 +73,7 @@ def test_no_new_node_begins_on_a_network_file_system(
     data = config.parent / "data"
     data.mkdir()
     (data / "node.json").touch()
-    (warning,) = fitness.refuse_unfit(data)
+    (warning,) = requirements.check_machine(data)
     assert "network file system (nfs4)" in warning.what, "one that is there goes on"
 
 
@@ -81,14 +81,14 @@ def test_a_data_directory_in_memory_is_warned_of(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     on("tmpfs", tmp_path / "a folder", monkeypatch)
-    (warning,) = fitness.refuse_unfit(tmp_path / "a folder" / "data")
+    (warning,) = requirements.check_machine(tmp_path / "a folder" / "data")
     assert "in memory (tmpfs)" in warning.what
-    assert fitness.refuse_unfit(tmp_path / "a folder beside") == []
+    assert requirements.check_machine(tmp_path / "a folder beside") == []
 
 
 def test_a_file_system_for_few_repositories_is_warned_of(tmp_path, monkeypatch) -> None:
     on("ext3", tmp_path, monkeypatch)
-    (warning,) = fitness.refuse_unfit(tmp_path / "data")
+    (warning,) = requirements.check_machine(tmp_path / "data")
     assert "on ext3" in warning.what
 
 

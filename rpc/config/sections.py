@@ -1,0 +1,468 @@
+"""The sections of a node's configuration whose keys do not depend on each other.
+
+Owns the names, defaults and bounds of their keys. Must not know how the file is read, nor the parts
+that the keys configure.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING
+
+from pydantic import Field, create_model
+
+from quorepo.cluster.config_section import AbsolutePath, Section
+from quorepo.rpc.config.config_types import NodeName, machine_name
+from quorepo.storage.limits import GIB, KIB, MIB, StorageLimits
+from quorepo.storage.logs import LogFormat, LogLevel, configure_logging
+
+
+class NodeSection(Section):
+    """This node's name and files."""
+
+    name: NodeName = Field(
+        default_factory=machine_name,
+        validate_default=True,
+        description="Name of this node, unique in its cluster, never changed; default: the host "
+        "name of the machine up to its first dot.",
+    )
+    data_dir: AbsolutePath = Field(description="Directory that holds everything this node stores.")
+    pid_file: AbsolutePath | None = Field(
+        None, description="File that names the node's supervisor while it runs; outside data_dir."
+    )
+
+
+class AuthSection(Section):
+    """The users and their roles."""
+
+    tokens_file: AbsolutePath = Field(
+        description="TOML file, outside data_dir, mode 0600, of lines `user = { role = "
+        '"read|write|admin", sha256 = "hex of the token\'s SHA-256" }`, with `ssh_keys = '
+        '["ssh-ed25519 …"]` beside the digest or in its place, or `user = "token"` for an admin '
+        "whose token may be stored in plain text. A change is in force within a second."
+    )
+    stale_max_s: float = Field(
+        default=900.0,
+        ge=0,
+        description="How long a node that hears no majority goes by the users and grants that it "
+        "last knew. After that it lets in only the users of `tokens_file`.",
+    )
+    credentials_per_user_max: int = Field(
+        default=1000, ge=1, description="Tokens and SSH keys that one user may have."
+    )
+
+
+class PushSection(Section):
+    """What a push may do."""
+
+    create_on_push: bool = Field(
+        False,
+        description="Whether a push to an unknown path creates the repository. It gets the "
+        "client's object format; for SHA-256 over SSH that takes git 2.41 or newer.",
+    )
+
+
+class WorkersSection(Section):
+    """The processes that verify and build packs."""
+
+    count: int = Field(
+        2,
+        ge=1,
+        le=256,
+        description="Worker processes of this node. With three or more, a single user never "
+        "occupies all of them. History queries that would wait long may start two more.",
+    )
+    queue_max: int = Field(
+        64,
+        ge=1,
+        le=65536,
+        description="Jobs waiting for a worker before new ones are refused. Also the most pushes, "
+        "and fetches, at a time, plus a quarter for users that have few.",
+    )
+
+
+if TYPE_CHECKING:  # mypy cannot follow create_model
+    LimitsSection = StorageLimits
+else:
+    LimitsSection = create_model(
+        "StorageLimits",
+        __base__=(Section, StorageLimits),
+        __doc__=StorageLimits.__doc__,
+        **{
+            limit.name: (limit.type, Field(limit.default, **limit.metadata))
+            for limit in dataclasses.fields(StorageLimits)
+        },
+    )
+
+
+class SshSection(Section):
+    """git over SSH, where `listen.ssh` is set. Users are known by the `ssh_keys` of
+    `auth.tokens_file` alone."""
+
+    host_key_file: AbsolutePath | None = Field(
+        None,
+        description="Private key (OpenSSH or PEM, not encrypted), mode 0600, by which clients "
+        "recognize this node; give all nodes the same. Default: derived from "
+        "`cluster.tls.ca_key_file`, which gives all nodes the same key.",
+    )
+    login_s: float = Field(
+        20.0, gt=0, le=600, description="Seconds that a client may take to authenticate."
+    )
+    logins_max: int = Field(
+        100,
+        ge=1,
+        le=65536,
+        description="Most connections that have not authenticated yet; the node closes any more.",
+    )
+
+
+class ApiSection(Section):
+    """Limits of what one call of the gRPC API reads or writes. Sizes in bytes, times in seconds."""
+
+    page_size_max: int = Field(
+        1000, ge=1, le=10_000, description="Most rows in one page; a larger page_size is cut to it."
+    )
+    revisions_max: int = Field(
+        64, ge=2, description="Most revisions, exclusions or paths in one request."
+    )
+    batch_objects_max: int = Field(
+        10_000, ge=1, description="Most objects that one batch call may ask for."
+    )
+    batch_bytes_max: int = Field(
+        1 * GIB, ge=1 * MIB, description="Most bytes of content that one BatchGetBlobs sends."
+    )
+    unary_bytes_max: int = Field(
+        3 * MIB,
+        ge=1,
+        le=3 * MIB,
+        description="Largest blob that GetBlob answers in one message; ReadBlob streams the rest. "
+        "Also the largest object of GetSignedBytes.",
+    )
+    diff_files_max: int = Field(
+        3000, ge=1, description="Most changed files of one diff; the rest is left out and marked."
+    )
+    diff_bytes_max: int = Field(
+        64 * MIB, ge=1, description="Most bytes of all patches of one diff; then it is cut."
+    )
+    diff_file_bytes_max: int = Field(
+        1 * MIB,
+        ge=1,
+        description="Largest file, and largest patch of one file, that a diff compares line by "
+        "line; a larger file is only marked.",
+    )
+    blame_lines_max: int = Field(100_000, ge=1, description="Most lines that one Blame explains.")
+    blame_file_bytes_max: int = Field(
+        4 * MIB, ge=1, description="Largest file that Blame reads, in bytes."
+    )
+    search_bytes_max: int = Field(
+        512 * MIB, ge=1, description="Most bytes of files that one SearchContent looks at."
+    )
+    search_matches_max: int = Field(
+        1000, ge=1, le=2000, description="Most matches that one SearchContent may ask for."
+    )
+    search_cpu_s: float = Field(
+        20.0, gt=0, description="Most CPU time that one SearchContent may take, in seconds."
+    )
+    archive_bytes_max: int = Field(
+        2 * GIB, ge=1, description="Most bytes of the files in one archive, before compression."
+    )
+    commit_files_max: int = Field(10_000, ge=1, description="Most actions in one CommitFiles.")
+    commit_bytes_max: int = Field(
+        256 * MIB, ge=1, description="Most bytes of content in one CommitFiles."
+    )
+    rebase_commits_max: int = Field(1000, ge=1, description="Most commits that one Rebase replays.")
+    branch_writers_max: int = Field(
+        500,
+        ge=1,
+        description="Most commits, merges and the like that wait on one node for their turn to "
+        "change one branch, plus a quarter for users that have few.",
+    )
+    branch_turn_s: float = Field(
+        10.0,
+        gt=0,
+        description="Seconds after which an unfinished commit, merge or the like stops blocking "
+        "other writers of its branch. The first to finish is then applied first.",
+    )
+    calls_max: int = Field(
+        1000,
+        ge=1,
+        description="Most calls that one node serves at a time, plus a quarter for users that "
+        "have few. The others get RESOURCE_EXHAUSTED without details.",
+    )
+    watchers_max: int = Field(
+        64,
+        ge=1,
+        le=500,
+        description="Most calls of Watch that one node serves at a time, plus a quarter for users "
+        "that have few.",
+    )
+    watch_heartbeat_s: float = Field(
+        10.0, gt=0, description="Seconds without an event after which Watch reports its progress."
+    )
+    bundle_bytes_max: int = Field(4 * GIB, ge=1, description="Largest pack in one bundle.")
+    fsck_problems_max: int = Field(
+        1000, ge=1, le=10_000, description="Most problems that one FsckRepository lists."
+    )
+    read_timeout_s: float = Field(
+        120.0, gt=0, description="Longest time that one read may keep a worker, in seconds."
+    )
+    fsck_timeout_s: float = Field(
+        1800.0, gt=0, description="Longest time that FsckRepository may keep a worker, in seconds."
+    )
+    channelz: bool = Field(
+        False,
+        description="Whether readers of `/` may use grpc.channelz.v1, which describes connections.",
+    )
+
+
+# The section is [imports], because `import` is no name in Python.
+class ImportsSection(Section):
+    """Imports from other git servers over HTTP(S). Sizes in bytes, times in seconds."""
+
+    allow_http: bool = Field(
+        False,
+        description="Whether a source may use http://, whose traffic can be altered on the way.",
+    )
+    allow_private: bool = Field(
+        False,
+        description="Whether a source may have an address that is not public (loopback, "
+        "link-local, private networks). Every user that may create repositories then reaches what "
+        "this node reaches.",
+    )
+    ca_file: AbsolutePath | None = Field(
+        None, description="CA certificates (PEM) of sources, instead of this machine's."
+    )
+    concurrent_max: int = Field(
+        2,
+        ge=1,
+        le=64,
+        description="Most imports that this node runs at a time, plus a quarter (at least one) "
+        "for users that have few.",
+    )
+    bytes_max: int = Field(
+        2 * GIB, ge=1, description="Most bytes that one import receives, refs included."
+    )
+    timeout_s: float = Field(
+        3600.0, gt=0, description="Longest time that one import may take to receive its objects."
+    )
+    idle_timeout_s: float = Field(
+        60.0, gt=0, description="Longest time that the source may send nothing."
+    )
+    redirects_max: int = Field(
+        3, ge=0, le=20, description="Most redirects that one request to the source follows."
+    )
+    memory_bytes_max: int = Field(
+        512 * MIB,
+        ge=96 * MIB,
+        description="Private memory of the process of one import, in bytes (RLIMIT_DATA).",
+    )
+    kept_s: float = Field(
+        3600.0, gt=0, description="How long GetOperation reports a finished import."
+    )
+    kept_max: int = Field(
+        1000,
+        ge=1,
+        le=10_000,
+        description="Most imports that the node remembers; it forgets the oldest first.",
+    )
+
+
+class CallbacksSection(Section):
+    """HTTP requests to a forge (`quorepo access callback set`). Use the same values on all
+    nodes."""
+
+    allow_http: bool = Field(
+        False,
+        description="Whether a callback may use http://, where its tokens can be read and its "
+        "answers altered on the way.",
+    )
+    allow_private: bool = Field(
+        False,
+        description="Whether a callback may have an address that is not public (loopback, "
+        "link-local, private networks). Every admin of a repository can then make this node send "
+        "a POST to what it reaches.",
+    )
+    ca_file: AbsolutePath | None = Field(
+        None, description="CA certificates (PEM) of callbacks, instead of this machine's."
+    )
+    concurrent_max: int = Field(
+        32,
+        ge=1,
+        le=1024,
+        description="Most questions about changes that this node has open at one callback, and "
+        "most about logins; others wait.",
+    )
+
+
+class ProposalsSection(Section):
+    """Commands that this node's edge proposes in the same moment travel to its core in one call.
+    These limits refuse nothing: a command that does not fit goes in a call of its own."""
+
+    call_commands_max: int = Field(
+        128,
+        ge=1,
+        le=4096,
+        description="Most commands in one call from the edge to the core; 1: each command "
+        "goes alone.",
+    )
+    call_bytes_max: int = Field(
+        4 * MIB,
+        ge=1,
+        le=8 * MIB,
+        description="Most bytes of the commands in one call to the core (a larger command goes "
+        "alone).",
+    )
+    shared_command_bytes_max: int = Field(
+        64 * KIB,
+        ge=0,
+        le=1 * MIB,
+        description="A command with more bytes than this never shares a call, because sharing "
+        "would save nothing.",
+    )
+
+
+class StorageSection(Section):
+    """Upkeep of what is stored. The node that leads a group consolidates and prunes its
+    repositories."""
+
+    reserve_bytes: int = Field(
+        256 * 1024**2,
+        ge=0,
+        description="With fewer free bytes under node.data_dir, this node refuses pushes and "
+        "hands over its leaderships. Below half of the reserve, it also stores nothing from other "
+        "nodes. Reads continue, and everything resumes once there is room again. 0: no reserve.",
+    )
+    reserve_inodes: int = Field(
+        1000,
+        ge=0,
+        description="The same for free inodes, which small file systems run out of while df shows "
+        "free bytes. 0: no reserve.",
+    )
+    sweep: bool = Field(
+        True,
+        description="Whether packs and deleted repositories are removed from disk once nothing "
+        "refers to them and their retention is over. Off: only abandoned uploads are removed.",
+    )
+    retired_retention_s: float = Field(
+        14 * 86_400.0,
+        ge=0,
+        description="How long deleted repositories and replaced packs are kept on disk, seconds.",
+    )
+    undelete_retention_s: float = Field(
+        14 * 86_400.0,
+        ge=0,
+        le=100 * 366 * 86_400.0,
+        description="Seconds during which UndeleteRepository can restore a deleted repository. "
+        "The value of the node that received the deletion applies. 0: never.",
+    )
+    quarantine_retention_s: float = Field(
+        3600.0,
+        gt=0,
+        description="How long packs are kept that no transaction refers to, seconds.",
+    )
+    sweep_interval_s: float = Field(
+        600.0, gt=0, description="Seconds between two searches for files to remove."
+    )
+    scrub_interval_s: float = Field(
+        7 * 86_400.0,
+        ge=0,
+        description="Seconds between two scrubs, which check all stored packs against their "
+        "SHA-256; 0: only `quorepo cluster verify` starts a scrub.",
+    )
+    scrub_bytes_per_s: int = Field(
+        16 * 1024**2,
+        ge=0,
+        description="How fast a scrub reads and fetches, bytes per second; 0: no limit.",
+    )
+    consolidate: bool = Field(
+        True,
+        description="Whether the packs of pushes are merged automatically while this node leads.",
+    )
+    consolidation_interval_s: float = Field(
+        30.0,
+        gt=0,
+        description="Seconds between two searches for repositories to consolidate or prune.",
+    )
+    packs_max: int = Field(
+        50, ge=2, description="A repository with more packs than this is consolidated."
+    )
+    repeated_fraction_max: float = Field(
+        0.5,
+        gt=0,
+        le=1,
+        description="A repository is also consolidated when duplicate objects exceed this "
+        "fraction of its packs' bytes (pushes are stored with the objects that their deltas need).",
+    )
+    consolidation_bytes_max: int = Field(
+        4 * 1024**3,
+        ge=1,
+        description="Most bytes of packs that one automatic consolidation or prune rewrites; "
+        "larger packs stay as they are.",
+    )
+    prune: bool = Field(
+        True,
+        description="Whether unreachable objects are removed automatically after prune_grace_s "
+        "while this node leads.",
+    )
+    prune_interval_s: float = Field(
+        86_400.0,
+        gt=0,
+        description="Seconds between two searches for unreachable objects in a repository. A "
+        "search reads all its commits and trees, in a process of low priority.",
+    )
+    dead_fraction_max: float = Field(
+        0.1,
+        gt=0,
+        le=1,
+        description="Unreachable objects are removed when they take up more than this fraction of "
+        "a repository's packs.",
+    )
+    prune_attempts_max: int = Field(
+        100,
+        ge=1,
+        description="How often a prune is tried again when pushes overtake it. After that it "
+        "waits for the next search.",
+    )
+    prune_grace_s: float = Field(
+        14 * 86_400.0,
+        ge=0,
+        description="A prune keeps objects that arrived or were reachable within this time; "
+        "`quorepo repo prune --grace` overrides it.",
+    )
+    history_retention_s: float = Field(
+        0.0,
+        ge=0,
+        le=100 * 366 * 86_400.0,
+        description="While this node leads, it removes older history: ref logs, events and the "
+        "audit's changes. It keeps at least prune_grace_s, and 26 hours. 0: all is kept.",
+    )
+
+
+class AuditSection(Section):
+    """The refusals and reads that this node keeps for `quorepo audit`."""
+
+    bytes_max: int = Field(
+        128 * 1024 * 1024,
+        ge=0,
+        description="Most bytes of the files in `audit/` below node.data_dir. The oldest records "
+        "are removed first. 0: the node records nothing, and leaves existing files alone.",
+    )
+
+
+class LogSection(Section):
+    """The log lines of all processes of the node, on standard error."""
+
+    level: LogLevel = Field(
+        "info",
+        description="The lowest level that is logged. `info` has the record of changes "
+        "(docs/logs.md), `warning` and `error` do not; `debug` tells what each node did with a "
+        "request.",
+    )
+    format: LogFormat = Field(
+        "text", description="`text`: `key=value`. `json`: one object a line, with the same keys."
+    )
+
+
+def start_logging(process: str, node: str, section: LogSection) -> None:
+    """Logging of one process of `node`, as its configuration has it."""
+    configure_logging(process, node, section.level, section.format)
