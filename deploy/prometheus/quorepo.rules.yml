@@ -339,12 +339,12 @@ groups:
           summary: "{{ $labels.operation }} ended in an internal error at {{ $labels.instance }}"
           action: "the log of that node has the incident; report it"
       - alert: QuorepoClientsRefusedAsBusy
-        expr: quorepo_workers_queue > 32
+        expr: rate(quorepo_busy_refusals_total[2m]) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} jobs wait for a worker at {{ $labels.instance }}; more than workers.queue_max are refused"
-          action: "quorepo status shows the queue; raise workers.count if the machine has cores left, or send clients to other nodes"
+          summary: "{{ $labels.instance }} keeps refusing clients as busy ({{ $labels.limit }})"
+          action: "quorepo status shows the queues; raise workers.count if the machine has cores left, or send clients to other nodes"
       - alert: QuorepoCallbacksFail
         expr: sum by (job) (rate(quorepo_callbacks_total{result=~"failed|busy"}[2m])) > 0
         for: 3m

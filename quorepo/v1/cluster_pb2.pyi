@@ -519,6 +519,8 @@ class ServingStatus(_message.Message):
     UPKEEP_FIELD_NUMBER: _builtins.int
     STATE_AGE_MS_FIELD_NUMBER: _builtins.int
     ACCESS_AGE_MS_FIELD_NUMBER: _builtins.int
+    PUSHES_RUNNING_FIELD_NUMBER: _builtins.int
+    PUSHES_WAITING_FIELD_NUMBER: _builtins.int
     answers_kept: _builtins.int
     """finished packs that are cached for identical requests"""
     answers_bytes: _builtins.int
@@ -531,7 +533,7 @@ class ServingStatus(_message.Message):
     jobs_waiting: _builtins.int
     """jobs that wait for a worker"""
     jobs_waiting_max: _builtins.int
-    """workers.queue_max; more are refused as busy"""
+    """workers.queue_max; more are refused as busy, except those of writes"""
     packs_to_derive: _builtins.int
     """large packs whose tables of changes are not made yet"""
     imports_running: _builtins.int
@@ -542,6 +544,10 @@ class ServingStatus(_message.Message):
     """How old the data that git clients get may be. Set while the node serves without a majority."""
     access_age_ms: _builtins.int
     """how old the node's users and grants may be; 0 while it hears a majority"""
+    pushes_running: _builtins.int
+    """with the commits and merges of the API"""
+    pushes_waiting: _builtins.int
+    """for their turn; push.waiting_max and push.wait_s bound the queue"""
     @_builtins.property
     def upkeep(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """consolidations and prunes that run or wait: "prune team/app" """
@@ -562,10 +568,12 @@ class ServingStatus(_message.Message):
         upkeep: _abc.Iterable[_builtins.str] | None = ...,
         state_age_ms: _builtins.int | None = ...,
         access_age_ms: _builtins.int = ...,
+        pushes_running: _builtins.int = ...,
+        pushes_waiting: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_state_age_ms", b"_state_age_ms", "state_age_ms", b"state_age_ms"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_state_age_ms", b"_state_age_ms", "access_age_ms", b"access_age_ms", "answers_bytes", b"answers_bytes", "answers_bytes_max", b"answers_bytes_max", "answers_kept", b"answers_kept", "imports_running", b"imports_running", "imports_running_max", b"imports_running_max", "jobs_running", b"jobs_running", "jobs_waiting", b"jobs_waiting", "jobs_waiting_max", b"jobs_waiting_max", "packs_to_derive", b"packs_to_derive", "state_age_ms", b"state_age_ms", "upkeep", b"upkeep", "workers", b"workers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_state_age_ms", b"_state_age_ms", "access_age_ms", b"access_age_ms", "answers_bytes", b"answers_bytes", "answers_bytes_max", b"answers_bytes_max", "answers_kept", b"answers_kept", "imports_running", b"imports_running", "imports_running_max", b"imports_running_max", "jobs_running", b"jobs_running", "jobs_waiting", b"jobs_waiting", "jobs_waiting_max", b"jobs_waiting_max", "packs_to_derive", b"packs_to_derive", "pushes_running", b"pushes_running", "pushes_waiting", b"pushes_waiting", "state_age_ms", b"state_age_ms", "upkeep", b"upkeep", "workers", b"workers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__state_age_ms: _TypeAlias = _typing.Literal["state_age_ms"]  # noqa: Y015
     _WhichOneofArgType__state_age_ms: _TypeAlias = _typing.Literal["_state_age_ms", b"_state_age_ms"]  # noqa: Y015

@@ -76,6 +76,8 @@ class ServingStatus:
     upkeep: tuple[str, ...] = added(())  # what runs or waits: "prune team/app"
     state_age_ms: int | None = added(None)  # set while the node serves without a majority
     access_age_ms: int = added(0)  # how old users and grants may be; 0 with a majority
+    pushes_running: int = added(0)  # with the commits and merges of the API
+    pushes_waiting: int = added(0)
 
 
 @with_added_fields

@@ -53,12 +53,26 @@ class AuthSection(Section):
 
 
 class PushSection(Section):
-    """What a push may do."""
+    """What a push may do, and how it waits at a busy node."""
 
     create_on_push: bool = Field(
         False,
         description="Whether a push to an unknown path creates the repository. It gets the "
         "client's object format; for SHA-256 over SSH that takes git 2.41 or newer.",
+    )
+    waiting_max: int = Field(
+        1000,
+        ge=1,
+        le=65536,
+        description="Most pushes that wait on one node while workers.queue_max others run, plus "
+        "a quarter for users that have few. Each keeps its connection open.",
+    )
+    wait_s: float = Field(
+        25.0,
+        ge=0,
+        le=3600,
+        description="How long a push may wait for its turn, in seconds; then the node refuses it "
+        "as busy. The client hears nothing meanwhile, so stay below the idle timeout of any proxy.",
     )
 
 
@@ -76,8 +90,9 @@ class WorkersSection(Section):
         64,
         ge=1,
         le=65536,
-        description="Jobs waiting for a worker before new ones are refused. Also the most pushes, "
-        "and fetches, at a time, plus a quarter for users that have few.",
+        description="Most pushes, and most fetches, at a time, plus a quarter for users that have "
+        "few. More pushes wait (push.waiting_max), and more fetches are refused. Also the most "
+        "jobs of fetches and reads that wait for a worker.",
     )
 
 

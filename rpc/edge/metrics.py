@@ -34,6 +34,7 @@ class EdgeMetrics:
         self._declare_access()
         self._declare_ssh()
         self._declare_git()
+        self._declare_queues()
         self._declare_upkeep()
         self._declare_imports()
         self._declare_fetches()
@@ -54,7 +55,8 @@ class EdgeMetrics:
             self.pushes.labels(result)
         self.push_phase_seconds = Histogram(
             "quorepo_push_phase_seconds",
-            "Time of one push in a phase: receive, check, verify, replicate, commit, total.",
+            "Time of one push in a phase: wait (only if no slot was free), receive, check, verify,"
+            " replicate, commit, total.",
             ["phase"],
             buckets=_LATENCY_BUCKETS,
             registry=self.registry,
@@ -101,6 +103,20 @@ class EdgeMetrics:
             ["status"],
             registry=self.registry,
         )
+
+    def _declare_queues(self) -> None:
+        self.pushes_waiting = Gauge(
+            "quorepo_pushes_waiting", "Pushes that wait for a slot.", registry=self.registry
+        )
+        self.busy_refusals = Counter(
+            "quorepo_busy_refusals",
+            "Requests refused as busy, by limit. Pushes: push.waiting_max, push.wait_s, or the"
+            " deadline of their call. Fetches and reads: workers.queue_max.",
+            ["limit"],
+            registry=self.registry,
+        )
+        for limit in ("push.waiting_max", "push.wait_s", "deadline", "workers.queue_max"):
+            self.busy_refusals.labels(limit)
 
     def _declare_health(self) -> None:
         self.learner_behind = Gauge(

@@ -53,7 +53,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
     members    members               core, reads
     health     node_reports          core, directory, stale_reads, users_file
                own_status            core, derivation, directory, fetch_cache, imports, pack_switch,
-                                     stale_reads, workers
+                                     push_slots, stale_reads, workers
                readiness             core, node_reports, own_status, push_slots, stale_reads
                cluster_status        core, node_reports, own_status, peers, readiness, reads
                health_watch          cluster_status, push_slots, readiness
@@ -146,7 +146,7 @@ from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures, exit_at_once
 from quorepo.rpc.edge.request.origin import Clock, Origins
-from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.slots import FetchSlots, PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
 from quorepo.rpc.edge.request.visits import user_served
@@ -215,17 +215,19 @@ class Edge:
         self.tasks = Tasks()
         self.failures = Failures(self.metrics, config.node, on_fatal)
         self.stopping = asyncio.Event()  # once set, new work is refused and running work goes on
-        self.push_slots = Slots("pushes", queue_max, self.stopping)
-        self.fetch_slots = Slots("fetches", queue_max, self.stopping)
+        self.push_slots = PushSlots(queue_max, self.stopping, self.metrics, config.push)
+        self.fetch_slots = FetchSlots(queue_max, self.stopping, self.metrics)
         self.fsck = FsckRules(config.git)
         self.room = Room.of(config)
         self.disk = DiskReserve(
             config.node.data_dir, config.storage.reserve_bytes, config.storage.reserve_inodes
         )
+        on_refusal = self.metrics.busy_refusals.labels("workers.queue_max").inc
         self.workers = WorkerPool(
-            count, config.limits, queue_max, self.metrics.worker_wait_seconds.observe, user_served
+            count, config.limits, queue_max, self.metrics.worker_wait_seconds.observe, user_served,
+            on_refusal,
         )
-        self.questions = QuestionWorkers(self.workers, count, queue_max, config.limits)
+        self.questions = QuestionWorkers(self.workers, count, queue_max, config.limits, on_refusal)
 
     def _wire_reads(self, config: NodeConfig, changes: Changes | None) -> None:
         layouts = {group: GroupLayout(config.node.data_dir, group) for group in _GROUPS}
@@ -347,7 +349,7 @@ class Edge:
         )
         self.own_status = OwnStatus(
             self.core, self.derivation, self.directory, self.fetch_cache, self.imports,
-            self.pack_switch, self.stale_reads, self.workers, config,
+            self.pack_switch, self.push_slots, self.stale_reads, self.workers, config,
         )
         self.readiness = Readiness(
             self.core, self.node_reports, self.own_status, self.push_slots, self.stale_reads,
@@ -463,6 +465,7 @@ class Edge:
         metrics.cache_bytes.set_function(lambda: self.fetch_cache.bytes_held)
         metrics.workers_busy.set_function(lambda: self.workers.running)
         metrics.workers_queue.set_function(lambda: self.workers.queued)
+        metrics.pushes_waiting.set_function(lambda: self.push_slots.waiting)
         metrics.packs_to_derive.set_function(lambda: self.derivation.waiting)
         metrics.users_file_unusable.set_function(lambda: bool(self.users_file.problem))
         metrics.learner_behind.set_function(lambda: (self.stale_reads.behind_ms or 0) / 1000)

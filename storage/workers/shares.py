@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import collections
 import contextlib
+import contextvars
 import dataclasses
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final, Generic, TypeVar
 
 from quorepo.storage.errors import Unavailable
@@ -18,6 +19,19 @@ from quorepo.storage.errors import Unavailable
 _FOR_OTHERS: Final = 4  # one place in a line of so many is left to others
 
 _Place = TypeVar("_Place")
+
+_is_admitted = contextvars.ContextVar("is_admitted", default=False)
+
+
+@contextlib.contextmanager
+def admitted() -> Iterator[None]:
+    """Marks work that another limit has bounded already. No line refuses such work, and it takes
+    no room from others in a line."""
+    token = _is_admitted.set(True)
+    try:
+        yield
+    finally:
+        _is_admitted.reset(token)
 
 
 def has_room(count_max: int, taken: int, own: int) -> bool:
@@ -61,32 +75,36 @@ class Waiter(Generic[_Place]):
     caller: str
     given: asyncio.Future[_Place]
     about: str = ""  # helps the owner of the line to choose a place
+    is_admitted: bool = False
 
 
 class Line(Generic[_Place]):
     """Counts the places of each caller, and queues the waiters."""
 
-    def __init__(self, each_max: int, waiting_max: int) -> None:
+    def __init__(
+        self, each_max: int, waiting_max: int, on_refusal: Callable[[], None] = lambda: None
+    ) -> None:
         """`each_max`: most places that one caller holds at a time."""
         self._each_max = each_max
         self._waiting_max = waiting_max
+        self._on_refusal = on_refusal
         self._held: collections.Counter[str] = collections.Counter()
         self.waiting: list[Waiter[_Place]] = []
 
     def join(self, caller: str, about: str = "") -> Waiter[_Place]:
         """Adds a waiter at the end of the line."""
         given: asyncio.Future[_Place] = asyncio.get_running_loop().create_future()
-        waiter = Waiter(caller, given, about)
+        waiter = Waiter(caller, given, about, _is_admitted.get())
         self.waiting.append(waiter)
         return waiter
 
     def check_room(self, waiter: Waiter[_Place], what: str) -> None:
         """Removes the waiter and raises Unavailable if the line is full. `what` names the waiters
         in the message."""
-        if waiter.given.done():
+        if waiter.given.done() or waiter.is_admitted:
             return
-        count = len(self.waiting) - 1
-        own = sum(other.caller == waiter.caller for other in self.waiting) - 1
+        callers = [other.caller for other in self.waiting if not other.is_admitted]
+        count, own = len(callers) - 1, callers.count(waiter.caller) - 1
         why = ""
         if count >= self._waiting_max:
             why = f"busy: {count} {what} already (workers.queue_max)"
@@ -94,6 +112,7 @@ class Line(Generic[_Place]):
             why = f"busy: {own} {what} for the same user already, and the rest is for others"
         if why:
             self.leave(waiter)
+            self._on_refusal()
             raise Unavailable(why, next_step="try again in a few seconds, or try another node")
 
     def leave(self, waiter: Waiter[_Place]) -> None:
@@ -101,17 +120,20 @@ class Line(Generic[_Place]):
         with contextlib.suppress(ValueError):
             self.waiting.remove(waiter)
 
-    def next(self) -> Waiter[_Place] | None:
-        """Gives a place to the next waiter; None if no waiter may have one."""
+    def first(self) -> Waiter[_Place] | None:
+        """The waiter whose turn it is; None if no waiter may have a place."""
         able = [
             waiter
             for waiter in self.waiting
             if not waiter.given.done() and self._held[waiter.caller] < self._each_max
         ]
-        if not able:
-            return None
-        chosen = min(able, key=lambda waiter: self._held[waiter.caller])  # the first of equals
-        self.take(chosen)
+        # `min` returns the first of equals.
+        return min(able, key=lambda waiter: self._held[waiter.caller], default=None)
+
+    def next(self) -> Waiter[_Place] | None:
+        """Gives a place to the first waiter; None if no waiter may have one."""
+        if (chosen := self.first()) is not None:
+            self.take(chosen)
         return chosen
 
     def take(self, waiter: Waiter[_Place]) -> None:
@@ -131,12 +153,18 @@ class Places:
     """A number of places, plus extra places for long waits. One event loop owns it."""
 
     def __init__(
-        self, count: int, waiting_max: int, what: str, extra: int, patience_s: float
+        self,
+        count: int,
+        waiting_max: int,
+        what: str,
+        extra: int,
+        patience_s: float,
+        on_refusal: Callable[[], None] = lambda: None,
     ) -> None:
         """`what` names the waiters in errors. A caller that waited for `patience_s` may have one of
         the `extra` places, and no caller has two of those."""
         self._free, self._extra_free = count, extra
-        self._line: Line[bool] = Line(count + extra, waiting_max)
+        self._line: Line[bool] = Line(count + extra, waiting_max, on_refusal)
         self._what = what
         self._patience_s = patience_s
         self._impatient: list[Waiter[bool]] = []

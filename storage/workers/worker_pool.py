@@ -197,10 +197,12 @@ class WorkerPool:
         queue_max: int,
         on_wait: Callable[[float], None] = lambda seconds: None,
         caller: Callable[[], str] = lambda: "",
+        on_refusal: Callable[[], None] = lambda: None,
     ) -> None:
-        """Up to `size` processes; at most `queue_max` jobs wait for one of them. `on_wait` hears
-        how many seconds each job waited. `caller` names the user of the running task. The user with
-        the fewest workers is next, and no user gets all of three or more workers.
+        """Up to `size` processes; at most `queue_max` jobs wait for one of them, besides those of
+        `admitted` work. `on_wait` hears how many seconds each job waited, and `on_refusal` of each
+        job too many. `caller` names the user of the running task. The user with the fewest workers
+        is next, and no user gets all of three or more workers.
         """
         if size < 1 or queue_max < 0:
             raise ValueError(f"a pool of {size} workers with a queue of {queue_max}")
@@ -211,7 +213,7 @@ class WorkerPool:
         self._caller = caller
         self._idle: list[_Worker] = []
         self._busy: set[_Worker] = set()
-        self._line: Line[_Worker] = Line(size - 1 if size > 2 else size, queue_max)
+        self._line: Line[_Worker] = Line(size - 1 if size > 2 else size, queue_max, on_refusal)
         self._tasks: set[asyncio.Task[None]] = set()
         self._no_job_runs = asyncio.Event()
         self._no_job_runs.set()

@@ -63,6 +63,14 @@ def test_pushes_that_fail_again_and_again_are_told(tmp_path):
     check_alerts(tmp_path, series, {"QuorepoPushesFail": (3 * MINUTE + 15, None)})
 
 
+def test_refusals_as_busy_are_told_and_a_queue_that_moves_is_not(tmp_path):
+    name = 'quorepo_busy_refusals_total{instance="n1",job="quorepo",limit="push.wait_s"}'
+    queues = node("n1", quorepo_workers_queue=62, quorepo_pushes_waiting=64)
+    fires = {"QuorepoClientsRefusedAsBusy": (5 * MINUTE + 15, None)}
+    check_alerts(tmp_path, {**queues, name: "0+1x100"}, fires)
+    check_alerts(tmp_path, {**queues, name: "0x100"}, {})
+
+
 def test_a_callback_that_keeps_failing_is_told_and_its_refusals_are_not(tmp_path):
     name = 'quorepo_callbacks_total{instance="n1",job="quorepo",kind="push",result="%s"}'
     fires = {"QuorepoCallbacksFail": (3 * MINUTE + 15, None)}

@@ -14,6 +14,8 @@ from typing import Any, TypeVar
 from quorepo.rpc.config.node_config import NodeConfig
 from quorepo.rpc.edge.access.users_file import FileUsers, load_ssh_keys
 from quorepo.rpc.edge.http.http_server import start_server
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.visits import Visit
 from quorepo.rpc.edge.wiring import Edge, open_edge
 from support.fake_core import FakeCore
 from support.waiting import eventually
@@ -54,6 +56,27 @@ class EdgeUnderTest:
             )
 
         eventually(idle, what="no request in flight")
+
+    @contextlib.contextmanager
+    def push_slots_held(self, user: str = "admin") -> Iterator[None]:
+        """Within the block the user has all slots but the reserve, so its next push must wait."""
+        slots, count = self.edge.push_slots, self.edge.config.workers.queue_max
+        ended = asyncio.Event()
+
+        async def hold() -> None:
+            async with contextlib.AsyncExitStack() as stack:
+                with Visit(self.edge.guard, Identity(user)):
+                    for _ in range(count):
+                        await stack.enter_async_context(slots.take())
+                await ended.wait()
+
+        holder = asyncio.run_coroutine_threadsafe(hold(), self.loop)
+        try:
+            eventually(lambda: slots.running >= count, what="the slots are held")
+            yield
+        finally:
+            self.loop.call_soon_threadsafe(ended.set)
+            holder.result(timeout=60)
 
     def uploads(self) -> list[str]:
         """What incoming pushes have left in quarantine."""

@@ -25,7 +25,7 @@ from quorepo.rpc.edge.fetch.bundle_urls import NEXT_STEP, BundleUrls
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.slots import FetchSlots
 from quorepo.rpc.edge.request.visits import note_repository
 from quorepo.storage.errors import (
     DamagedPack,
@@ -78,7 +78,7 @@ class Bundles:
         auditor: Auditor,
         bundle_urls: BundleUrls,
         directory: Directory,
-        fetch_slots: Slots,
+        fetch_slots: FetchSlots,
         guard: Guard,
         logins: Logins,
         reads: Reads,

@@ -45,7 +45,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.reply import Liveness, Reply
-from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.slots import FetchSlots
 from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.shared_calls import Tell
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -104,7 +104,7 @@ class Fetches:
     bundles: Bundles
     disk: DiskReserve
     fetch_cache: FetchCache
-    fetch_slots: Slots
+    fetch_slots: FetchSlots
     fork_walks: ForkWalks
     reads: Reads
     small_replies: SmallReplies

@@ -13,6 +13,7 @@ import contextlib
 import copy
 import dataclasses
 import logging
+import math
 from collections.abc import AsyncIterator, Mapping
 from typing import Any, NoReturn
 
@@ -38,7 +39,7 @@ from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.visits import current_visit, user_served
 from quorepo.storage.errors import (
     FatalError,
@@ -105,7 +106,7 @@ class Methods(grpc.GenericRpcHandler):
         directory: Directory,
         guard: Guard,
         logins: Logins,
-        push_slots: Slots,
+        push_slots: PushSlots,
         reads: Reads,
         refused_logins: RefusedLogins,
         repeats: Repeats,
@@ -262,6 +263,8 @@ class Methods(grpc.GenericRpcHandler):
         client = address_of(context.peer())
         visit = self._auditor.visit(identity, facts.action, "grpc", client, change)
         visit.is_read = facts.audited_as_read
+        if change is not None:
+            visit.deadline = asyncio.get_running_loop().time() + time_left_s(context, math.inf)
         return visit
 
     def _cancelled(self, name: str, change: Change | None, error: asyncio.CancelledError) -> None:

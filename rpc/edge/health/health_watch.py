@@ -25,7 +25,7 @@ from quorepo.rpc.edge.health.judgement import (
 )
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.storage.errors import QuorepoError
 from quorepo.storage.logs import fields
 from quorepo.v1 import cluster_pb2
@@ -41,7 +41,7 @@ class HealthWatch:
     def __init__(
         self,
         cluster_status: ClusterStatus,
-        push_slots: Slots,
+        push_slots: PushSlots,
         readiness: Readiness,
         metrics: EdgeMetrics,
         node: NodeSection,

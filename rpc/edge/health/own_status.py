@@ -11,6 +11,7 @@ from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.members.member_views import condition_message
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
+from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.storage.errors import Unavailable
@@ -29,6 +30,7 @@ class OwnStatus:
         fetch_cache: FetchCache,
         imports: Imports,
         pack_switch: PackSwitch,
+        push_slots: PushSlots,
         stale_reads: StaleReads,
         workers: WorkerPool,
         config: NodeConfig,
@@ -39,6 +41,7 @@ class OwnStatus:
         self._fetch_cache = fetch_cache
         self._imports = imports
         self._pack_switch = pack_switch
+        self._push_slots = push_slots
         self._stale_reads = stale_reads
         self._workers = workers
         self._config = config
@@ -86,6 +89,8 @@ class OwnStatus:
             jobs_running=self._workers.running,
             jobs_waiting=self._workers.queued,
             jobs_waiting_max=self._config.workers.queue_max,
+            pushes_running=self._push_slots.running,
+            pushes_waiting=self._push_slots.waiting,
             packs_to_derive=self._derivation.waiting,
             upkeep=self._pack_switch.running,
             imports_running=self._imports.running,

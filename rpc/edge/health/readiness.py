@@ -21,7 +21,7 @@ from quorepo.rpc.edge.health.node_reports import NodeReports
 from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE
 from quorepo.rpc.edge.reads.stale_reads import StaleReads
-from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.storage.errors import QuorepoError
 
 _GROUPS = (GROUP_DIRECTORY, GROUP_STORAGE)
@@ -39,7 +39,7 @@ class Readiness:
         core: Core,
         node_reports: NodeReports,
         own_status: OwnStatus,
-        push_slots: Slots,
+        push_slots: PushSlots,
         stale_reads: StaleReads,
         stopping: asyncio.Event,
         node: NodeSection,

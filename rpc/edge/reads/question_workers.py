@@ -9,7 +9,7 @@ take all capacity. Must not know what is asked.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from typing import Final
 
 from quorepo.rpc.edge.request.visits import user_served
@@ -24,12 +24,20 @@ _PATIENCE_S: Final = 1.0
 class QuestionWorkers:
     """One per edge."""
 
-    def __init__(self, workers: WorkerPool, count: int, queue_max: int, limits: StorageLimits):
+    def __init__(
+        self,
+        workers: WorkerPool,
+        count: int,
+        queue_max: int,
+        limits: StorageLimits,
+        on_refusal: Callable[[], None],
+    ) -> None:
         """`workers` are the node's, `count` of them; at most `queue_max` questions wait."""
         self._workers = workers
         self._limits = limits
+        what = "questions wait for a worker"
         self._places = Places(
-            max(1, count - 1), queue_max, "questions wait for a worker", _OWN_PROCESSES, _PATIENCE_S
+            max(1, count - 1), queue_max, what, _OWN_PROCESSES, _PATIENCE_S, on_refusal
         )
 
     @contextlib.asynccontextmanager

@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 import contextvars
 import hashlib
+import math
 from collections.abc import Callable
 from typing import Any, Protocol, Self
 
@@ -77,7 +78,7 @@ class Visit:
     """A context manager. When the visit is ended, its block raises the reason."""
 
     __slots__ = (
-        *("_close", "_guard", "_proposes", "_reset", "_task"),
+        *("_close", "_guard", "_proposes", "_reset", "_task", "deadline"),
         *("allowed", "ended_by", "identity", "lacked", "messages", "request_digest", "used"),
     )
 
@@ -90,6 +91,7 @@ class Visit:
         self._task: asyncio.Task[Any] | None = None
         self._proposes = False
         self.identity = identity
+        self.deadline = math.inf  # by the loop's clock: a later answer would not reach the caller
         self.messages: tuple[str, ...] = ()  # of callbacks, for the caller's terminal
         # What grants or a signed token allowed: by path and action, the repository that was judged.
         self.allowed: dict[str, dict[Action, str]] = {}
@@ -109,6 +111,7 @@ class Visit:
         if exception:  # every protocol's errors pass here
             self._guard.tell_new_path(self.identity, exception[0])
         self._guard.visits.discard(self)
+        self.deadline = math.inf  # an import goes on after its call
         _current.reset(self._reset)
         if self.ended_by is not None and self._task is not None:
             only_we_cancelled = self._task.uncancel() == 0
@@ -119,6 +122,12 @@ class Visit:
         """Judges credential and right anew. Raises what `Guard.require` and `Logins` raise."""
         self.identity = self._guard.again(self.identity)
         self._guard.require(self.identity, action, place)
+
+    def require_again(self) -> None:
+        """Judges anew every right that a grant gave to this visit. Raises as `require`."""
+        for path, actions in self.allowed.items():
+            for action, repository_id in actions.items():
+                self.require(action, Place(path, repository_id))
 
     def has_moved(self, path: str, repository_id: str) -> bool:
         """Whether the repository has another path now, at which other grants or rules may hold."""

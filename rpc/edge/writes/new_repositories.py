@@ -24,7 +24,7 @@ from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.rights import Place
-from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.push_checks import early_refusals
 from quorepo.rpc.edge.writes.ref_parts import Room, default_branch
@@ -88,7 +88,7 @@ class NewRepositories:
         self,
         access_changes: AccessChanges,
         disk: DiskReserve,
-        push_slots: Slots,
+        push_slots: PushSlots,
         reads: Reads,
         repeats: Repeats,
         reservations: Reservations,
@@ -137,8 +137,8 @@ class NewRepositories:
         Raises:
             Unavailable, StorageFull
         """
-        with self._push_slots.take():
-            self._disk.check_new()
+        self._push_slots.check_open()
+        self._disk.check_new()
 
     async def made(self, origin: Origin) -> Made | None:
         """What this request made, as far as the log still keeps it.
@@ -196,8 +196,9 @@ class NewRepositories:
         target = Target(path, None, content.object_format)
         changes = _changes(content)
         verification = self._verifier.begin(changes, tell)
-        with self._push_slots.take(), _naming_shallow_sources():
-            verified = await verification.verify_upload(target, pack)
+        async with self._push_slots.take():
+            with _naming_shallow_sources():
+                verified = await verification.verify_upload(target, pack)
         parts = list(self._room.parts(changes))
         if len(parts) == 1:
             place = await self._transactions.place(target, origin)

@@ -1,7 +1,7 @@
 """One `git push` from its first byte to its report: the write path of rpc/DESIGN.md.
 
-    read index -> parse the commands -> refuse early what must fail -> stream the pack into
-    quarantine -> verify it in a worker -> copy it to a majority -> propose it -> report
+    wait for a slot -> read index -> parse the commands -> refuse early what must fail -> stream the
+    pack into quarantine -> verify it in a worker -> copy it to a majority -> propose it -> report
 
 Owns that order and what the client is told at each point. Must not know HTTP: bytes come from an
 `Incoming` and go to a `Reply`.
@@ -41,7 +41,7 @@ from quorepo.rpc.edge.request.origin import Clock, Origins
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.reply import Liveness, Reply
 from quorepo.rpc.edge.request.rights import Identity, Place
-from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.uploads import Incoming, Upload
 from quorepo.rpc.edge.writes.push_checks import ATOMIC_FAILURE, early_refusals
@@ -104,7 +104,7 @@ class Pushes:
     directory: Directory
     disk: DiskReserve
     guard: Guard
-    push_slots: Slots
+    push_slots: PushSlots
     reads: Reads
     repeats: Repeats
     room: Room
@@ -224,6 +224,8 @@ class _Push:
         self._is_shallow = False  # the client's repository ends somewhere
         self._expects_pack = False
         self._proposed = False
+        self._slot = contextlib.AsyncExitStack()
+        self._no_slot: Unavailable | None = None  # why the push got none
         self._error: QuorepoError | None = None  # that ended the push, though not its answer
         self._record = current_change() or Change("push", "", "")
         self._record.path = path
@@ -232,8 +234,9 @@ class _Push:
     async def run(self) -> None:
         result = "cancelled"
         try:
+            denied = await self._wait_for_slot()
             view, problem = await self._find()
-            self.revision = None if view is None else view.revision
+            self.revision = None if view is None or denied else view.revision
             target = Target(
                 self._path, view, ObjectFormat.SHA1 if view is None else view.object_format
             )
@@ -246,7 +249,7 @@ class _Push:
                 self._record.failed(error)
                 return
             self._record.asked(self._changes)
-            await self._handle(target, problem)
+            await self._handle(target, denied or problem)
             for message in self._origin.visit.messages if self._origin.visit else ():
                 self._outcome.explanation += f"{message}\n"
             self._tell_record()
@@ -259,10 +262,23 @@ class _Push:
             result = "abandoned" if self._proposed else "cancelled"
             raise
         finally:
+            await self._slot.aclose()
             self._pushes.metrics.pushes.labels(result).inc()
             self._record.details["bytes"] = self._incoming.received_bytes
             if self._push_options:  # their values may be secrets
                 self._record.details["push_options"] = len(self._push_options)
+
+    async def _wait_for_slot(self) -> QuorepoError | None:
+        """Comes first, so that a waiting push holds no commands, view or file, and no check is
+        outdated by the wait. Returns the refusal of a caller that lost its right meanwhile."""
+        try:
+            await self._slot.enter_async_context(self._pushes.push_slots.take())
+        except Unavailable as error:
+            # Told later, because "nothing was changed" is false for a repeat of an applied push.
+            self._no_slot = error
+        except QuorepoError as error:
+            return error
+        return None
 
     async def _find(self) -> tuple[RepositoryView | None, Unavailable | None]:
         """The repository as this push sees it. Without a leader: the local view, and the error."""
@@ -318,7 +334,7 @@ class _Push:
             self._parts.check_atomic()
         return dataclasses.replace(target, object_format=parser.object_format)
 
-    async def _handle(self, target: Target, problem: Unavailable | None) -> None:
+    async def _handle(self, target: Target, problem: QuorepoError | None) -> None:
         """Fills in the outcome; raises only when the client is gone."""
         try:
             if problem is not None:
@@ -338,8 +354,9 @@ class _Push:
             if self._outcome.open():
                 if target.view is None:
                     await self._pushes.guard.authorize("create", self._path)
-                with self._pushes.push_slots.take():
-                    await self._receive_and_commit(target)
+                if self._no_slot is not None:
+                    raise self._no_slot
+                await self._receive_and_commit(target)
         except RefsRefused as error:
             self._refuse(error.reasons)
         except RequestExpired as error:
@@ -560,6 +577,7 @@ class _Push:
 
     async def _finish(self, answer: bytes) -> None:
         """Sends the answer once the request has been read: before that, git would not read it."""
+        await self._slot.aclose()  # the client decides how long the rest takes
         if not await self._incoming.drain(self._pushes.limits.push_bytes_max):
             self._reply.close_after()
         await self._reply.write(answer)

@@ -29,7 +29,7 @@ from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange
-from quorepo.rpc.edge.request.slots import Slots
+from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.branch_backoff import BranchBackoff
 from quorepo.rpc.edge.writes.branch_queues import BranchQueues
@@ -126,7 +126,7 @@ class Operations:
     def __init__(
         self,
         fsck: FsckRules,
-        push_slots: Slots,
+        push_slots: PushSlots,
         questions: QuestionWorkers,
         reads: Reads,
         transactions: Transactions,
@@ -299,15 +299,17 @@ class Operations:
     async def make(
         self, view: RepositoryView, ref: bytes, operation: Operation
     ) -> Made | Conflicts:
-        """Makes objects, in a worker unless they are small."""
-        with self._metrics.operation_phase("build"), self._push_slots.take():
+        """Makes objects, in a worker unless they are small. Only a worker's job needs a slot."""
+        self._push_slots.check_open()
+        with self._metrics.operation_phase("build"):
             if isinstance(operation, CommitFiles | MakeTag):
                 with contextlib.suppress(TooMuchWork):
                     return self._make_at_once(view, ref, operation)
-            fsck = self._fsck.policy(view.path).overrides
-            job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
-            timeout_s = self._limits.worker_timeout_s
-            return await self._workers.run(job, view.describe(), timeout_s)
+            async with self._push_slots.take():
+                fsck = self._fsck.policy(view.path).overrides
+                job = Operate(operation, ref, view.layout.new_upload(), self._merge_folder(), fsck)
+                timeout_s = self._limits.worker_timeout_s
+                return await self._workers.run(job, view.describe(), timeout_s)
 
     def _make_at_once(
         self, view: RepositoryView, ref: bytes, operation: CommitFiles | MakeTag

@@ -35,6 +35,7 @@ from quorepo.rpc.edge.writes.rule_checks import (
 )
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
+from quorepo.storage.workers.shares import admitted
 
 REFUSED_BEFORE = "refused when this request was first made"
 _ROUNDS_MAX = 5
@@ -196,7 +197,8 @@ class Gate:
         if not changes:
             return checks.refused
         async with proposal.walks or contextlib.nullcontext():
-            return await checks.with_objects(view, target.object_format, new)
+            with admitted():  # a push slot, `walks` or api.calls_max bounds these jobs
+                return await checks.with_objects(view, target.object_format, new)
 
     async def _ask_callbacks(
         self,

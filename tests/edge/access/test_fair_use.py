@@ -1,9 +1,9 @@
 """A user that floods a node gets every configured place, and other users still get in."""
 
 import asyncio
-import contextlib
 import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import jwt
@@ -49,13 +49,13 @@ def test_a_share_belongs_to_the_maker_of_a_token_or_to_the_sub_of_an_issuer(api,
 def test_another_user_pushes_while_a_flood_holds_all_slots(api, team, work):
     flood, other, edge = add_user(api, "write"), add_user(api, "write"), api.under_test.edge
     work.commit("first")
-    with contextlib.ExitStack() as stack:
-        for _ in range(edge.config.workers.queue_max):
-            as_user(api, flood.token, lambda: stack.enter_context(edge.push_slots.take()))
+    with ThreadPoolExecutor(1) as threads, api.under_test.push_slots_held(flood.user):
         disguised = mint(api, f"{team}/", flood.token, write=True, as_name="other")
-        refused = work.git("push", api.under_test.url(f"{team}/a", disguised), "main", check=False)
-        assert "this node is busy" in refused.stderr
+        later = threads.submit(work.git, "push", api.under_test.url(f"{team}/a", disguised), "main")
+        eventually(lambda: edge.push_slots.waiting, what="the flood's next push waits")
         work.git("push", api.under_test.url(f"{team}/b", other.token), "main")
+        assert not later.done()
+    later.result()
 
 
 def test_users_take_turns_at_a_branch_even_when_its_line_is_full(api):

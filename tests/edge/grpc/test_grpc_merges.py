@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import random
 import uuid
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
 import pytest
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, serving_api
+from support.waiting import PATIENCE_S, eventually
 
-from quorepo.rpc.edge.request.rights import Identity
-from quorepo.rpc.edge.request.visits import Visit
+from quorepo.rpc.edge.grpc import call_deadlines
 from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 from quorepo.v1 import commit_pb2, common_pb2, errors_pb2, operation_pb2, repository_pb2
 
@@ -183,18 +183,22 @@ def test_folder_of_a_merge_whose_worker_was_killed_is_removed(
 def test_a_check_needs_no_place_among_the_pushes(api: Api, path: str, work: WorkTree) -> None:
     diverge(work, 9)
     publish(api, work, path)
-    edge = api.under_test.edge
-
-    async def fill(stack: contextlib.ExitStack) -> None:
-        with Visit(edge.guard, Identity("admin")):
-            for _ in range(edge.config.workers.queue_max):
-                stack.enter_context(edge.push_slots.take())
-
-    with contextlib.ExitStack() as stack:
-        api.under_test.do(fill(stack))
-        assert api.refused(api.operations.Merge, merge(path)).code == "UNAVAILABLE"
+    with ThreadPoolExecutor(1) as threads, api.under_test.push_slots_held():
+        merged = threads.submit(api.call, api.operations.Merge, merge(path))
+        eventually(lambda: api.under_test.edge.push_slots.waiting, what="the merge waits")
         check = PB.MergeCheckRequest(repository=path, target=b"one", source=b"two")
         assert api.call(api.operations.MergeCheck, check).clean
+    assert merged.result().outcome == PB.MergeResponse.OUTCOME_COMMIT
+
+
+def test_a_merge_whose_time_ends_in_the_queue_is_refused_for_certain(api, path, work, monkeypatch):
+    diverge(work, 9)
+    publish(api, work, path)
+    monkeypatch.setattr(call_deadlines, "_ANSWER_MARGIN_S", PATIENCE_S - 0.5)
+    with api.under_test.push_slots_held():
+        error = api.refused(api.operations.Merge, merge(path))
+    assert (error.code, error.info.metadata["conclusion"]) == ("UNAVAILABLE", "rejected")
+    assert "the call's time was over before its turn" in error.text
 
 
 def test_sha256_repository_is_merged_too(api: Api, path: str, tmp_path: Path) -> None:

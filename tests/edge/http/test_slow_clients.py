@@ -162,20 +162,13 @@ def test_a_push_that_arrives_too_slowly_gives_its_place_to_others(
                 while not ended.wait(0.05):
                     connection.sendall(b"x")
 
-            eventually(lambda: server.edge.push_slots._shares.taken, what="it has the only place")
+            eventually(lambda: server.edge.push_slots.running, what="it has the only place")
             thread = threading.Thread(target=trickle)
             thread.start()
             try:
-                busy = work.git("push", server.url("other"), "main", check=False)
-                assert "this node is busy" in busy.stderr
-
-                eventually(
-                    lambda: (
-                        not work.git("push", server.url("other"), "main", check=False).returncode
-                    ),
-                    timeout_s=20,
-                    what="another push is taken",
-                )
+                # This push waits longer than request_idle_s, and is not taken for a slow one.
+                work.git("push", server.url("other"), "main")
+                assert b'seconds_count{phase="wait"} 1.0' in server.edge.metrics.text()
             finally:
                 ended.set()
                 thread.join()

@@ -402,7 +402,7 @@ def small(tmp_path_factory: pytest.TempPathFactory) -> Iterator[EdgeUnderTest]:
     config = edge_config(
         tmp_path_factory.mktemp("small") / "data",
         limits={"push_bytes_max": 100_000, "refs_per_push_max": 3, "push_options_max": 1},
-        push={"create_on_push": False},
+        push={"create_on_push": False, "wait_s": 0.05},
         workers={"count": 1, "queue_max": 1},
     )
     with running_edge(config) as server:
@@ -458,7 +458,7 @@ def test_a_busy_node_says_so(small: EdgeUnderTest, small_path: str) -> None:
         eventually(small.core.holding.is_set, what="the first push is proposed")
         answer = push(small, small_path, GOOD)
         assert answer.report()[0] == "unpack ok"
-        assert "busy" in answer.report()[1]
+        assert "busy: the push waited 0.05 s for its turn (push.wait_s)" in answer.report()[1]
         small.loop.call_soon_threadsafe(small.core.hold.set)
         assert connection.recv(4096).startswith(b"HTTP/1.1 200")
         connection.close()

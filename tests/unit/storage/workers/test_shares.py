@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from quorepo.storage.errors import Unavailable
-from quorepo.storage.workers.shares import Places, Shares
+from quorepo.storage.workers.shares import Places, Shares, admitted
 
 
 class Asker:
@@ -75,6 +75,20 @@ async def test_who_leaves_gives_up_the_place() -> None:
     await asyncio.gather(third.task, last.task, return_exceptions=True)
     async with places.place("e") as is_extra:
         assert not is_extra
+
+
+async def test_admitted_work_is_never_refused_and_takes_no_room_from_others() -> None:
+    places = Places(1, 2, "jobs wait", extra=0, patience_s=1000)
+    with admitted():
+        waiting = await _askers(places, *["busy"] * 10)
+    waiting += await _askers(places, "busy", "other")
+    with pytest.raises(Unavailable, match="2 jobs wait already"):
+        await Asker(places, "third").task
+    with admitted():
+        waiting += await _askers(places, "third")
+    for asker in waiting:
+        asker.end.set()
+    await asyncio.gather(*(asker.task for asker in waiting))
 
 
 async def test_the_line_has_room_for_others_too() -> None:
