@@ -131,7 +131,7 @@ class NodeReport:
     def _is_draining(self) -> bool:
         if self.membership is None:
             return False
-        return self.formation.identity.node in self.membership.intentions.draining
+        return self.formation.identity.node in self.membership.desired_members.draining
 
     def _is_removed(self) -> bool:
         assert self.host is not None
@@ -147,7 +147,7 @@ class NodeReport:
     def _is_kept_learner(self) -> bool:
         if self.membership is None or self.host is None:
             return False
-        is_kept = self.membership.intentions.keeps_learner(self.formation.identity.replica_id)
+        is_kept = self.membership.desired_members.keeps_learner(self.formation.identity.replica_id)
         return is_kept and not self._votes_everywhere()
 
     def _votes_everywhere(self) -> bool:

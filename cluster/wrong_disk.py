@@ -16,7 +16,7 @@ import time
 from pathlib import Path
 
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError, Unavailable
 
 FILE_NAME = "wrong-disk"
@@ -39,7 +39,7 @@ class WrongDisk:
 def next_step(node: str) -> str:
     """What an operator does about it."""
     return (
-        f"nothing more is changed on it; {emptying(node, is_damaged=True)}; start {node}; "
+        f"nothing more is changed on it; {advice_to_empty(node, is_damaged=True)}; start {node}; "
         f"on another node: quorepo node replace {node}"
     )
 

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
@@ -92,7 +92,7 @@ def _read(path: Path, replica_id: str) -> Boot | None:
 def _refused(path: Path, what: str) -> FatalError:
     return FatalError(
         f"{path} {what}; nothing was changed; the directory was put together of parts: "
-        f"{emptying(is_damaged=True)}; start it, and let it come back as a new replica "
+        f"{advice_to_empty(is_damaged=True)}; start it, and let it come back as a new replica "
         "(quorepo node replace)",
         exit_code=FatalError.EXIT_CONFIG,
     )

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from quorepo.cluster.disk.boots import Boot, begin_boot
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
 # Increased when a data directory written by this version can't be read by the previous version.
@@ -60,7 +60,7 @@ class NodeIdentity:
         if (data_dir / RESTORING).exists():
             raise FatalError(
                 f"a restore into {data_dir} was begun and did not end; run the same quorepo "
-                f"restore again; or, to give it up, {emptying(is_damaged=True)}",
+                f"restore again; or, to give it up, {advice_to_empty(is_damaged=True)}",
                 exit_code=FatalError.EXIT_CONFIG,
             )
         path = data_dir / "node.json"
@@ -84,7 +84,7 @@ class NodeIdentity:
         except (ValueError, KeyError, TypeError, DecodeError) as error:
             raise FatalError(
                 f"{path} is damaged ({error}); nothing was changed; restore the file from a "
-                f"backup; or, to rejoin as a new replica, {emptying(is_damaged=True)}",
+                f"backup; or, to rejoin as a new replica, {advice_to_empty(is_damaged=True)}",
                 exit_code=FatalError.EXIT_CONFIG,
             ) from error
         if version > FORMAT_VERSION:
@@ -147,6 +147,6 @@ def _refuse_state_without_identity(data_dir: Path) -> None:
         if folder.is_dir() and any(folder.iterdir()):
             raise FatalError(
                 f"{folder} exists, but {data_dir}/node.json does not; nothing was changed; restore "
-                f"node.json; or, to rejoin as a new replica, {emptying(is_damaged=True)}",
+                f"node.json; or, to rejoin as a new replica, {advice_to_empty(is_damaged=True)}",
                 exit_code=FatalError.EXIT_CONFIG,
             )

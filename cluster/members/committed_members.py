@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
-from quorepo.cluster.state.members import Intentions, intentions
+from quorepo.cluster.state.members import DesiredMembers, desired_members
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -24,10 +24,10 @@ class CommittedMembers:
         self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
         self._founding = founding
 
-    async def intentions(self) -> Intentions:
+    async def desired_members(self) -> DesiredMembers:
         """What the directory wants, as far as this node knows. Raises Unavailable, FatalError."""
         reader = self._readers[DIRECTORY_GROUP]
-        found: Intentions = await self._in_thread(reader.read, intentions)
+        found: DesiredMembers = await self._in_thread(reader.read, desired_members)
         return found
 
     async def configurations(self) -> dict[int, log_pb2.Configuration]:

@@ -34,7 +34,7 @@ from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.layout import write_durably
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
@@ -175,7 +175,7 @@ class Formation:
             raise FatalError(
                 f"{self._data_dir} is of cluster {self.identity.cluster_id}, but this node belongs "
                 f"to cluster {self._former} ({self._plan.marker} says so); nothing was changed; "
-                f"put the right disk in; or, to come back as a new replica, {emptying()} "
+                f"put the right disk in; or, to come back as a new replica, {advice_to_empty()} "
                 f"(on another node: quorepo node replace {self.identity.node})",
                 exit_code=FatalError.EXIT_CONFIG,
             )

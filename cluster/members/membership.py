@@ -1,4 +1,4 @@
-"""Membership work of a leader: applies the directory's intentions to the groups that this node
+"""Membership work of a leader: applies the desired members to the groups that this node
 leads.
 
 The intention (a change of the members, a drained node) is a replicated record; every node looks at
@@ -27,7 +27,7 @@ from quorepo.cluster.raft.interface import GroupStatus, Outcome
 from quorepo.cluster.state.commands import COMMAND_VERSION, DIRECTORY_GROUP
 from quorepo.cluster.state.levels import LEVEL_MIN
 from quorepo.cluster.state.member_levels import Levels
-from quorepo.cluster.state.members import ChangeRow, Intentions
+from quorepo.cluster.state.members import ChangeRow, DesiredMembers
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import Unavailable
 from quorepo.storage.failpoints import failpoint
@@ -41,7 +41,7 @@ _READ_TIMEOUT_S = 2.0
 _PROPOSE_TIMEOUT_S = 10.0
 _TRANSFER_INTERVAL_S = 2.0  # between two attempts at one group: writes wait during each
 
-_NOTHING = Intentions(None, frozenset(), frozenset())
+_NOTHING = DesiredMembers(None, frozenset(), frozenset())
 
 # What a learner takes in so little time it will not hold up a majority with.
 ROUND_S_MAX = 2.0
@@ -94,7 +94,7 @@ class Rounds:
 class Members(Protocol):
     """What cluster/members/committed_members.py reads."""
 
-    async def intentions(self) -> Intentions: ...
+    async def desired_members(self) -> DesiredMembers: ...
 
     async def configurations(self) -> Mapping[int, log_pb2.Configuration]: ...
 
@@ -126,9 +126,9 @@ class Membership:
         self._changing = asyncio.Lock()
         self._transferred_at = dict.fromkeys(self._groups, float("-inf"))
         self._waits: dict[int, str] = {}
-        self._settled: dict[int, tuple[Intentions, log_pb2.Configuration]] = {}
-        self._seen: tuple[Intentions, list[log_pb2.Configuration]] = (_NOTHING, [])
-        self.intentions = _NOTHING  # as this node's directory had them last
+        self._settled: dict[int, tuple[DesiredMembers, log_pb2.Configuration]] = {}
+        self._seen: tuple[DesiredMembers, list[log_pb2.Configuration]] = (_NOTHING, [])
+        self.desired_members = _NOTHING  # as this node's directory had them last
 
     def waits_for(self, group: int) -> str:
         """Why the step of a group that this node leads does not go on; empty: it does."""
@@ -145,9 +145,9 @@ class Membership:
     async def look(self) -> None:
         """At most one step in each group that this node leads."""
         await self._read()
-        running = self.intentions.running
+        running = self.desired_members.running
         self._metrics.membership_change_running.set(running is not None)
-        self._metrics.node_draining.set(self._own_node() in self.intentions.draining)
+        self._metrics.node_draining.set(self._own_node() in self.desired_members.draining)
         for group in self._groups:
             async with self._changing:
                 await self._advance(group)
@@ -158,8 +158,8 @@ class Membership:
 
     async def _read(self) -> None:
         try:
-            self.intentions = await self._members.intentions()
-            if self.intentions.running is not None:
+            self.desired_members = await self._members.desired_members()
+            if self.desired_members.running is not None:
                 self._committed = await self._members.configurations()
         except Unavailable as error:  # what was read last stands
             log.info("the members could not be read", extra=fields(error=str(error)))
@@ -168,10 +168,10 @@ class Membership:
 
     def _see_levels(self) -> None:
         configurations = [self._host.status(group).configuration for group in self._groups]
-        if (self.intentions, configurations) == self._seen:
+        if (self.desired_members, configurations) == self._seen:
             return
-        self._seen = self.intentions, configurations
-        self._levels.update(self.intentions, configurations)
+        self._seen = self.desired_members, configurations
+        self._levels.update(self.desired_members, configurations)
         self._metrics.level_known.set(self._levels.own)
         self._metrics.level_cluster.set(self._levels.cluster)
 
@@ -206,7 +206,7 @@ class Membership:
         if not self._leads(group) or self._is_settled(group):
             self._waits.pop(group, None)
             return
-        # Before anything is done the intentions have to be those of now: this node's directory may
+        # Before anything is done the desired members must be current: this node's directory may
         # be behind.
         try:
             await asyncio.wrap_future(self._host.read_index(DIRECTORY_GROUP, _READ_TIMEOUT_S))
@@ -227,18 +227,18 @@ class Membership:
     def _is_settled(self, group: int) -> bool:
         """Whether a group that this node leads is as it should be."""
         configuration = self._host.status(group).configuration
-        seen = self.intentions, configuration
+        seen = self.desired_members, configuration
         if self._settled.get(group) == seen:
             return True
         if self._step(group) is not None:
             return False
         # Nothing else decides it, but for a change or a learner on its way.
-        if self.intentions.running is None and all(r.votes for r in configuration.replicas):
+        if self.desired_members.running is None and all(r.votes for r in configuration.replicas):
             self._settled[group] = seen
         return True
 
     def _step(self, group: int) -> Step | None:
-        running = self.intentions.running
+        running = self.desired_members.running
         others_done = True
         if running is not None and group == DIRECTORY_GROUP:
             others = (g for g in self._groups if g != DIRECTORY_GROUP)
@@ -246,7 +246,7 @@ class Membership:
         status = self._host.status(group)
         return next_step(
             status,
-            self.intentions,
+            self.desired_members,
             self._replica_id,
             others_done=others_done,
             caught_up=self._rounds.caught_up(status),
@@ -367,7 +367,7 @@ class Membership:
                 reason=f"this cluster is at level {reached}, and the program of node "
                 f"{request.node!r} knows level {known}: install a newer quorepo there"
             )
-        running = self.intentions.running
+        running = self.desired_members.running
         if running is not None and running.comes and running.replica_id == request.replica_id:
             return peer_pb2.RejoinResponse(reason="it is being added")
         if not by_itself:

@@ -2,7 +2,7 @@
 
 Every step changes one replica or hands the leadership over, so that a leader killed between two of
 them leaves a configuration that is valid by itself; the next leader begins here again. Owns that
-order. Must not know how steps are carried out, nor where the intentions come from.
+order. Must not know how steps are carried out, nor where the desired members come from.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from typing import Literal
 
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
-from quorepo.cluster.state.members import ChangeRow, Intentions
+from quorepo.cluster.state.members import ChangeRow, DesiredMembers
 from quorepo.internal.v1 import log_pb2
 
 StepKind = Literal["add", "promote", "demote", "remove", "mark", "transfer", "wait"]
@@ -79,7 +79,7 @@ def is_done(change: ChangeRow, configuration: log_pb2.Configuration) -> bool:
 
 def next_step(
     status: GroupStatus,
-    wanted: Intentions,
+    wanted: DesiredMembers,
     me: str,
     *,
     others_done: bool,
@@ -106,7 +106,7 @@ def next_step(
 
 def _wanted_step(
     status: GroupStatus,
-    wanted: Intentions,
+    wanted: DesiredMembers,
     me: str,
     others_done: bool,
     caught_up: frozenset[str],
@@ -125,7 +125,7 @@ def _wanted_step(
 
 def _step_of_change(
     status: GroupStatus,
-    wanted: Intentions,
+    wanted: DesiredMembers,
     change: ChangeRow,
     me: str,
     others_done: bool,
@@ -170,7 +170,13 @@ def _add(status: GroupStatus, change: ChangeRow) -> Step:
 
 
 def _remove(
-    status: GroupStatus, wanted: Intentions, replica_id: str, node: str, me: str, *, forced: bool
+    status: GroupStatus,
+    wanted: DesiredMembers,
+    replica_id: str,
+    node: str,
+    me: str,
+    *,
+    forced: bool,
 ) -> Step:
     if replica_id == me:
         return _hand_over(status, wanted, me)
@@ -180,7 +186,7 @@ def _remove(
     return Step("remove", node, changed)
 
 
-def _demote(status: GroupStatus, wanted: Intentions, change: ChangeRow, me: str) -> Step:
+def _demote(status: GroupStatus, wanted: DesiredMembers, change: ChangeRow, me: str) -> Step:
     if change.replica_id == me:
         return _hand_over(status, wanted, me)
     changed = _copy(status.configuration)
@@ -217,7 +223,7 @@ def _promote(
     return Step("promote", seen.node, changed)
 
 
-def _mark_drained(status: GroupStatus, wanted: Intentions, me: str) -> Step | None:
+def _mark_drained(status: GroupStatus, wanted: DesiredMembers, me: str) -> Step | None:
     """A drained replica must not be elected; an undrained replica may be elected again.
 
     A drained leader hands over. While no replica can take over, the others are marked anyway: one
@@ -244,7 +250,7 @@ def _mark(status: GroupStatus, replica: log_pb2.Replica, *, may_lead: bool) -> S
 
 
 def _promote_waiting(
-    status: GroupStatus, wanted: Intentions, me: str, caught_up: frozenset[str]
+    status: GroupStatus, wanted: DesiredMembers, me: str, caught_up: frozenset[str]
 ) -> Step | None:
     """Learners that came back by themselves, with an emptied disk."""
     running = wanted.running.replica_id if wanted.running is not None else ""
@@ -261,7 +267,7 @@ def _promote_waiting(
     return None
 
 
-def _hand_over(status: GroupStatus, wanted: Intentions, me: str) -> Step:
+def _hand_over(status: GroupStatus, wanted: DesiredMembers, me: str) -> Step:
     may_lead = {r.replica_id for r in status.configuration.replicas if r.votes and r.may_lead}
     able = [
         r

@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable
 
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 
 
 def node_of_replica(replica_id: str) -> str:
@@ -34,7 +34,7 @@ class Roster:
             return ""
         return (
             f"replica {replica_id!r} was removed from this cluster and never comes back; to "
-            f"bring the node back as a new replica, {emptying('it')}"
+            f"bring the node back as a new replica, {advice_to_empty('it')}"
         )
 
     def node_problem(self, node: str) -> str:

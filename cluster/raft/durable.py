@@ -22,7 +22,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from quorepo.storage.disk.disk_space import make_room
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import NO_ROOM, FatalError, Unavailable
 from quorepo.storage.failpoints import failpoint
 
@@ -32,7 +32,7 @@ REPLACE_EDGES = ("before_write", "before_fsync", "before_rename", "before_dir_fs
 _LOCK_POLL_S = 0.05
 _CHECK = (
     "this node ends and is not restarted by itself; check the disk (dmesg, smartctl, df), start "
-    f"the node again once it is sound; or, to let it rejoin, {emptying(is_damaged=True)}"
+    f"the node again once it is sound; or, to let it rejoin, {advice_to_empty(is_damaged=True)}"
 )
 _MAKE_ROOM = "this node starts again until there is room; free space or enlarge the disk"
 

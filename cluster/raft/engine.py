@@ -27,7 +27,7 @@ from quorepo.cluster.raft.interface import DiskSpace, GroupStart, PackGate, Raft
 from quorepo.cluster.raft.pin import Node as PysyncobjNode
 from quorepo.cluster.raft.pin import SyncObj, SyncObjConf, Transport
 from quorepo.cluster.raft.wire import Message
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
 FOLLOWER, CANDIDATE, LEADER = 0, 1, 2  # pysyncobj's _RAFT_STATE
@@ -190,7 +190,7 @@ class Engine(SyncObj):  # type: ignore[misc]
             raise FatalError(
                 f"group {self.group}: the state holds entry {applied_index}, but the journal ends "
                 f"at {self.log.last_index}; the journal lost what it had synced: "
-                f"{emptying(is_damaged=True)}, and let it rejoin",
+                f"{advice_to_empty(is_damaged=True)}, and let it rejoin",
                 exit_code=FatalError.EXIT_IO_ERROR,
             )
         self._SyncObj__raftLog = self.log

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from quorepo.cluster.raft.journal import Journal, LogEntry
 from quorepo.cluster.raft.votes import VoteFile
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
 # What pysyncobj puts into an empty log: its NO_OP command, at index 1, of term 0.
@@ -46,7 +46,7 @@ class GroupLog:
         raise FatalError(
             f"vote file {str(self._votes.path)!r} is {state}, and the log of group "
             f"{self._group} has entries of term {log_term}; without it this node could vote twice "
-            f"in a term: {emptying(is_damaged=True)}, and let it rejoin",
+            f"in a term: {advice_to_empty(is_damaged=True)}, and let it rejoin",
             exit_code=FatalError.EXIT_IO_ERROR,
         )
 

@@ -16,7 +16,7 @@ from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.entries import decode_configuration, is_configuration
 from quorepo.cluster.raft.replication import Replication
 from quorepo.internal.v1 import log_pb2
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
 _SCAN_BYTES = 1024 * 1024  # of the log read at a time when a group starts
@@ -57,7 +57,7 @@ class Membership:
             raise FatalError(
                 f"group {engine.group}: the journal begins at entry {engine.log.first_index}, the "
                 f"state ends at {engine.applied_index}, and what lies between is lost; "
-                f"{emptying(is_damaged=True)}, and let it rejoin",
+                f"{advice_to_empty(is_damaged=True)}, and let it rejoin",
                 exit_code=FatalError.EXIT_IO_ERROR,
             )
         index = max(engine.applied_index + 1, engine.log.first_index)

@@ -41,7 +41,7 @@ from quorepo.cluster.raft.segment import (
     segment_name,
     segment_number,
 )
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
 # Failpoint prefixes of the files that are written here.
@@ -84,7 +84,7 @@ def damaged(path: Path, offset: int, what: str) -> FatalError:
     return FatalError(
         f"journal segment {str(path)!r} is damaged at byte {offset}: {what}; entries that this "
         "node acknowledged may be lost, so it must not vote or answer with what is left: check the "
-        f"disk; {emptying(is_damaged=True)}, and let it rejoin",
+        f"disk; {advice_to_empty(is_damaged=True)}, and let it rejoin",
         exit_code=FatalError.EXIT_IO_ERROR,
     )
 

@@ -20,7 +20,7 @@ from quorepo.cluster.raft.durable import (
     replace_durably,
     sync_directory,
 )
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 
 FORMAT_VERSION = 1
@@ -100,7 +100,8 @@ class VoteFile:
     def _damaged(self, what: str) -> FatalError:
         return FatalError(
             f"vote file {str(self.path)!r} is damaged: {what}; without it this node could vote "
-            f"twice in a term: check the disk; {emptying(is_damaged=True)}, and let it rejoin",
+            f"twice in a term: check the disk; {advice_to_empty(is_damaged=True)}, "
+            "and let it rejoin",
             exit_code=FatalError.EXIT_IO_ERROR,
         )
 

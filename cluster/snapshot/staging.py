@@ -43,7 +43,7 @@ from quorepo.storage.disk.layout import (
     promote_packs,
     write_durably,
 )
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import CorruptPack, FatalError, InvalidArgument
 from quorepo.storage.failpoints import failpoint
 
@@ -209,7 +209,7 @@ def finish_interrupted(layout: GroupLayout, store: StateStore, journal: Journal)
     if manifest is None:
         raise FatalError(
             f"{record} is damaged; this node's copy of group {layout.group} can't be trusted: "
-            f"{emptying(is_damaged=True)}, and let it join again",
+            f"{advice_to_empty(is_damaged=True)}, and let it join again",
             exit_code=FatalError.EXIT_IO_ERROR,
         )
     if store.applied_index < manifest.index:

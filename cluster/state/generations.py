@@ -24,7 +24,7 @@ from quorepo.cluster.state.database import (
     fatal_from_sqlite,
 )
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file, write_durably
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
 
@@ -58,7 +58,7 @@ def current_generation(layout: GroupLayout) -> int | None:
     if match is None:
         raise FatalError(
             f"{path} is damaged: {content[:80]!r}; this node's copy of the group can't be trusted:"
-            f" {emptying(is_damaged=True)}, and let it join again",
+            f" {advice_to_empty(is_damaged=True)}, and let it join again",
             exit_code=FatalError.EXIT_IO_ERROR,
         )
     return int(match.group(1))
@@ -75,7 +75,7 @@ def create_first(layout: GroupLayout, group: int) -> int:
     if found and not (found == [1] and _is_untouched(first, group)):
         raise FatalError(
             f"{layout.state_dir} has state files of generations {found} but no CURRENT:"
-            f" restore CURRENT; or {emptying(is_damaged=True)}, and let it join again",
+            f" restore CURRENT; or {advice_to_empty(is_damaged=True)}, and let it join again",
             exit_code=FatalError.EXIT_IO_ERROR,
         )
     if not found:

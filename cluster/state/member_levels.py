@@ -10,7 +10,7 @@ import dataclasses
 from collections.abc import Iterable, Mapping
 
 from quorepo.cluster.state.levels import LEVEL, LEVEL_MIN, cluster_level, level_of, told
-from quorepo.cluster.state.members import Intentions
+from quorepo.cluster.state.members import DesiredMembers
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
@@ -35,7 +35,9 @@ class Levels:
         self._silent: list[str] = []  # members that did not
         self._busy = True  # nothing was read yet, or a node is joining
 
-    def update(self, wanted: Intentions, configurations: Iterable[log_pb2.Configuration]) -> None:
+    def update(
+        self, wanted: DesiredMembers, configurations: Iterable[log_pb2.Configuration]
+    ) -> None:
         """Reads the members' levels from the directory's state and the configurations."""
         self.cluster = max(self.cluster, wanted.level)
         members = {r.replica_id: r.node for c in configurations for r in c.replicas}

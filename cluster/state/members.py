@@ -71,7 +71,7 @@ class JoinTokenRow(NamedTuple):
     keep_learner: bool = False
 
 
-class Intentions(NamedTuple):
+class DesiredMembers(NamedTuple):
     """The changes that each group's leader has to carry out."""
 
     running: ChangeRow | None
@@ -86,12 +86,12 @@ class Intentions(NamedTuple):
         return any(kept.partition("@")[0] == node for kept in self.kept_learners)
 
 
-def intentions(connection: sqlite3.Connection) -> Intentions:
+def desired_members(connection: sqlite3.Connection) -> DesiredMembers:
     """The running change and the marks of all nodes."""
     nodes = connection.execute("SELECT name, replica_id, version FROM nodes").fetchall()
     registered, level = tuple(nodes), cluster_level(connection)
     marks = connection.execute("SELECT name, draining, keep_learner FROM node_marks").fetchall()
-    return Intentions(
+    return DesiredMembers(
         running_change(connection),
         frozenset(name for name, draining, _ in marks if draining),
         frozenset(keep for _, _, keep in marks if keep),

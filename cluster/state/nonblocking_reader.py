@@ -39,7 +39,7 @@ _Row = TypeVar("_Row")
 Moment = tuple[int, int]
 
 
-class Glance:
+class NonblockingReader:
     """The state of one group, for one thread."""
 
     def __init__(self, layout: GroupLayout) -> None:

@@ -49,7 +49,7 @@ def small_pack(
     tags: Sequence[tuple[bytes, bytes]],
 ) -> bytes:
     """What `pack_builder.build_pack` writes, but for parts that it would copy; below
-    `patience.at_once`.
+    `read_budget.at_once`.
 
     Raises TooMuchWork: it is not that small, or `objects` are not open.
     """

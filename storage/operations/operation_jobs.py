@@ -172,7 +172,7 @@ def make_small(
     limits: StorageLimits,
     fsck: FsckPolicy,
 ) -> Made:
-    """Does what `Operate` does, in memory; call it below `patience.at_once`.
+    """Does what `Operate` does, in memory; call it below `read_budget.at_once`.
 
     Raises TooMuchWork when the operation is too large for that, or a pack is not open.
     """

@@ -21,7 +21,7 @@ class TooMuchWork(Exception):
     """The question needs more than its budget: ask it in a thread, or in a worker process."""
 
 
-class Patience:
+class ReadBudget:
     """The remaining budget."""
 
     __slots__ = ("bytes_left", "objects_left")
@@ -31,36 +31,36 @@ class Patience:
         self.objects_left, self.bytes_left = objects, size
 
 
-_patience: contextvars.ContextVar[Patience | None] = contextvars.ContextVar(
-    "patience", default=None
+_budget: contextvars.ContextVar[ReadBudget | None] = contextvars.ContextVar(
+    "read_budget", default=None
 )
 
 
-def at_once(function: Callable[[], _Result], patience: Patience) -> _Result:
-    """`function()`. Raises TooMuchWork when it reads more than there is patience for."""
-    token = _patience.set(patience)
+def at_once(function: Callable[[], _Result], budget: ReadBudget) -> _Result:
+    """`function()`. Raises TooMuchWork when the function reads more than `budget`."""
+    token = _budget.set(budget)
     try:
         return function()
     finally:
-        _patience.reset(token)
+        _budget.reset(token)
 
 
 def is_limited() -> bool:
     """Whether this runs below `at_once`."""
-    return _patience.get() is not None
+    return _budget.get() is not None
 
 
 def charge(size: int) -> None:
     """An object of `size` bytes is about to be read, or its content looked through."""
-    patience = _patience.get()
-    if patience is not None:
-        patience.objects_left -= 1
-        patience.bytes_left -= size
-        if patience.bytes_left < 0 or patience.objects_left < 0:
+    budget = _budget.get()
+    if budget is not None:
+        budget.objects_left -= 1
+        budget.bytes_left -= size
+        if budget.bytes_left < 0 or budget.objects_left < 0:
             raise TooMuchWork
 
 
 def give_up() -> None:
-    """What follows takes long, whatever it is of: not while others wait."""
-    if _patience.get() is not None:
+    """Raises TooMuchWork below `at_once`, because the next step always takes long."""
+    if _budget.get() is not None:
         raise TooMuchWork

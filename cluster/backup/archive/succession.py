@@ -19,7 +19,7 @@ from quorepo.cluster.backup.archive.faults import (
 from quorepo.cluster.backup.archive.timelines import claim, read_timeline
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import OutcomeUnknown
 from quorepo.storage.failpoints import failpoint
 
@@ -86,5 +86,5 @@ def _claim(archive: Archive, timeline: archive_pb2.Timeline) -> None:
             raise
         raise ArchiveUnusable(
             f"cluster {rival.cluster_id} has begun timeline {rival.number} first ({rival.cause})",
-            next_step=f"go on with that cluster: {emptying()}, and add the node there",
+            next_step=f"go on with that cluster: {advice_to_empty()}, and add the node there",
         ) from error

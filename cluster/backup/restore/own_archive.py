@@ -18,7 +18,7 @@ from quorepo.cluster.backup.archive.timelines import (
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.restore.restore_plan import CAUSE, Plan
 from quorepo.internal.v1 import archive_pb2
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import Rejected
 
 
@@ -77,7 +77,7 @@ class OwnArchive:
             rival = owner_of(own, number + 1) or ""
             raise Rejected(
                 f"cluster {rival} has begun timeline {number + 1} meanwhile",
-                next_step=f"go on with that cluster: {emptying()}, and add the node there",
+                next_step=f"go on with that cluster: {advice_to_empty()}, and add the node there",
             )
 
 

@@ -24,7 +24,7 @@ from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import fsync_dir, write_durably
-from quorepo.storage.empty_disk_advice import EXPORT_THEN_EMPTY, emptying
+from quorepo.storage.empty_disk_advice import EXPORT_THEN_EMPTY, advice_to_empty
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.failpoints import failpoint
 
@@ -100,7 +100,7 @@ class TargetDisk:
         except (ValueError, TypeError) as error:
             raise Rejected(
                 f"{self.data_dir / name} is damaged ({error}); nothing was changed",
-                next_step=f"{emptying(is_damaged=True)}, and run this again",
+                next_step=f"{advice_to_empty(is_damaged=True)}, and run this again",
             ) from error
 
     def save(self, attempt: Attempt) -> None:
@@ -121,7 +121,7 @@ class TargetDisk:
         ):
             raise Rejected(
                 f"{self.data_dir} holds repositories or users; nothing was changed",
-                next_step=f"choose another node.data_dir, or {emptying()}; run this again",
+                next_step=f"choose another node.data_dir, or {advice_to_empty()}; run this again",
             )
 
     def _journal_has_data(self, groups: tuple[int, ...]) -> bool:

@@ -40,7 +40,7 @@ from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout, write_durably
 from quorepo.storage.disk.syncing import sync_file_system
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import Rejected
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.limits import StorageLimits
@@ -100,7 +100,7 @@ class Takeover:
                 raise Rejected(
                     f"this node's cluster was superseded by timeline {later} of the archive "
                     f"(cluster {owner or 'unknown'}); nothing was changed",
-                    next_step=f"{emptying()}, and add the node to that cluster; if that "
+                    next_step=f"{advice_to_empty()}, and add the node to that cluster; if that "
                     "cluster is lost too: quorepo restore --from URL; to make this disk a separate "
                     "cluster, run this without backup.url",
                 )

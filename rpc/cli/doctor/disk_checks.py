@@ -19,7 +19,7 @@ from quorepo.cluster.disk.identity import FORMAT_VERSION
 from quorepo.cluster.wrong_disk import next_step, read_wrong_disk
 from quorepo.rpc.cli.doctor.findings import Finding, Machine
 from quorepo.rpc.node.requirements import file_system, machine_problems
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 
 _SYNCS = 20
 _SYNC_BYTES = 4096
@@ -107,14 +107,15 @@ def _identity_problem(path: Path, name: str) -> Finding | None:
             2,
             "error",
             f"{path} holds {' and '.join(filled)}, but node.json is missing",
-            f"restore node.json; or, to rejoin as a new replica, {emptying(is_damaged=True)}",
+            "restore node.json; or, to rejoin as a new replica, "
+            f"{advice_to_empty(is_damaged=True)}",
         )
     except (OSError, ValueError, KeyError, TypeError) as error:
         return Finding(
             2,
             "error",
             f"{path / 'node.json'} cannot be used: {error}",
-            f"restore it; or, to rejoin as a new replica, {emptying(is_damaged=True)}",
+            f"restore it; or, to rejoin as a new replica, {advice_to_empty(is_damaged=True)}",
         )
     if version > FORMAT_VERSION:
         return Finding(

@@ -85,7 +85,7 @@ from quorepo.storage.git.upload_pack import (
 )
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
-from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.jobs import Job
 from quorepo.storage.workers.worker_pool import WorkerPool
 
@@ -416,7 +416,7 @@ class _Fetch:
             return small_pack(view.packs, request, negotiation, tags)
 
         with contextlib.suppress(TooMuchWork):
-            return at_once(make, Patience())
+            return at_once(make, ReadBudget())
         return None
 
     def _take_preamble(self) -> bytes:
@@ -480,7 +480,7 @@ class _Fetch:
         """The result of work on the view and the request; in a thread unless it is quick."""
         if is_at_hand(self._view, self._request):
             with contextlib.suppress(TooMuchWork):
-                return at_once(function, Patience())
+                return at_once(function, ReadBudget())
         return await self._fetches.reads.in_thread(function)
 
     async def _build(self, key: bytes, negotiation: Negotiation) -> Answer:

@@ -142,7 +142,7 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         status = await self._status(context, this_node_only=False)
         response = cluster_pb2.ListNodesResponse(nodes=status.nodes, level=status.level)
         with contextlib.suppress(Unavailable):  # no state yet
-            running = (await self._members.intentions()).running
+            running = (await self._members.desired_members()).running
             if running is not None:
                 picture = await self._core_status(context)
                 response.running.CopyFrom(change_message(running, picture))

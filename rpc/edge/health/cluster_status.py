@@ -18,7 +18,7 @@ from quorepo.cluster.backup.archiver.backup_status import backup_status
 from quorepo.cluster.backup.backup_config import BackupSection
 from quorepo.cluster.disk.identity import WAITS_FOR_ADD, restored_voters
 from quorepo.cluster.state.machine_membership import HISTORY_ROWS_MAX
-from quorepo.cluster.state.members import configurations, intentions
+from quorepo.cluster.state.members import configurations, desired_members
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.config.cluster_config import ClusterSection
@@ -160,7 +160,7 @@ class ClusterStatus:
 
     async def _draining(self) -> frozenset[str]:
         try:
-            wanted = await self._reads.in_thread(lambda: self._directory.read(intentions))
+            wanted = await self._reads.in_thread(lambda: self._directory.read(desired_members))
         except Unavailable:  # no state yet
             return frozenset()
         return wanted.draining

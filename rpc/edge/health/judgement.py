@@ -21,7 +21,7 @@ from quorepo.rpc.edge.health.procedures import (
     go_on_alone,
     leave_old_cluster,
 )
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1 import cluster_pb2
 
 Verdict = Literal["healthy", "degraded", "unavailable"]
@@ -436,7 +436,7 @@ def _of_disk(node: cluster_pb2.NodeStatus) -> Iterator[Problem]:
             f"the disk of {name} has not finished a write for "
             f"{condition.write_stalled_ms / 1000:.0f} s: {name} is no part of a majority",
             f"on {name}: dmesg, iostat -x 1; if the disk is broken: "
-            f"{emptying(name, is_damaged=True)}; start {name} on a sound disk; "
+            f"{advice_to_empty(name, is_damaged=True)}; start {name} on a sound disk; "
             f"quorepo node replace {name}",
         )
     elif condition.disk_lacks:

@@ -8,7 +8,7 @@ actions. Must not know when a step is due.
 from __future__ import annotations
 
 from quorepo.cluster.disk.identity import WAITS_FOR_ADD
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1.cluster_pb2 import GetStatusResponse, NodeStatus
 
 
@@ -37,8 +37,9 @@ def leave_old_cluster(status: GetStatusResponse) -> str:
     new = max(others, key=lambda node: node.other_cluster_removed_us, default=None)
     if new is None:
         return (
-            f"send clients to the new cluster; {emptying(own.name)}; push from DIR what the new "
-            "cluster lacks, as new branches; quorepo cluster health there says how to add nodes"
+            f"send clients to the new cluster; {advice_to_empty(own.name)}; "
+            "push from DIR what the new cluster lacks, as new branches; "
+            "quorepo cluster health there says how to add nodes"
         )
     steps = _bring_back(own, new, status.joins_by, as_learner=own.member != new.member)
     return f"send clients to {new.name}; {steps}"
@@ -55,7 +56,8 @@ def come_back(node: NodeStatus, status: GetStatusResponse) -> str:
 def _bring_back(node: NodeStatus, member: NodeStatus, joins_by: str, *, as_learner: bool) -> str:
     """A node with the disk of an old cluster joins the cluster of `member`."""
     return (
-        f"{emptying(node.name)}; {_name_member(node.name, node.peer_address, member, joins_by)}; "
+        f"{advice_to_empty(node.name)}; "
+        f"{_name_member(node.name, node.peer_address, member, joins_by)}; "
         f"start {node.name}; {_add(node, member, as_learner=as_learner)}; push from DIR what "
         f"{member.name} lacks, as new branches"
     )

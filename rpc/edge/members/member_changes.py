@@ -17,12 +17,12 @@ from quorepo.cluster.state.commands import COMMAND_VERSION
 from quorepo.cluster.state.members import (
     ChangeRow,
     ConfigurationRow,
-    Intentions,
+    DesiredMembers,
     JoinTokenRow,
     change_by_id,
     changes,
     configurations,
-    intentions,
+    desired_members,
     join_tokens,
 )
 from quorepo.cluster.state.rows import NodeRow
@@ -44,7 +44,7 @@ from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.visits import current_visit
 from quorepo.rpc.request_ids import made_at_ms, new_request_uuid
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected, Unavailable
 from quorepo.v1 import cluster_pb2
 
@@ -91,9 +91,9 @@ class Members:
         """Every reachable node's picture, as one. Raises Unavailable."""
         return await self._core.status(_STATUS_TIMEOUT_S)
 
-    async def intentions(self) -> Intentions:
+    async def desired_members(self) -> DesiredMembers:
         """What the directory of this node wants of the members."""
-        return await self._read(GROUP_DIRECTORY, intentions)
+        return await self._read(GROUP_DIRECTORY, desired_members)
 
     async def change(self, change_id: bytes) -> ChangeRow:
         """A change by its id; without one, the running change or the newest. Raises NotFound."""
@@ -237,7 +237,7 @@ class Members:
         status = await self._confirmed_status()
         address = peer_address or _peer_address(status, node)
         found = await self._core.identify_node(node, address, _IDENTIFY_TIMEOUT_S)
-        is_kept = (await self.intentions()).keeps_learner(_replica_id(status, node))
+        is_kept = (await self.desired_members()).keeps_learner(_replica_id(status, node))
         plan = replace_plan(status, node, found.replica_id, keep_learner=is_kept)
         if not plan.impossible:
             plan.impossible.extend(_newcomer_problems(status, found))
@@ -334,7 +334,7 @@ class Members:
         begin: log_pb2.BeginMembershipChange,
         asked: MemberRequest,
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
-        running = (await self.intentions()).running
+        running = (await self.desired_members()).running
         if running is not None:
             removal = running.kind == log_pb2.MEMBERSHIP_KIND_REMOVE
             way_out = removal_way_out(status) if removal else "wait for it, or: quorepo node cancel"
@@ -432,12 +432,12 @@ def _newcomer_problems(
     elif found.replica_id in removed:
         yield (
             f"replica {found.replica_id!r} was removed from this cluster for good; "
-            f"{emptying(found.node)}, and start it again"
+            f"{advice_to_empty(found.node)}, and start it again"
         )
     elif found.cluster_id and found.cluster_id != status.cluster_id:
         yield (
             f"node {found.node!r} belongs to cluster {found.cluster_id}; "
-            f"{emptying(found.node)}, and start it again"
+            f"{advice_to_empty(found.node)}, and start it again"
         )
 
 

@@ -11,7 +11,7 @@ import dataclasses
 from collections.abc import Callable, Iterable, Sequence
 
 from quorepo.internal.v1 import core_pb2
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.v1 import cluster_pb2
 
 # A replica whose log is this close to the committed one counts as a full copy.
@@ -203,7 +203,7 @@ def replace_plan(
     if replica_id in old:
         plan.impossible.append(
             f"node {node!r} runs as replica {replica_id!r}, which is the member: there is nothing "
-            f"to replace; {emptying(node)}, and start it; or: quorepo node remove {node}"
+            f"to replace; {advice_to_empty(node)}, and start it; or: quorepo node remove {node}"
         )
     for group in plan.groups:
         group.arithmetic += " until the new replica has caught up"

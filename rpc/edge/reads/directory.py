@@ -17,7 +17,7 @@ from typing import Any, TypeVar, TypeVarTuple
 
 from quorepo.cluster.state.levels import cluster_level
 from quorepo.cluster.state.lookups import path_in
-from quorepo.cluster.state.nonblocking_reader import Glance, Moment
+from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
 from quorepo.cluster.state.path_lookups import renamed_from
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import uses_access
@@ -56,7 +56,7 @@ class Directory:
         self._clock = clock
         self._auth = auth
         layout = reads.layout(GROUP_DIRECTORY)
-        self._glance = Glance(layout)
+        self._glance = NonblockingReader(layout)
         self._reader = StateReader(layout, busy_timeout_s=_BUSY_TIMEOUT_S)
         self._changes = reads.changes
         self._number: int | None = None

@@ -15,7 +15,7 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.git.fork_reach import FindReached
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.packs.packfile import BLOB, TREE
-from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once, charge
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once, charge
 
 _T = TypeVar("_T")
 
@@ -71,7 +71,7 @@ class ForkWalks:
             return guarded - self._reads.forks.reached(view, guarded)
 
         with contextlib.suppress(TooMuchWork):
-            return at_once(find, Patience())
+            return at_once(find, ReadBudget())
         return await self.with_long_walks(view, find)
 
     async def unusable(self, view: RepositoryView, oids: Collection[bytes]) -> set[bytes]:

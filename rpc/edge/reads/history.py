@@ -46,7 +46,7 @@ from quorepo.storage.history.streams import (
     decode_part,
 )
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.jobs import Job
 
 # Commits and trees looked at on the event loop, before a reader thread is asked.
@@ -166,7 +166,7 @@ class HistoryReads:
     def _at_once(self, view: RepositoryView, function: Callable[[History], _T]) -> _T:
         """Runs on the event loop, where a millisecond is acceptable; a hand-over to a thread and
         back would cost a fifth of that. Raises TooMuchWork."""
-        return at_once(lambda: function(self.history(view, _BUDGET_AT_ONCE)), Patience())
+        return at_once(lambda: function(self.history(view, _BUDGET_AT_ONCE)), ReadBudget())
 
     async def ask(
         self,

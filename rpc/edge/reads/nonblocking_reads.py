@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from typing import NamedTuple
 
 from quorepo.cluster.state.changes import Changes
-from quorepo.cluster.state.nonblocking_reader import Glance, Moment
+from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
 from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import log_pb2
 
@@ -39,7 +39,10 @@ class NonblockingReads:
     """The groups of a node, for the thread of the event loop."""
 
     def __init__(
-        self, glances: Mapping[int, Glance], directory: int, changes: Changes | None = None
+        self,
+        glances: Mapping[int, NonblockingReader],
+        directory: int,
+        changes: Changes | None = None,
     ) -> None:
         """`glances` by group id; `directory` is the group that has the paths. `changes`: where the
         core counts; None: the states are asked every time."""
@@ -60,13 +63,13 @@ class NonblockingReads:
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
-        """See `Glance.changed`."""
+        """See `NonblockingReader.changed`."""
         return self._glances[group].changed(repository_id, counter, request_id, limit)
 
     def lost_races(
         self, group: int, repository_id: str, ref: bytes, age_ms: int, limit: int
     ) -> list[bytes]:
-        """See `Glance.lost_races`."""
+        """See `NonblockingReader.lost_races`."""
         return self._glances[group].lost_races(repository_id, ref, age_ms, limit)
 
     def snapshot(self, found: Found, refs_max: int) -> RepositorySnapshot | None:

@@ -16,7 +16,7 @@ from typing import Literal, TypeVar
 
 from quorepo.cluster.core_calls import NO_MAJORITY_STEP
 from quorepo.cluster.state.changes import Changes
-from quorepo.cluster.state.nonblocking_reader import Glance
+from quorepo.cluster.state.nonblocking_reader import NonblockingReader
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
 from quorepo.internal.v1 import log_pb2
@@ -87,7 +87,7 @@ class Reads:
         held_open_max = _HELD_OPEN * pack_cache.open_packs_max
         self._views = ViewCache(_VIEW_COST_MAX, held_open_max)
         self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
-        glances = {group: Glance(layouts[group]) for group in readers}
+        glances = {group: NonblockingReader(layouts[group]) for group in readers}
         self._nonblocking = NonblockingReads(glances, GROUP_DIRECTORY, changes)
         # A reader thread calls this with every new picture.
         self.on_new_view: Callable[[RepositoryView], None] = lambda view: None

@@ -49,7 +49,7 @@ from quorepo.storage.operations.operation_jobs import (
     Refused,
     make_small,
 )
-from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.workers.worker_pool import WorkerPool
 
 _TIME_LEFT_S_MIN = 0.01  # with less no attempt is worth its work
@@ -323,7 +323,7 @@ class Operations:
             raise TooMuchWork
         fsck = self._fsck.policy(view.path)
         return at_once(
-            lambda: make_small(view.packs, ref, operation, self._limits, fsck), Patience()
+            lambda: make_small(view.packs, ref, operation, self._limits, fsck), ReadBudget()
         )
 
     async def check_merge(

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from quorepo.storage.empty_disk_advice import emptying
+from quorepo.storage.empty_disk_advice import advice_to_empty
 
 ROOT = Path(__file__).resolve().parents[3]
 ADVICE = re.compile(
@@ -34,7 +34,7 @@ def test_only_one_function_words_the_advice():
     paths = [path for name in ("storage", "cluster", "rpc") for path in (ROOT / name).rglob("*.py")]
     worded = {p.relative_to(ROOT) for p in paths if any(map(ADVICE.search, messages(p)))}
     assert worded == {Path("storage/empty_disk_advice.py")}
-    assert re.search(r"quorepo node export .*, then empty", emptying("n1"))
+    assert re.search(r"quorepo node export .*, then empty", advice_to_empty("n1"))
 
 
 def test_docs_and_alerts_name_the_export_first():

@@ -6,7 +6,7 @@ import pytest
 
 from quorepo.cluster.state.levels import LEVEL, SINCE, registered_version, told
 from quorepo.cluster.state.member_levels import Levels
-from quorepo.cluster.state.members import Intentions
+from quorepo.cluster.state.members import DesiredMembers
 from quorepo.internal.v1 import log_pb2
 
 OLD = log_pb2.Command(transaction=log_pb2.Transaction())
@@ -38,7 +38,7 @@ def levels(
     configuration = log_pb2.Configuration(
         replicas=[log_pb2.Replica(replica_id=f"{n}@a", node=n) for n in members]
     )
-    wanted = Intentions(None, frozenset(), frozenset(), reached, rows)
+    wanted = DesiredMembers(None, frozenset(), frozenset(), reached, rows)
     found.update(wanted, [configuration])
     return found
 
@@ -74,7 +74,7 @@ def test_nothing_is_held_back_once_the_cluster_is_there() -> None:
     there = levels(registered("n1"), reached=LEVEL, members=("n1", "n2"))
     assert there.held_back(NEW) is None
     # It never falls: what was reached stays, whatever a later look says.
-    there.update(Intentions(None, frozenset(), frozenset(), 1, ()), [])
+    there.update(DesiredMembers(None, frozenset(), frozenset(), 1, ()), [])
     assert there.held_back(NEW) is None
 
 

@@ -10,7 +10,7 @@ from quorepo.cluster.members.membership_steps import Step, expects, is_done, nex
 from quorepo.cluster.raft.configuration import describe_change
 from quorepo.cluster.raft.interface import GroupStatus, ReplicaStatus
 from quorepo.cluster.state.machine_membership import CANCELLING, RUNNING
-from quorepo.cluster.state.members import ChangeRow, Intentions
+from quorepo.cluster.state.members import ChangeRow, DesiredMembers
 from quorepo.internal.v1 import log_pb2
 
 ME = "n1@a"
@@ -63,7 +63,7 @@ def step(
     others_done: bool = True,
     behind: bool = False,
 ) -> Step | None:
-    wanted = Intentions(running, frozenset(draining), frozenset(kept))
+    wanted = DesiredMembers(running, frozenset(draining), frozenset(kept))
     learners = frozenset(r.replica_id for r in of.replicas if not r.votes)
     return next_step(
         of, wanted, ME, others_done=others_done, caught_up=frozenset() if behind else learners

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 from support.state.state_log import Machine, result_of
 
-from quorepo.cluster.state.members import intentions, join_tokens
+from quorepo.cluster.state.members import desired_members, join_tokens
 from quorepo.internal.v1 import log_pb2
 
 TOKEN = b"t" * 32
@@ -61,7 +61,7 @@ def test_a_token_for_a_learner_keeps_its_node_a_learner(directory: Machine, node
     assert (row.node, row.keep_learner) == (node, True)
     assert directory.rejection(use("n5@d1", taken=True)) == (NODE if node else TAKEN)
     directory.apply(use())
-    assert intentions(directory.connection).kept_learners == {"n4@d1"}
+    assert desired_members(directory.connection).kept_learners == {"n4@d1"}
 
 
 def test_what_is_not_known_or_over_lets_nobody_in(directory: Machine) -> None:

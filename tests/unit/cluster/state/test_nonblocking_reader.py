@@ -10,7 +10,7 @@ from support.state.state_log import REPOSITORY, Log, RecordingFiles, transaction
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.generations import install, state_path
-from quorepo.cluster.state.nonblocking_reader import Glance
+from quorepo.cluster.state.nonblocking_reader import NonblockingReader
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.store import StateStore
 from quorepo.cluster.wrong_disk import record_wrong_disk
@@ -33,8 +33,8 @@ class Writer:
 
 
 @pytest.fixture
-def glance(layout: GroupLayout) -> Iterator[Glance]:
-    glance = Glance(layout)
+def glance(layout: GroupLayout) -> Iterator[NonblockingReader]:
+    glance = NonblockingReader(layout)
     yield glance
     glance.close()
 
@@ -50,13 +50,13 @@ def reserve(path: str, repository: str = REPOSITORY) -> log_pb2.ReservePath:
     return log_pb2.ReservePath(path=path, repository_id=repository, group=1)
 
 
-def test_no_state_yet_cannot_be_said(glance: Glance) -> None:
+def test_no_state_yet_cannot_be_said(glance: NonblockingReader) -> None:
     assert glance.moment() is None
     assert glance.repository(REPOSITORY) is None
 
 
 def test_the_moment_stays_while_nothing_changes_and_every_commit_ends_it(
-    writer: Writer, glance: Glance, reader: StateReader
+    writer: Writer, glance: NonblockingReader, reader: StateReader
 ) -> None:
     writer.apply(transaction(update(MAIN, 1)))
     seen = []
@@ -72,7 +72,7 @@ def test_the_moment_stays_while_nothing_changes_and_every_commit_ends_it(
 
 
 def test_a_small_repository_is_seen_whole_and_a_larger_one_left_to_a_reader(
-    writer: Writer, glance: Glance, reader: StateReader
+    writer: Writer, glance: NonblockingReader, reader: StateReader
 ) -> None:
     writer.apply(transaction(update(MAIN, 1), update("refs/heads/other", 2)))
     assert glance.moment() is not None
@@ -85,7 +85,7 @@ def test_a_small_repository_is_seen_whole_and_a_larger_one_left_to_a_reader(
 
 
 def test_another_generation_is_followed(
-    writer: Writer, glance: Glance, layout: GroupLayout
+    writer: Writer, glance: NonblockingReader, layout: GroupLayout
 ) -> None:
     writer.apply(transaction(update(MAIN, 1)))
     copy = layout.state_dir / "copy.sqlite3"
@@ -102,7 +102,7 @@ def test_another_generation_is_followed(
 
 
 def test_what_is_in_the_way_is_left_to_a_reader(
-    writer: Writer, glance: Glance, layout: GroupLayout
+    writer: Writer, glance: NonblockingReader, layout: GroupLayout
 ) -> None:
     writer.apply(transaction(update(MAIN, 1)))
     assert glance.moment() is not None
@@ -126,9 +126,13 @@ def test_a_path_is_looked_up_again_when_the_core_has_counted(
     directory = Writer(directory_layout)
     with (tmp_path / "changes").open("w+b") as file:
         core, edge = Changes(file.fileno()), Changes(file.fileno())
-    asked = NonblockingReads({0: Glance(directory_layout), 1: Glance(layout)}, directory=0)
+    asked = NonblockingReads(
+        {0: NonblockingReader(directory_layout), 1: NonblockingReader(layout)}, directory=0
+    )
     told = NonblockingReads(
-        {0: Glance(directory_layout), 1: Glance(layout)}, directory=0, changes=edge
+        {0: NonblockingReader(directory_layout), 1: NonblockingReader(layout)},
+        directory=0,
+        changes=edge,
     )
     directory.apply(reserve("a/b"))
     assert told.look("a/b") is None
@@ -151,7 +155,9 @@ def test_a_path_names_what_both_groups_say_now(layout: GroupLayout, writer: Writ
     directory_layout = GroupLayout(layout.data_dir, 0)
     directory_layout.create()
     directory = Writer(directory_layout)
-    glances = NonblockingReads({0: Glance(directory_layout), 1: Glance(layout)}, directory=0)
+    glances = NonblockingReads(
+        {0: NonblockingReader(directory_layout), 1: NonblockingReader(layout)}, directory=0
+    )
     assert glances.look("a/b") is None
     directory.apply(reserve("a/b"))
     assert glances.look("a/b") is None  # reserved, and no repository yet

@@ -11,17 +11,17 @@ from support.git_http import StoredRepository
 from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.small_fetch import open_graph, small_pack
 from quorepo.storage.packs.pack_set import PackSet
-from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 
 
 def packed(
-    objects: PackSet, want: str, have: str, patience: Patience, *, thin: bool = True
+    objects: PackSet, want: str, have: str, budget: ReadBudget, *, thin: bool = True
 ) -> bytes:
     request = FetchRequest(
         version=2, wants=(bytes.fromhex(want),), done=True, ofs_delta=True, thin_pack=thin
     )
     common = Negotiation(common=(bytes.fromhex(have),))
-    return at_once(lambda: small_pack(objects, request, common, []), patience)
+    return at_once(lambda: small_pack(objects, request, common, []), budget)
 
 
 @pytest.mark.parametrize("thin", [False, True])
@@ -38,7 +38,7 @@ def test_a_client_that_has_the_parent_gets_what_it_lacks(
         client = tmp_path / f"client-{number}.git"
         git("init", "--quiet", "--bare", str(client))
         git("fetch", "--quiet", str(history), f"{parents[0]}:refs/heads/had", cwd=client)
-        pack = packed(objects, commit, parents[0], Patience(1000, 1 << 24), thin=thin)
+        pack = packed(objects, commit, parents[0], ReadBudget(1000, 1 << 24), thin=thin)
         options = ["--strict", "--stdin", *(["--fix-thin"] if thin else [])]
         git("index-pack", *options, cwd=client, stdin=pack)
         git("rev-list", "--objects", commit, cwd=client)
@@ -51,11 +51,11 @@ def test_what_is_not_small_or_not_open_is_left_to_a_worker(history: Path, tmp_pa
     ).stdout.split()
     ample = (100_000, 1 << 30)
     with pytest.raises(TooMuchWork):
-        packed(objects, newest, before, Patience(*ample))
+        packed(objects, newest, before, ReadBudget(*ample))
     sizes = [pack.path.stat().st_size for pack in objects.packs]
     assert not open_graph(objects, [size + (1 << 20) for size in sizes])
     assert open_graph(objects)
-    assert packed(objects, newest, before, Patience(*ample))
-    for have, patience in ((before, (5, 1 << 30)), (before, (100_000, 100)), (oldest, ample)):
+    assert packed(objects, newest, before, ReadBudget(*ample))
+    for have, budget in ((before, (5, 1 << 30)), (before, (100_000, 100)), (oldest, ample)):
         with pytest.raises(TooMuchWork):
-            packed(objects, newest, have, Patience(*patience))
+            packed(objects, newest, have, ReadBudget(*budget))

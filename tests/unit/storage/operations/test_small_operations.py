@@ -13,7 +13,7 @@ from quorepo.storage.errors import CorruptPack
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.operations import operation_jobs as jobs
 from quorepo.storage.packs.open_packs import open_packs
-from quorepo.storage.packs.read_budget import Patience, TooMuchWork, at_once
+from quorepo.storage.packs.read_budget import ReadBudget, TooMuchWork, at_once
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 
 PERSON = b"A <a@example.com> 1700000000 +0000"
@@ -46,7 +46,7 @@ def test_both_ways_lead_to_the_same_pack(tmp_path: Path, object_format: str, kin
     done = run_job(job, store.description())
     open_packs(store.packs)
     made = at_once(
-        lambda: jobs.make_small(store.packs, ref, spec, limits, FsckPolicy()), Patience()
+        lambda: jobs.make_small(store.packs, ref, spec, limits, FsckPolicy()), ReadBudget()
     )
     assert made == done
     assert made.pack is not None
@@ -68,7 +68,7 @@ def test_what_is_made_is_checked_and_bounded(tmp_path: Path) -> None:
     with pytest.raises(TooMuchWork):
         at_once(
             lambda: jobs.make_small(packs, MAIN, good, limits, FsckPolicy()),
-            Patience(1, 1 << 20),
+            ReadBudget(1, 1 << 20),
         )
 
 
@@ -85,7 +85,7 @@ def test_folders_made_on_the_way_count_as_work(tmp_path: Path) -> None:
 
     def make(*actions: jobs.FileAction) -> None:
         spec = replace(commit(history, b"abc", *actions), base=made.oid)
-        at_once(lambda: jobs.make_small(packs, MAIN, spec, limits, FsckPolicy()), Patience())
+        at_once(lambda: jobs.make_small(packs, MAIN, spec, limits, FsckPolicy()), ReadBudget())
 
     def move(source: bytes, target: bytes) -> jobs.FileAction:
         return jobs.FileAction("move", target, source)

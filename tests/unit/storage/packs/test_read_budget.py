@@ -14,7 +14,7 @@ from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB
 from quorepo.storage.packs.read_budget import (
-    Patience,
+    ReadBudget,
     TooMuchWork,
     at_once,
     charge,
@@ -56,7 +56,7 @@ def test_only_the_thread_that_asked_is_limited() -> None:
         thread.join()
 
     seen: list[bool] = []
-    at_once(work, Patience(1, 1))
+    at_once(work, ReadBudget(1, 1))
     assert seen == [False]
     assert not is_limited()
     elsewhere()
@@ -64,13 +64,13 @@ def test_only_the_thread_that_asked_is_limited() -> None:
 
 def test_what_has_to_be_opened_first_is_left_to_a_thread(objects: PackSet) -> None:
     with pytest.raises(TooMuchWork):
-        at_once(lambda: objects.get(oid_of(SMALL)), Patience(10, 1 << 20))
+        at_once(lambda: objects.get(oid_of(SMALL)), ReadBudget(10, 1 << 20))
     with pytest.raises(TooMuchWork):
-        at_once(lambda: commit_graphs(objects), Patience(10, 1 << 20))
+        at_once(lambda: commit_graphs(objects), ReadBudget(10, 1 << 20))
     objects.get(oid_of(SMALL))
     commit_graphs(objects)
-    assert at_once(lambda: objects.get(oid_of(SMALL)), Patience(10, 1 << 20)) == (BLOB, SMALL)
-    at_once(lambda: commit_graphs(objects), Patience(10, 1 << 20))
+    assert at_once(lambda: objects.get(oid_of(SMALL)), ReadBudget(10, 1 << 20)) == (BLOB, SMALL)
+    at_once(lambda: commit_graphs(objects), ReadBudget(10, 1 << 20))
 
 
 def test_large_objects_and_many_objects_are_left_to_a_thread(objects: PackSet) -> None:
@@ -78,16 +78,16 @@ def test_large_objects_and_many_objects_are_left_to_a_thread(objects: PackSet) -
     objects.get(oid_of(SMALL))
     for name in (large, grown):
         with pytest.raises(TooMuchWork):
-            at_once(functools.partial(objects.get, name), Patience(10, 99_999))
-    assert at_once(lambda: objects.get(large), Patience(10, 300_000))[1] == LARGE
+            at_once(functools.partial(objects.get, name), ReadBudget(10, 99_999))
+    assert at_once(lambda: objects.get(large), ReadBudget(10, 300_000))[1] == LARGE
     assert objects.get(grown)[1] == GROWN
     with pytest.raises(TooMuchWork):  # also when they are at hand: whoever gets them reads them
-        at_once(lambda: objects.get(large), Patience(10, 99_999))
+        at_once(lambda: objects.get(large), ReadBudget(10, 99_999))
 
     def many() -> None:
         for _ in range(4):
             objects.get(oid_of(SMALL))
 
-    at_once(many, Patience(4, 10_000))
+    at_once(many, ReadBudget(4, 10_000))
     with pytest.raises(TooMuchWork):
-        at_once(many, Patience(3, 10_000))
+        at_once(many, ReadBudget(3, 10_000))

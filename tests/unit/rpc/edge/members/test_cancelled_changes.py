@@ -89,10 +89,10 @@ def test_a_learner_that_was_to_be_promoted_is_not_kept_one_after_cancel(api: Api
     )  # fmt: skip
     done(api, ordered(api, add))
     members = api.under_test.edge.members
-    assert api.under_test.do(members.intentions()).kept_learners == {"n4@a"}
+    assert api.under_test.do(members.desired_members()).kept_learners == {"n4@a"}
     begun(api, PROMOTE)
     assert run("node", "cancel").exit_code == 0
-    wanted = api.under_test.do(members.intentions())
+    wanted = api.under_test.do(members.desired_members())
     assert (wanted.running, wanted.kept_learners) == (None, frozenset())
 
 
