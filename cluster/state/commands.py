@@ -20,6 +20,9 @@ from quorepo.storage.errors import FatalError, InvalidArgument
 COMMAND_VERSION = 1
 DIRECTORY_GROUP = 0
 REQUEST_ID_BYTES = 16
+# Bounds of a command's first-seen time; machine.py explains them.
+REQUEST_WINDOW_MS = 2 * 60 * 60 * 1000
+FIRST_SEEN_AHEAD_MS_MAX = 24 * 60 * 60 * 1000
 ROLES = ("none", "read", "write", "admin")  # each allows more than those before it
 _REPOSITORY_ID_CHARS_MAX = 64
 

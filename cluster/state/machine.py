@@ -50,6 +50,8 @@ from quorepo.cluster.state import (
     machine_transactions,
 )
 from quorepo.cluster.state.commands import (
+    FIRST_SEEN_AHEAD_MS_MAX,
+    REQUEST_WINDOW_MS,
     CommandKind,
     command_kind,
     command_scope,
@@ -62,9 +64,6 @@ from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.machine_batch import Batch
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
-
-REQUEST_WINDOW_MS = 2 * 60 * 60 * 1000
-FIRST_SEEN_AHEAD_MS_MAX = 24 * 60 * 60 * 1000
 
 # Old answers dropped per entry: bounded work, and more than one entry can add.
 _FORGOTTEN_PER_ENTRY_MAX = 8

@@ -13,7 +13,7 @@ from typing import Any, Literal
 
 from quorepo.cluster.backup.site.fence_record import superseded_text
 from quorepo.cluster.disk.identity import WAITS_FOR_ADD, WAITS_FOR_REPLACE
-from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
+from quorepo.cluster.state.commands import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS
 from quorepo.rpc.common.loopback import stays_here
 from quorepo.rpc.edge.health.procedures import (
     add_new_node,

@@ -2,6 +2,8 @@
 
 import collections
 import re
+import subprocess
+import sys
 
 import pytest
 from support.demo import Demo
@@ -26,7 +28,8 @@ NEEDED = {
     "core_main": CONFIGURATION | {"grpc", "prometheus_client", "pysyncobj"},
     "edge_main": CONFIGURATION | {"grpc", "prometheus_client", "aiohttp", "jwt"},
     "storage.worker": set(),
-    "repo list": {"click", "grpc"},
+    "repo list": {"click", "grpc", "rich"},
+    "quorepo status": {"click", "grpc", "rich"},
 }
 
 
@@ -39,7 +42,10 @@ def test_no_process_imports_a_large_library_that_it_does_not_need(tmp_path, work
         work.commit("first")
         work.git("push", "--quiet", demo.url("n1", "app"), "main")
         work.git("clone", "--quiet", demo.url("n1", "app"), str(tmp_path / "clone"))
-        assert "app" in demo.cli("repo", "list", "-o", "json").stdout
+        monkeypatch.setenv("QUOREPO_ENDPOINT", demo.nodes["n1"].grpc)
+        monkeypatch.setenv("QUOREPO_TOKEN", demo.token)
+        for words in (["repo", "list"], ["status"]):  # demo.cli would fork after the imports
+            subprocess.run([sys.executable, "-m", "quorepo", *words], check=True)
     imported = collections.defaultdict(set)
     for line in log.read_text().splitlines():
         module, _, command = line.partition(" ")
