@@ -157,7 +157,8 @@ class StorageLimits:
         512,
         ge=8,
         description="Idle packs that one process keeps open. For repositories that were read "
-        "lately the serving process keeps four times as many.",
+        "lately the serving process keeps four times as many. A worker also keeps all packs of "
+        "the repository of its last job.",
     )
 
 

@@ -36,6 +36,7 @@ from quorepo.storage.workers.jobs import (
     Finished,
     JobContext,
     Order,
+    PackLists,
     Progressed,
     Ready,
     Report,
@@ -51,6 +52,8 @@ _PRELOADED: Final = ("quorepo.storage.verify.ingest_job", "quorepo.storage.git.f
 _NICE: Final = 10
 
 logger = logging.getLogger(__name__)
+
+_known_packs: PackLists = {}
 
 
 def main() -> int:
@@ -110,9 +113,10 @@ def _answer(
 
     try:
         order: Order = decode(header, Order)
+        repository = order.whole_repository(_known_packs)
         job = order.decode_job(body)
         name = job.name
-        result = encode(job.run(JobContext(order.repository, limits, progress)))
+        result = encode(job.run(JobContext(repository, limits, progress)))
         return Finished(Raw(result), retire=_data_bytes() > limits.worker_memory_bytes_max // 2)
     except QuorepoError as error:
         return _error_frame(error)
@@ -179,15 +183,14 @@ def _set_limit(which: int, value: int) -> None:
 
 
 def _data_bytes() -> int:
-    """Private memory of this process as RLIMIT_DATA counts it; 0 where /proc does not tell."""
+    """Private memory of this process as RLIMIT_DATA counts it, plus the stack; 0 where /proc does
+    not tell. Source: proc_pid_statm(5), field 6."""
     try:
-        with open("/proc/self/status", "rb") as file:
-            for line in file:
-                if line.startswith(b"VmData:"):
-                    return int(line.split()[1]) * 1024
+        with open("/proc/self/statm", "rb", buffering=0) as file:
+            return int(file.read(256).split()[5]) * resource.getpagesize()
     except OSError:
-        logger.warning("cannot read /proc/self/status")
-    return 0
+        logger.warning("cannot read /proc/self/statm")
+        return 0
 
 
 if __name__ == "__main__":

@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import sqlite3
 
+from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.cluster.state.rows import (
+    KnownPacks,
     PackRow,
     PathRow,
     RefRow,
+    RepositoryChanges,
     RepositoryRow,
     RepositorySnapshot,
     repository_row,
@@ -104,18 +107,75 @@ def lost_races_in(
     ]
 
 
-def packs_in(connection: sqlite3.Connection, repository_id: str) -> list[PackRow]:
-    """The packs of a repository that is not deleted, the oldest first."""
+def packs_in(
+    connection: sqlite3.Connection, repository_id: str, after_counter: int = -1
+) -> list[PackRow]:
+    """The packs that a living repository got behind a revision counter, the oldest first."""
     rows = connection.execute(
         f"SELECT {_PACK_COLUMNS} FROM packs"  # noqa: S608
-        f" WHERE repository_id = ? AND {LIVE} ORDER BY added_counter, digest",
-        (repository_id, repository_id),
+        f" WHERE repository_id = ? AND added_counter > ? AND {LIVE} ORDER BY added_counter, digest",
+        (repository_id, after_counter, repository_id),
     ).fetchall()
     return [PackRow._make(row) for row in rows]
 
 
+def packs_now(
+    connection: sqlite3.Connection, row: RepositoryRow, generation: int, known: KnownPacks | None
+) -> list[PackRow]:
+    """What `packs_in` reads, in the transaction that read `row` from state `generation`."""
+    if known is None or known.generation != generation:
+        return packs_in(connection, row.repository_id)
+    if not _only_pushed_to(connection, known.repository, row):
+        return packs_in(connection, row.repository_id)
+    return [*known.packs, *packs_in(connection, row.repository_id, known.repository.counter)]
+
+
+def _only_pushed_to(connection: sqlite3.Connection, old: RepositoryRow, new: RepositoryRow) -> bool:
+    """Whether the history shows that each revision from `old` to `new` was a push, which can only
+    add packs. A revision of any other kind, or one that was cut from the history, means no."""
+    if (old.repository_id, old.incarnation) != (new.repository_id, new.incarnation) or old.deleted:
+        return False
+    pushes: int = connection.execute(
+        "SELECT count(*) FROM transactions WHERE repository_id = ? AND counter > ?"
+        " AND kind = 'update'",
+        (new.repository_id, old.counter),
+    ).fetchone()[0]
+    return pushes == new.counter - old.counter
+
+
+def changes_in(
+    connection: sqlite3.Connection,
+    repository_id: str,
+    revision: tuple[int, int],
+    generation: int,
+    changes_max: int,
+    known: KnownPacks | None,
+) -> RepositoryChanges | None:
+    """See `StateReader.changes_since`; in a transaction of the caller's on state `generation`."""
+    incarnation, counter = revision
+    row = repository_in(connection, repository_id)
+    if row is None or row.deleted or row.incarnation != incarnation or row.counter < counter:
+        return None
+    if (cut := repository_cut(connection, repository_id)) and cut.counter > counter:
+        return None
+    changes = connection.execute(
+        "SELECT name, new_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"
+        " ORDER BY counter, position LIMIT ?",
+        (repository_id, counter, changes_max + 1),
+    ).fetchall()
+    if len(changes) > changes_max:
+        return None
+    refs = dict(changes)
+    refs.pop(b"HEAD", None)  # the history has a detached HEAD too, which is no ref
+    return RepositoryChanges(row, refs, packs_now(connection, row, generation, known))
+
+
 def snapshot_in(
-    connection: sqlite3.Connection, repository_id: str, generation: int, refs_max: int | None = None
+    connection: sqlite3.Connection,
+    repository_id: str,
+    generation: int,
+    refs_max: int | None = None,
+    known: KnownPacks | None = None,
 ) -> RepositorySnapshot | None:
     """Row, refs and packs of a repository, in a transaction of the caller's, which knows the
     `generation` of the file. None: unknown, deleted, or of more than `refs_max` refs."""
@@ -128,7 +188,7 @@ def snapshot_in(
     return RepositorySnapshot(
         repository=row,
         refs=refs,
-        packs=packs_in(connection, repository_id),
+        packs=packs_now(connection, row, generation, known),
         generation=generation,
         applied_index=applied_index_in(connection),
     )

@@ -19,13 +19,20 @@ from typing import TypeVar
 from quorepo.cluster.state.database import check_format, connect_reader
 from quorepo.cluster.state.generations import current_generation, state_path
 from quorepo.cluster.state.lookups import (
+    changes_in,
     lost_races_in,
     path_in,
     repository_in,
     result_in,
     snapshot_in,
 )
-from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
+from quorepo.cluster.state.rows import (
+    KnownPacks,
+    PathRow,
+    RepositoryChanges,
+    RepositoryRow,
+    RepositorySnapshot,
+)
 from quorepo.cluster.wrong_disk import FILE_NAME
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -86,16 +93,26 @@ class NonblockingReader:
         """The row of a repository, a deleted one's too; None: none, or cannot say."""
         return self.read(lambda connection: repository_in(connection, repository_id))
 
-    def snapshot(self, repository_id: str, refs_max: int) -> RepositorySnapshot | None:
+    def snapshot(
+        self, repository_id: str, refs_max: int, known: KnownPacks | None = None
+    ) -> RepositorySnapshot | None:
         """A small repository as a reader shows it; None: not that small, none, or cannot say."""
+        return self._read_together(
+            lambda connection: snapshot_in(
+                connection, repository_id, self._generation, refs_max, known
+            )
+        )
 
-        def read(connection: sqlite3.Connection) -> RepositorySnapshot | None:
-            connection.execute("BEGIN")
-            found = snapshot_in(connection, repository_id, self._generation, refs_max)
-            connection.execute("COMMIT")
-            return found
-
-        return self.read(read)
+    def changes_since(self, known: KnownPacks, changes_max: int) -> RepositoryChanges | None:
+        """See `StateReader.changes_since`, for the revision of `known`; None too: cannot say."""
+        if known.generation != self._generation:
+            return None
+        row = known.repository
+        return self._read_together(
+            lambda connection: changes_in(
+                connection, row.repository_id, row.revision, known.generation, changes_max, known
+            )
+        )
 
     def result(self, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
         """See `lookups.result_in`; of the state as it is now. Raises TooMuchWork: cannot say."""
@@ -142,6 +159,15 @@ class NonblockingReader:
         except sqlite3.Error:
             self.close()
             return None
+
+    def _read_together(self, function: Callable[[sqlite3.Connection], _Row | None]) -> _Row | None:
+        def in_transaction(connection: sqlite3.Connection) -> _Row | None:
+            connection.execute("BEGIN")
+            found = function(connection)
+            connection.execute("COMMIT")
+            return found
+
+        return self.read(in_transaction)
 
     def _open(self, generation: int) -> None:
         self.close()

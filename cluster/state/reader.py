@@ -23,7 +23,9 @@ from quorepo.cluster.state.lookups import (
     LIVE,
     REPOSITORY_COLUMNS,
     applied_index_in,
+    changes_in,
     packs_in,
+    packs_now,
     path_in,
     paths_alike_in,
     refs_in,
@@ -33,6 +35,7 @@ from quorepo.cluster.state.lookups import (
 )
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.cluster.state.rows import (
+    KnownPacks,
     NodeRow,
     PackRow,
     PackUse,
@@ -117,21 +120,27 @@ class StateReader:
             ).fetchone()
         return None if row is None else RefRow._make(row)
 
-    def packs(self, repository_id: str) -> list[PackRow]:
+    def packs(self, repository_id: str, known: KnownPacks | None = None) -> list[PackRow]:
         """The packs whose objects the repository has, the oldest first."""
-        with self._reading() as (_, connection):
-            return packs_in(connection, repository_id)
+        with self._reading() as (generation, connection):
+            row = repository_in(connection, repository_id)
+            return [] if row is None else packs_now(connection, row, generation, known)
 
-    def snapshot(self, repository_id: str) -> RepositorySnapshot:
+    def snapshot(self, repository_id: str, known: KnownPacks | None = None) -> RepositorySnapshot:
         """Row, refs and packs of one moment. Raises NotFound: unknown or deleted repository."""
         with self._reading() as (generation, connection):
-            found = snapshot_in(connection, repository_id, generation)
+            found = snapshot_in(connection, repository_id, generation, known=known)
         if found is not None:
             return found
         raise NotFound(f"repository {repository_id!r} not found")
 
     def changes_since(
-        self, repository_id: str, revision: tuple[int, int], generation: int, changes_max: int
+        self,
+        repository_id: str,
+        revision: tuple[int, int],
+        generation: int,
+        changes_max: int,
+        known: KnownPacks | None = None,
     ) -> RepositoryChanges | None:
         """What `snapshot` would read, for a caller that has the refs of `revision` from state
         `generation`.
@@ -140,23 +149,10 @@ class StateReader:
         this node has, more than `changes_max` changes old, older than the history, or the
         repository is gone.
         """
-        incarnation, counter = revision
         with self._reading() as (found, connection):
-            row = repository_in(connection, repository_id)
-            if row is None or row.deleted or found != generation:
+            if found != generation:
                 return None
-            if row.incarnation != incarnation or row.counter < counter:
-                return None
-            if (cut := repository_cut(connection, repository_id)) and cut.counter > counter:
-                return None
-            changes = connection.execute(
-                "SELECT name, new_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"
-                " ORDER BY counter, position LIMIT ?",
-                (repository_id, counter, changes_max + 1),
-            ).fetchall()
-            if len(changes) > changes_max:
-                return None
-            return RepositoryChanges(row, dict(changes), packs_in(connection, repository_id))
+            return changes_in(connection, repository_id, revision, generation, changes_max, known)
 
     def ref_changes(
         self, repository_id: str, after_counter: int = 0, limit: int = 1000

@@ -152,6 +152,15 @@ class RepositorySnapshot:
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
+class KnownPacks:
+    """The packs that a reader has of an earlier moment, so that only the newer rows are read."""
+
+    repository: RepositoryRow
+    generation: int  # of the state file that was read
+    packs: tuple[PackRow, ...]
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
 class RepositoryChanges:
     """A repository at one moment, its refs as what has become of them since an older revision."""
 

@@ -22,11 +22,14 @@ from quorepo.storage.objectformat import ObjectFormat
 
 # (full name, object id, peeled object id or None when it is no tag object).
 RefRow = tuple[bytes, bytes, bytes | None]
+# By name (object id, peeled), or None for a ref that is gone.
+_Changes = Mapping[bytes, tuple[bytes, bytes | None] | None]
 # A line's place: (number of its block, where it begins there). The end is (number of blocks, 0).
 _Place = tuple[int, int]
 
 _BLOCK_ROWS = 256
 _PEELED = b" peeled:"
+_SEARCHES_MAX = 16  # for a name in a block; parsing the block costs about twice as much
 
 
 class Form(Enum):
@@ -120,6 +123,30 @@ class Block:
                 high = start
         return low
 
+    def span(self, name: bytes) -> tuple[int, int]:
+        """Where in `stored` the line of a ref begins and ends; an empty span at its place if there
+        is no such ref."""
+        lines, start = self.stored, self.place(name)
+        end = lines.find(b"\n", start)
+        line = lines[start + 5 + 2 * self.width : end]
+        return start, end + 1 if end >= 0 and line.partition(_PEELED)[0] == name else start
+
+    def patched(self, changes: _Changes) -> list[Block]:
+        """The blocks in this block's place after the changes."""
+        if len(changes) > _SEARCHES_MAX or self.count + len(changes) > 2 * _BLOCK_ROWS:
+            return _merged(self.rows(), changes, self.width)
+        block = self
+        # Deletions come last, so that a block that becomes empty stays so.
+        for name, value in sorted(changes.items(), key=lambda change: change[1] is None):
+            start, end = block.span(name)
+            line = b"" if value is None else Block.of([(name, *value)], self.width).stored
+            lines = block.stored[:start] + line + block.stored[end:]
+            if not lines:
+                return []
+            has_tags = (block.has_tags or _PEELED in line) and _PEELED in lines
+            block = Block(lines, block.count + bool(line) - (end > start), has_tags, self.width)
+        return [block]
+
     def part(self, start: int, end: int) -> Block:
         """The block of the lines between two places, at least one."""
         lines = self._forms[Form.PEELED]
@@ -169,11 +196,10 @@ class RefTable(Sequence[RefRow]):
             return rows
         return cls(_blocks(rows, object_format.hash_bytes), object_format)
 
-    def patched(self, changes: Mapping[bytes, tuple[bytes, bytes | None] | None]) -> RefTable:
-        """The table after `changes`: by name (object id, peeled), or None for a ref that is gone.
-
-        Blocks without a change are shared.
-        """
+    def patched(self, changes: _Changes) -> RefTable:
+        """The table after `changes`. Blocks without a change are shared."""
+        if not self.blocks:
+            return RefTable(_merged((), changes, self.object_format.hash_bytes), self.object_format)
         by_block: dict[int, dict[bytes, tuple[bytes, bytes | None] | None]] = {}
         for name, value in changes.items():
             number = max(0, self.block_of(name))
@@ -183,14 +209,7 @@ class RefTable(Sequence[RefRow]):
         for number, news in sorted(by_block.items()):
             blocks += self.blocks[taken:number]
             taken = number + 1
-            rows = {} if number >= len(self.blocks) else _by_name(self.blocks[number].rows())
-            for name, value in news.items():
-                if value is None:
-                    rows.pop(name, None)
-                else:
-                    rows[name] = value
-            merged = [(name, oid, peeled) for name, (oid, peeled) in sorted(rows.items())]
-            blocks += _blocks(merged, self.object_format.hash_bytes)
+            blocks += self.blocks[number].patched(news)
         blocks += self.blocks[taken:]
         return RefTable(blocks, self.object_format)
 
@@ -337,11 +356,12 @@ class RefTable(Sequence[RefRow]):
 class RefMap(Mapping[bytes, bytes]):
     """A table as a mapping of names to object ids, in the order of the names."""
 
-    __slots__ = ("_found", "_table")
+    __slots__ = ("_found", "_searches", "_table")
 
     def __init__(self, table: RefTable) -> None:
         self._table = table
-        # What was looked at is looked at again: a push asks for a name and for all above it.
+        self._searches = 0
+        # Parsed blocks, once so many names were asked for that parsing pays.
         self._found: dict[int, dict[bytes, bytes]] = {}
 
     def __getitem__(self, name: bytes) -> bytes:
@@ -350,8 +370,14 @@ class RefMap(Mapping[bytes, bytes]):
             raise KeyError(name)
         found = self._found.get(number)
         if found is None:
-            rows = self._table.blocks[number].rows()
-            found = self._found[number] = {row[0]: row[1] for row in rows}
+            block = self._table.blocks[number]
+            self._searches += 1
+            if self._searches <= _SEARCHES_MAX * len(self._table.blocks):
+                start, end = block.span(name)
+                if start == end:
+                    raise KeyError(name)
+                return unhexlify(block.stored[start + 4 : start + 4 + 2 * block.width])
+            found = self._found[number] = {row[0]: row[1] for row in block.rows()}
         return found[name]
 
     def __iter__(self) -> Iterator[bytes]:
@@ -386,8 +412,9 @@ def _blocks(rows: Sequence[RefRow], width: int) -> list[Block]:
     return [Block.of(rows[start : start + _BLOCK_ROWS], width) for start in starts]
 
 
-def _by_name(rows: Iterable[RefRow]) -> dict[bytes, tuple[bytes, bytes | None]]:
-    return {name: (oid, peeled) for name, oid, peeled in rows}
+def _merged(rows: Iterable[RefRow], changes: _Changes, width: int) -> list[Block]:
+    values = {**{name: (oid, peeled) for name, oid, peeled in rows}, **changes}
+    return _blocks([(name, *value) for name, value in sorted(values.items()) if value], width)
 
 
 def _after(prefix: bytes) -> bytes | None:

@@ -12,9 +12,8 @@ import os
 import threading
 import zlib
 from collections import OrderedDict
-from collections.abc import Sequence
+from collections.abc import Sequence, Set
 from pathlib import Path
-from typing import TypeAlias
 from weakref import WeakValueDictionary
 
 from dulwich.errors import ApplyDeltaError
@@ -26,6 +25,7 @@ from quorepo.storage.disk.unreadable_packs import note_unreadable
 from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.object_cache import CACHE_BYTES_MAX, ObjectCache
+from quorepo.storage.packs.pack_list import PackList, common_length
 from quorepo.storage.packs.packfile import (
     TYPE_NAMES,
     EntryHeader,
@@ -40,12 +40,11 @@ _CHAIN_MAX = 65_536
 # Enough of a zlib stream to get the first bytes out of it: the code tables before them take up to
 # about 320 bytes.
 _DELTA_HEAD_BYTES = 1024
-# Pushes and commits of the API bring a handful; a set of many packs has mostly such.
-_SMALL_PACK_OBJECTS_MAX = 64
-_TAKEN_IN_MAX = 64  # small packs at a time: others wait for the set that is being made
-
-# Object id to (place of the pack in its set, (pack, offset)).
-_Places: TypeAlias = dict[bytes, tuple[int, tuple[PackFile, int]]]
+# Small packs are indexed after every so many searches through the packs. To index a pack costs as
+# much as to probe it that often, so a set that is asked only a few times indexes nothing.
+_SEARCHES_PER_INDEXING = 32
+_INDEXED_AT_ONCE_MAX = 32  # packs in one lookup on the event loop
+_LISTS_HELD_MAX = 16  # repositories
 
 
 def delta_sizes(delta: bytes) -> tuple[int, int]:
@@ -87,31 +86,23 @@ def find_all(pack: PackFile, oids: set[bytes]) -> list[tuple[int, bytes]]:
 class PackSet:
     """All objects of one repository at one revision. Immutable for its users; thread-safe."""
 
-    __slots__ = (
-        "__weakref__", "_cache", "_last", "_probes", "_rest", "_small", "object_format", "packs",
-    )  # fmt: skip
+    __slots__ = ("__weakref__", "_cache", "_last", "_list", "_probes", "object_format", "packs")
 
     def __init__(
         self,
         packs: Sequence[PackFile],
         object_format: ObjectFormat,
         cache: ObjectCache | None = None,
-        before: PackSet | None = None,
+        shared: PackList | None = None,
     ) -> None:
-        """`before`: a set whose packs are the first ones of this set."""
+        """`shared`: a list that begins with `packs`."""
         self.packs = tuple(packs)
         self.object_format = object_format
         self._cache = ObjectCache() if cache is None else cache
-        # Where the objects of small packs lie, one look for all of them. Sets of which each begins
-        # with the packs of the one before share it: a place of another set's pack does not count.
-        self._small: _Places = {} if before is None else before._small
-        # The others, by their place among `packs`.
-        self._rest = [] if before is None else before._not_taken_in()
-        first_new = 0 if before is None else len(before.packs)
-        self._rest += enumerate(self.packs[first_new:], first_new)
-        # In the order of the last hits: neighbours in history lie in the same pack. At first that
-        # with most of the history, then the newest.
-        probes = [pack for _, pack in self._rest]
+        self._list = PackList(self.packs) if shared is None else shared
+        # The packs that the list's table does not cover, in the order of the last hits: neighbours
+        # in history lie in the same pack. At first that with most of the history, then the newest.
+        probes = self._list.unindexed(len(self.packs))
         self._probes = (*probes[:1], *reversed(probes[1:]))
         # What was found last: mostly its type, its size and its content are asked in turn.
         self._last: tuple[bytes, tuple[PackFile, int]] | None = None
@@ -127,42 +118,42 @@ class PackSet:
         last = self._last
         if last is not None and last[0] == oid:
             return last[1]
-        small = self._small.get(oid)
+        # Before the table is read: a pack leaves the probes only after the table has its objects.
+        probes, shared, first = self._probes, self._list, oid[0]
+        small = shared.small.get(oid)
         if small is not None and small[0] < len(self.packs):
             self._last = oid, small[1]
             return small[1]
-        probes, first = self._probes, oid[0]
+        shared.searches += 1
+        if shared.searches % _SEARCHES_PER_INDEXING == 0:
+            self._index_small_packs()
         for pack in probes:
             fanout = pack.fanout
             if fanout is not None and fanout[first] == (fanout[first - 1] if first else 0):
                 continue  # as most of many small ones
             offset = pack.find(oid)
             if offset is not None:
-                if pack is not probes[0]:
+                if pack is not probes[0] and probes is self._probes:
                     # One assignment of a new tuple: other threads see the old order or the new.
                     self._probes = (pack, *(other for other in probes if other is not pack))
                 self._last = oid, (pack, offset)
                 return pack, offset
         return None
 
-    def _not_taken_in(self) -> list[tuple[int, PackFile]]:
-        """Takes some of what is small and has its index read into `_small`; returns the others.
-
-        This set itself goes on looking into all that it had not taken in when it was made.
-        """
+    def _index_small_packs(self) -> None:
+        """Moves the small packs whose indexes were read from the probes to the list's table."""
+        left = _INDEXED_AT_ONCE_MAX if is_limited() else len(self._probes)
         rest = []
-        taken_in = 0
-        for place, pack in self._rest:
-            is_small = pack.fanout is not None and pack.object_count <= _SMALL_PACK_OBJECTS_MAX
-            if not is_small or taken_in == _TAKEN_IN_MAX:
-                rest.append((place, pack))
-                continue
-            taken_in += 1
-            for oid, offset in pack.iter_places():
-                known = self._small.get(oid)
-                if known is None or known[0] > place:
-                    self._small[oid] = place, (pack, offset)
-        return rest
+        for pack in self._probes:
+            if left and pack.fanout is not None and self._list.index(pack):
+                left -= 1
+            else:
+                rest.append(pack)
+        self._probes = tuple(rest)
+
+    def holds_any(self, packs: Set[PackFile]) -> bool:
+        """Whether this set keeps any of these packs open. It keeps those of later revisions too."""
+        return not packs.isdisjoint(self._list.packs)
 
     def get(self, oid: bytes) -> tuple[int, bytes]:
         """(type number 1-4, content). Raises NotFound; DamagedPack when the pack is damaged."""
@@ -258,20 +249,26 @@ class PackCache:
     """The packs that one process has open, shared by all its PackSets. Thread-safe.
 
     At most `max_open_packs` are kept open for later; a pack that a living PackSet uses stays open
-    beyond that, and closes when the last such set is gone.
+    beyond that, and closes when the last such set is gone. With `holds_last` the packs of the last
+    set stay open however many they are, for a process that keeps no sets itself.
     """
 
     def __init__(
-        self, max_open_packs: int = OPEN_PACKS_MAX, cache_bytes_max: int = CACHE_BYTES_MAX
+        self,
+        max_open_packs: int = OPEN_PACKS_MAX,
+        cache_bytes_max: int = CACHE_BYTES_MAX,
+        *,
+        holds_last: bool = False,
     ) -> None:
         self.open_packs_max = max_open_packs
+        self._holds_last = holds_last
         self._objects = ObjectCache(cache_bytes_max)
         # By repository, as text, and digest: paths are made only for packs that are new here.
         self._recent: OrderedDict[tuple[str, bytes], PackFile] = OrderedDict()
         self._living: WeakValueDictionary[tuple[str, bytes], PackFile] = WeakValueDictionary()
-        # The newest set of each repository: most next ones are that and a pack more.
-        self._newest: WeakValueDictionary[str, PackSet] = WeakValueDictionary()
-        self._last: PackSet | None = None  # held, if its packs may be kept open
+        # The list of each repository: most sets are a start of it, or all of it and a pack more.
+        self._lists: WeakValueDictionary[str, PackList] = WeakValueDictionary()
+        self._held: OrderedDict[str, PackList] = OrderedDict()  # the last used ones
         self._lock = threading.Lock()
         self._healed_ns: dict[Path, int] = {}
 
@@ -286,14 +283,16 @@ class PackCache:
         DamagedPack then. One that was removed meanwhile, by itself or with its repository, is
         found where it was moved to.
         """
-        repository = str(layout.repository(repository_id))
+        repository, digests = f"{layout.repositories}/{repository_id}", tuple(digests)
+        if not digests:
+            return PackSet((), object_format, self._objects)
         with self._lock:
             self._forget_damaged(layout)
-            newest = self._newest.get(repository)
-            packs = [] if newest is None else list(newest.packs)
-            if [pack.digest for pack in packs] != list(digests[: len(packs)]):
-                newest, packs = None, []
-            for digest in digests[len(packs) :]:
+            shared = self._lists.get(repository)
+            if shared is None or not common_length(shared.digests, digests):
+                shared = PackList()
+            new = []
+            for digest in digests[len(shared.packs) :]:
                 key = repository, digest
                 pack = self._living.get(key)
                 if pack is None:
@@ -306,16 +305,23 @@ class PackCache:
                     self._living[key] = pack
                 self._recent[key] = pack
                 self._recent.move_to_end(key)
-                packs.append(pack)
+                new.append(pack)
             while len(self._recent) > self.open_packs_max:
                 self._recent.popitem(last=False)
-            if packs and packs[0].object_format is not object_format:
-                name = packs[0].path.name
-                raise DamagedPack(f"pack {name!r} was opened as another object format")
-            found = PackSet(packs, object_format, self._objects, newest)
-            self._newest[repository] = found
-            self._last = found if len(packs) <= self.open_packs_max else None
-        return found
+            if (first := (shared.packs or new)[0]).object_format is not object_format:
+                raise DamagedPack(f"pack {first.path.name!r} was opened as another object format")
+            shared.extend(new)
+            self._hold(repository, shared)
+            return PackSet(shared.packs[: len(digests)], object_format, self._objects, shared)
+
+    def _hold(self, repository: str, shared: PackList) -> None:
+        held = self._held
+        self._lists[repository] = held[repository] = shared
+        held.move_to_end(repository)
+        kept = 1 if self._holds_last else 0
+        count = sum(len(each.packs) for each in held.values())
+        while len(held) > kept and (count > self.open_packs_max or len(held) > _LISTS_HELD_MAX):
+            count -= len(held.popitem(last=False)[1].packs)
 
     def let_removed_go(self) -> frozenset[PackFile]:
         """Keeps no pack open whose file was removed: only then the disk has its space back. Returns
@@ -328,7 +334,10 @@ class PackCache:
                 for key, pack in list(self._recent.items()):
                     if pack in removed:
                         del self._recent[key]
-                self._last = None
+                for repository, shared in list(self._lists.items()):
+                    if not removed.isdisjoint(shared.packs):
+                        del self._lists[repository]
+                        self._held.pop(repository, None)
         return removed
 
     def _forget_damaged(self, layout: GroupLayout) -> None:
@@ -338,8 +347,8 @@ class PackCache:
             self._healed_ns[layout.damaged] = changed_ns
             self._recent.clear()
             self._living.clear()
-            self._newest.clear()
-            self._last = None
+            self._lists.clear()
+            self._held.clear()
 
     @property
     def open_packs(self) -> int:
@@ -356,6 +365,9 @@ def healed_ns(layout: GroupLayout) -> int:
         return 0
 
 
+_layout = functools.lru_cache(maxsize=8)(GroupLayout)  # each job would make ten paths again
+
+
 class PackSetDescription(Struct, frozen=True):
     """Names the packs of one revision of a repository, so that a worker can open them."""
 
@@ -367,7 +379,7 @@ class PackSetDescription(Struct, frozen=True):
 
     @property
     def layout(self) -> GroupLayout:
-        return GroupLayout(self.data_dir, self.group)
+        return _layout(self.data_dir, self.group)
 
     @property
     def key(self) -> tuple[Path, int, str]:
@@ -406,4 +418,4 @@ def process_cache() -> PackCache:
 def configure_process_cache(max_open_packs: int, cache_bytes_max: int) -> None:
     """Replaces this process's cache by one with these bounds; called once when a process starts."""
     global _process_cache
-    _process_cache = PackCache(max_open_packs, cache_bytes_max)
+    _process_cache = PackCache(max_open_packs, cache_bytes_max, holds_last=True)

@@ -13,23 +13,29 @@ from __future__ import annotations
 import functools
 import os
 import pkgutil
+import zlib
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields, is_dataclass
 from pathlib import Path
-from typing import Any, ClassVar, Final, Generic, TypeVar, get_args
+from typing import Any, ClassVar, Final, Generic, TypeAlias, TypeVar, get_args
 
 import msgspec
 from msgspec import Raw, Struct
 
 from quorepo.storage.errors import CorruptPack, InvalidArgument, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.packs.pack_list import common_length
 from quorepo.storage.packs.pack_set import PackSetDescription
 
 _PIECE_ITEMS = 1000  # of a list; a tenth of a millisecond if they are ids
+_PACK_LISTS_MAX = 16  # that a worker remembers
 
 EXIT_OUT_OF_MEMORY: Final = 77  # of a worker
 
 _T = TypeVar("_T")
+
+# The digests of the packs that a worker's last jobs had, by slot. The pool keeps a copy.
+PackLists: TypeAlias = dict[int, tuple[bytes, ...]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,14 +74,34 @@ def _result_type(job: Any) -> Any:
 
 
 class Order(Struct):
-    """Announces the job in the next frame. A worker imports a job's module on first use."""
+    """Announces the job in the next frame. A worker imports a job's module on first use.
+
+    The job's packs are the first `kept` of the worker's list in `slot`, then those of `repository`.
+    """
 
     job_class: str
     repository: PackSetDescription
+    slot: int
+    kept: int
 
     @classmethod
-    def of(cls, job: Job[Any], repository: PackSetDescription) -> Order:
-        return cls(f"{type(job).__module__}:{type(job).__name__}", repository)
+    def of(
+        cls, job: Job[Any], repository: PackSetDescription, known: PackLists | None = None
+    ) -> Order:
+        """Leaves out the packs that the worker has in `known`. The slot is taken out of `known`,
+        because only a finished job shows that the worker has read the order."""
+        slot = zlib.crc32(repository.repository_id.encode()) % _PACK_LISTS_MAX
+        kept = common_length(known.pop(slot, ()), repository.packs) if known else 0
+        rest = msgspec.structs.replace(repository, packs=repository.packs[kept:])
+        return cls(f"{type(job).__module__}:{type(job).__name__}", rest, slot, kept)
+
+    def whole_repository(self, known: PackLists) -> PackSetDescription:
+        """The repository with all its packs, which `known` then has in the order's slot."""
+        kept = known.get(self.slot, ())[: self.kept]
+        if len(kept) != self.kept:
+            raise ValueError(f"the order counts on {self.kept} known packs, not {len(kept)}")
+        packs = known[self.slot] = kept + self.repository.packs
+        return msgspec.structs.replace(self.repository, packs=packs)
 
     def decode_job(self, body: bytes) -> Job[Any]:
         """Raises InvalidArgument for an unknown job, msgspec.DecodeError for a malformed job."""

@@ -45,6 +45,7 @@ from quorepo.storage.workers.jobs import (
     Finished,
     Job,
     Order,
+    PackLists,
     Progressed,
     Report,
     decode,
@@ -90,6 +91,7 @@ class _Worker:
         assert process.stderr is not None
         self.process = process
         self.affinity = ""  # the repository of the last job, whose packs it has open
+        self.known_packs: PackLists = {}
         self.caller = ""  # that its job is for
         self.is_usable = True
         self.request_id = b""  # that its job is for
@@ -310,7 +312,8 @@ class WorkerPool:
         repository: PackSetDescription,
         on_progress: Callable[[str], None] | None,
     ) -> _T:
-        await worker.send(Order.of(job, repository), job)
+        order = Order.of(job, repository, worker.known_packs)
+        await worker.send(order, job)
         while isinstance(report := await worker.receive(), Progressed):
             if on_progress is not None:
                 on_progress(report.message)
@@ -319,6 +322,7 @@ class WorkerPool:
         worker.is_usable = not report.retire
         if isinstance(report, Failed):
             raise _error_from(report)
+        worker.known_packs[order.slot] = repository.packs
         try:
             return job.decode_result(report.result)
         except (ValueError, DecodeError) as error:

@@ -35,5 +35,5 @@ def sent(value: _T) -> _T:
 def run_job(job: Job[_T], repository: PackSetDescription) -> _T:
     """Runs a job here. The job and its result are encoded and decoded as for a worker."""
     order = sent(Order.of(job, repository))
-    result = order.decode_job(encode(job)).run(JobContext(order.repository))
+    result = order.decode_job(encode(job)).run(JobContext(order.whole_repository({})))
     return job.decode_result(encode(result))

@@ -16,6 +16,7 @@ from quorepo.storage.git.advertise import PushClient, RefsView
 UPLOAD_PACK = "git-upload-pack"
 RECEIVE_PACK = "git-receive-pack"
 _GIT_PROTOCOL_CHARACTERS_MAX = 1024
+_JOINED_AT_ONCE_MAX = 10_000  # refs: 600 KB to copy
 _GIT = re.compile(r"git/(\d+)\.(\d+)")  # libgit2 calls itself git/2.0, dulwich git/dulwich
 _KNOWS_FORMATS, _TAKES_BOTH = (2, 28), (2, 41)
 
@@ -30,8 +31,9 @@ class Advertisement(NamedTuple):
 async def encoded_refs(
     reads: Reads, view: RepositoryView, key: str, encode: Callable[[RefsView], bytes]
 ) -> bytes:
-    """Encodes the refs in a thread the first time. The view remembers the result under `key`."""
-    if view.has_encoded(key):
+    """Encodes the refs, in a thread unless their table is there and only its lines are joined. The
+    view remembers the result under `key`."""
+    if view.has_encoded(key) or (view.stored is not None and len(view.refs) <= _JOINED_AT_ONCE_MAX):
         return view.encoded(key, encode)
     return await reads.in_thread(lambda: view.encoded(key, encode))
 

@@ -14,7 +14,13 @@ from typing import NamedTuple
 
 from quorepo.cluster.state.changes import Changes
 from quorepo.cluster.state.nonblocking_reader import Moment, NonblockingReader
-from quorepo.cluster.state.rows import PathRow, RepositoryRow, RepositorySnapshot
+from quorepo.cluster.state.rows import (
+    KnownPacks,
+    PathRow,
+    RepositoryChanges,
+    RepositoryRow,
+    RepositorySnapshot,
+)
 from quorepo.internal.v1 import log_pb2
 
 _REMEMBERED_MAX = 10_000  # paths; about 500 bytes each
@@ -72,9 +78,15 @@ class NonblockingReads:
         """See `NonblockingReader.lost_races`."""
         return self._glances[group].lost_races(repository_id, ref, age_ms, limit)
 
-    def snapshot(self, found: Found, refs_max: int) -> RepositorySnapshot | None:
+    def snapshot(self, group: int, known: KnownPacks, refs_max: int) -> RepositorySnapshot | None:
         """The whole repository, if its refs are within the limit. None as for `look`."""
-        return self._glances[found.path.group].snapshot(found.row.repository_id, refs_max)
+        return self._glances[group].snapshot(known.repository.repository_id, refs_max, known)
+
+    def changes_since(
+        self, group: int, known: KnownPacks, changes_max: int
+    ) -> RepositoryChanges | None:
+        """See `NonblockingReader.changes_since`."""
+        return self._glances[group].changes_since(known, changes_max)
 
     def look(self, path: str) -> Found | None:
         """What a normalized path names in this node's state as it is now. None: nothing, or it

@@ -24,7 +24,7 @@ from quorepo.rpc.edge.core_client.client import BehindFullDisk, Core
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.reads.forks import Forks
 from quorepo.rpc.edge.reads.nonblocking_reads import NonblockingReads
-from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable
+from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable, to_peel
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.reads.view_cache import ViewCache
 from quorepo.rpc.edge.request.tasks import Tasks
@@ -48,7 +48,12 @@ _VIEW_COST_MAX = 1_000_000  # refs and packs of all cached pictures together
 _HELD_OPEN = 4  # times limits.open_packs_max: packs that cached pictures hold open together
 _READER_THREADS = 4
 _APART_CACHE_BYTES_MAX = 8 * 1024 * 1024
-_RENEWED_AT_ONCE_MAX = 500  # refs, and packs: at most a millisecond, mostly a third of one
+# What the event loop reads to renew a picture: mostly a fifth of a millisecond. Only after packs
+# were replaced does it read all their rows.
+_RENEWED_AT_ONCE_MAX = 500  # refs, and revisions
+_PATCHED_AT_ONCE_MAX = 64  # changes of refs
+_PACKS_AT_ONCE_MAX = 2000
+_NEW_PACKS_AT_ONCE_MAX = 64  # that the event loop adds to an open set
 
 _T = TypeVar("_T")
 
@@ -125,9 +130,10 @@ class Reads:
 
         Raises DamagedPack.
         """
-        sizes = [row.pack_bytes + row.index_bytes for row in view.pack_rows]
-        if (open_graph if with_graph else open_newest)(view.packs, sizes):
-            return True
+        if len(view.pack_rows) - view.held_packs <= _NEW_PACKS_AT_ONCE_MAX:
+            sizes = [row.pack_bytes + row.index_bytes for row in view.pack_rows]
+            if (open_graph if with_graph else open_newest)(view.packs, sizes):
+                return True
         if not view.is_being_opened:
             view.is_being_opened = True
             self._tasks.spawn(self.in_thread(lambda: _open_packs(view)), "open packs")
@@ -178,7 +184,8 @@ class Reads:
         row = reader.repository(path_row.repository_id)
         if row is None or row.deleted:
             return None
-        packs = reader.packs(row.repository_id)
+        cached = self._views.get(row.repository_id)
+        packs = reader.packs(row.repository_id, None if cached is None else cached.known_packs)
         return RepositoryView(
             path_row,
             RepositorySnapshot(row, [], packs, generation=0, applied_index=0),
@@ -257,8 +264,8 @@ class Reads:
             finding.exception()  # all who waited for it may have left
 
     def at_hand(self, path: str) -> RepositoryView | None:
-        """The picture that is remembered, if it is what this node's state shows now. That of a
-        small repository is renewed here: a thread would take three times as long."""
+        """The picture that is remembered, if it is what this node's state shows now. After a small
+        change it is renewed here: a thread would take three times as long."""
         found = self._nonblocking.look(path)
         view = None if found is None else self._views.get(found.row.repository_id)
         if found is None or view is None:
@@ -267,9 +274,19 @@ class Reads:
         if view.path == path and view.row == found.row:
             view.let_healed_packs_close()
             return view
-        if len(view.pack_rows) > _RENEWED_AT_ONCE_MAX:
+        revisions = found.row.counter - view.row.counter
+        if revisions > _RENEWED_AT_ONCE_MAX or len(view.pack_rows) > _PACKS_AT_ONCE_MAX:
             return None
-        snapshot = self._nonblocking.snapshot(found, _RENEWED_AT_ONCE_MAX)
+        group, known = found.path.group, view.known_packs
+        if view.stored is not None:
+            changes = self._nonblocking.changes_since(group, known, _PATCHED_AT_ONCE_MAX)
+            if changes is not None and not to_peel(changes):
+                stored = view.stored.patched(changes, {})
+                if not stored.is_due:
+                    return self._made(found.path, (changes.repository, changes.packs, stored))
+        if len(view.refs) > _RENEWED_AT_ONCE_MAX:
+            return None
+        snapshot = self._nonblocking.snapshot(group, known, _RENEWED_AT_ONCE_MAX)
         return None if snapshot is None else self._made(found.path, snapshot)
 
     async def kept(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
@@ -392,12 +409,12 @@ class Reads:
             cached.let_healed_packs_close()
             return cached
         tables = self._tables[path_row.group]
-        known = None if cached is None else cached.stored
+        known, packs = (None, None) if cached is None else (cached.stored, cached.known_packs)
         found: RepositorySnapshot | tuple[RepositoryRow, list[PackRow], StoredTable] | None
-        found = tables.brought_up_to_date(row.repository_id, known)
+        found = tables.brought_up_to_date(row.repository_id, known, packs)
         if found is None:
             try:
-                found = reader.snapshot(row.repository_id)
+                found = reader.snapshot(row.repository_id, packs)
             except NotFound:
                 return None  # deleted since the row was read
         return self._made(path_row, found)

@@ -11,11 +11,11 @@ import collections
 import dataclasses
 import logging
 import threading
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.rows import PackRow, RepositoryRow
+from quorepo.cluster.state.rows import KnownPacks, PackRow, RepositoryChanges, RepositoryRow
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import DamagedPack, NotFound
 from quorepo.storage.git.ref_table import RefTable
@@ -27,6 +27,7 @@ from quorepo.storage.packs.packfile import TAG
 
 log = logging.getLogger(__name__)
 
+_BRANCHES = b"refs/heads/"
 _PEEL_DEPTH_MAX = 64
 # With fewer refs reading all of them takes no longer than finding out what changed.
 _PATCHED_REFS_MIN = 500
@@ -44,6 +45,28 @@ class StoredTable:
     table: RefTable
     unsaved: int
 
+    @property
+    def is_due(self) -> bool:
+        """Whether the table is worth writing to its file."""
+        return len(self.table) >= _STORED_REFS_MIN and self.unsaved >= _STORED_CHANGES_MAX
+
+    def patched(
+        self, found: RepositoryChanges, peeled: Mapping[bytes, bytes | None]
+    ) -> StoredTable:
+        """The table after the changes. `peeled` has a value for each id of `to_peel`."""
+        values = {
+            name: None if oid is None else (oid, peeled.get(oid))
+            for name, oid in found.refs.items()
+        }
+        table = self.table.patched(values) if values else self.table
+        origin = dataclasses.replace(self.origin, counter=found.repository.counter)
+        return StoredTable(origin, table, self.unsaved + len(values))
+
+
+def to_peel(found: RepositoryChanges) -> set[bytes]:
+    """The new values that may be tags. Verification lets a branch point only to a commit."""
+    return {oid for name, oid in found.refs.items() if oid and not name.startswith(_BRANCHES)}
+
 
 class RefTables:
     """Makes tables of one group's repositories. Thread-safe."""
@@ -57,7 +80,7 @@ class RefTables:
         self._peeled = peeled
 
     def brought_up_to_date(
-        self, repository_id: str, known: StoredTable | None
+        self, repository_id: str, known: StoredTable | None, known_packs: KnownPacks | None
     ) -> tuple[RepositoryRow, list[PackRow], StoredTable] | None:
         """The repository now, from a table of an older revision: `known`, or the one in its file.
 
@@ -69,30 +92,29 @@ class RefTables:
             return None
         origin = known.origin
         since = (origin.incarnation, origin.counter)
-        found = self._reader.changes_since(repository_id, since, origin.generation, _CHANGES_MAX)
+        found = self._reader.changes_since(
+            repository_id, since, origin.generation, _CHANGES_MAX, known_packs
+        )
         if found is None:
             return None
-        digests = [pack.digest for pack in found.packs]
-        packs = self._pack_cache.open(
-            self._layout, repository_id, digests, found.repository.object_format
-        )
         try:
-            values = {
-                name: None if oid is None else (oid, self._peeled.peel(packs, oid))
-                for name, oid in found.refs.items()
-            }
+            peeled = self._peel_new(found)
         except (DamagedPack, NotFound) as error:
             # Only a reader that needs this value gets the error.
             log.warning("tag can't be read", extra=fields(repository=repository_id, error=error))
             return None
-        table = known.table.patched(values) if values else known.table
-        origin = dataclasses.replace(origin, counter=found.repository.counter)
-        news = StoredTable(origin, table, known.unsaved + len(values))
-        return found.repository, found.packs, self.saved(news)
+        return found.repository, found.packs, self.saved(known.patched(found, peeled))
+
+    def _peel_new(self, found: RepositoryChanges) -> dict[bytes, bytes | None]:
+        if not (oids := to_peel(found)):
+            return {}
+        row, digests = found.repository, [pack.digest for pack in found.packs]
+        packs = self._pack_cache.open(self._layout, row.repository_id, digests, row.object_format)
+        return {oid: self._peeled.peel(packs, oid) for oid in oids}
 
     def saved(self, stored: StoredTable) -> StoredTable:
         """Writes the table to its file when that is worth it."""
-        if len(stored.table) < _STORED_REFS_MIN or stored.unsaved < _STORED_CHANGES_MAX:
+        if not stored.is_due:
             return stored
         write_ref_table(self._path(stored.origin.repository_id), stored.origin, stored.table)
         return dataclasses.replace(stored, unsaved=0)

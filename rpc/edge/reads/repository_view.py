@@ -13,7 +13,13 @@ import dataclasses
 import threading
 from collections.abc import Callable, Mapping, Set
 
-from quorepo.cluster.state.rows import PackRow, PathRow, RepositoryRow, RepositorySnapshot
+from quorepo.cluster.state.rows import (
+    KnownPacks,
+    PackRow,
+    PathRow,
+    RepositoryRow,
+    RepositorySnapshot,
+)
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.reads.ref_tables import PeeledCache, RefTables, StoredTable, table_of
@@ -63,7 +69,9 @@ class RepositoryView:
         else:
             self.row, packs, self.stored = snapshot
             self.refs = RefMap(self.stored.table)
+            self._generation = self.stored.origin.generation
         self.pack_rows: tuple[PackRow, ...] = tuple(packs)
+        self._digests = _digests_of(self.pack_rows, before)
         self.layout = layout
         self._pack_cache = pack_cache
         self._peeled = peeled
@@ -81,7 +89,7 @@ class RepositoryView:
         self._git_view: RefsView | None = None
         self._encoded: dict[str, bytes] = {}
         self.is_preview = False  # of a change that a callback is asked about
-        self.is_being_opened = False  # rpc/edge/reads/opened.py's
+        self.is_being_opened = False  # a thread opens its packs; see `Reads.are_open`
         self.hides_refs = False  # from a caller of the API
         self.is_apart = False  # a preview, which the state does not have
         self.history_id = self.row.repository_id  # of the repository whose past refs count
@@ -109,7 +117,12 @@ class RepositoryView:
     @property
     def pack_digests(self) -> list[bytes]:
         """The names of the packs that make up this revision, the oldest first."""
-        return [pack.digest for pack in self.pack_rows]
+        return list(self._digests)
+
+    @property
+    def known_packs(self) -> KnownPacks:
+        """The packs of this revision, from which a later revision's are read."""
+        return KnownPacks(self.row, self._generation, self.pack_rows)
 
     @property
     def packs(self) -> PackSet:
@@ -123,21 +136,22 @@ class RepositoryView:
             if packs is None:
                 self._packs_healed_ns = healed_ns(self.layout)
                 packs = self._packs = self._pack_cache.open(
-                    self.layout, self.repository_id, self.pack_digests, self.object_format
+                    self.layout, self.repository_id, self._digests, self.object_format
                 )
                 self._packs_before = None
                 self._on_open(self)
             return packs
 
     @property
-    def holds_packs(self) -> bool:
-        """Whether this picture holds packs open."""
-        return self._packs is not None or self._packs_before is not None
+    def held_packs(self) -> int:
+        """How many packs this picture holds open: its own, or those of an earlier picture."""
+        held = self._packs or self._packs_before
+        return 0 if held is None else len(held.packs)
 
     def holds_any(self, packs: Set[PackFile]) -> bool:
         """Whether this picture holds any of these packs open."""
         held = self._packs or self._packs_before
-        return held is not None and not packs.isdisjoint(held.packs)
+        return held is not None and held.holds_any(packs)
 
     def let_packs_close(self) -> None:
         """Releases the open packs; the next reader opens them again."""
@@ -152,7 +166,7 @@ class RepositoryView:
 
     def describe(self) -> PackSetDescription:
         """How this picture is named to a worker process."""
-        return describe(self.layout, self.repository_id, self.pack_digests, self.object_format)
+        return describe(self.layout, self.repository_id, self._digests, self.object_format)
 
     def refs_view(self) -> RefsView:
         """All refs, tags peeled. Reads packs: call it off the event loop."""
@@ -190,6 +204,8 @@ class RepositoryView:
         return self._git_view
 
     def _table(self) -> RefTable:
+        if self.stored is not None:
+            return self.stored.table
         packs = self.packs
         with self._lock:
             if self.stored is None:
@@ -220,3 +236,11 @@ class RepositoryView:
             return self.row.detached_head
         name = self.head if name == b"HEAD" else name
         return None if is_hidden(name, self._hidden) else self.refs.get(name)
+
+
+def _digests_of(rows: tuple[PackRow, ...], before: RepositoryView | None) -> tuple[bytes, ...]:
+    """Takes over the digests of `before` if `rows` begin with its rows."""
+    digests: tuple[bytes, ...] = ()
+    if before is not None and rows[: len(before.pack_rows)] == before.pack_rows:
+        digests = before._digests
+    return digests + tuple(row.digest for row in rows[len(digests) :])

@@ -50,7 +50,7 @@ class ViewCache:
             self._cost += _cost(view)
             while self._cost > self._cost_max and len(self._views) > 1:
                 self._drop(next(iter(self._views)))
-            if view.holds_packs:
+            if view.held_packs:
                 self._hold(view)
 
     def opened(self, view: RepositoryView) -> None:
@@ -72,8 +72,9 @@ class ViewCache:
         self._open_packs -= self._open.pop(repository_id, 0)
 
     def _hold(self, view: RepositoryView) -> None:
-        self._open_packs += len(view.pack_rows) - self._open.pop(view.repository_id, 0)
-        self._open[view.repository_id] = len(view.pack_rows)
+        held = view.held_packs
+        self._open_packs += held - self._open.pop(view.repository_id, 0)
+        self._open[view.repository_id] = held
         while self._open_packs > self._open_packs_max and len(self._open) > _HELD_OPEN_MIN:
             self._close(next(iter(self._open)))
 

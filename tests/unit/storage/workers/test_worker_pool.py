@@ -32,6 +32,7 @@ from quorepo.storage.git.fetch_request import FetchRequest, Negotiation
 from quorepo.storage.git.filters import parse_filter
 from quorepo.storage.history.streams import Bundle, WriteStream
 from quorepo.storage.limits import StorageLimits
+from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.packs.packfile import BLOB, TREE
 from quorepo.storage.verify.ingest_job import Ingest
 from quorepo.storage.workers import jobs
@@ -376,6 +377,30 @@ async def test_others_have_their_turns_while_a_long_request_is_encoded(
     frames = io.BytesIO(b"".join(written))
     assert jobs.decode(read_body(frames), jobs.Order).decode_job(read_body(frames)) == job
     assert turns_before[0] >= 50
+
+
+async def test_a_worker_is_sent_only_the_packs_that_it_lacks(
+    store: PackStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    orders: list[jobs.Order] = []
+    order_of = jobs.Order.of
+    monkeypatch.setattr(jobs.Order, "of", lambda *a: orders.append(order_of(*a)) or orders[-1])
+    revisions = []
+    for content in (b"a", b"b", b"c"):
+        store.add(small_pack(content))
+        revisions.append(store.description())
+
+    async def verify(repository: PackSetDescription) -> None:
+        tips = [(b"refs/tags/c", object_id(BLOB, b"c"))]
+        await pool.run(Ingest(store.upload(small_pack()), tips), repository, 60)
+
+    async with running() as pool:
+        await pool.run(Ingest(store.upload(small_pack()), []), revisions[1], 60)
+        await verify(revisions[2])
+        with pytest.raises(CorruptPack, match="missing"):
+            await verify(revisions[1])
+        await verify(revisions[2])
+    assert [len(order.repository.packs) for order in orders] == [2, 1, 0, 3]
 
 
 def test_a_long_request_keeps_the_tag_of_its_kind() -> None:

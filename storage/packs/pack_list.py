@@ -1,0 +1,65 @@
+"""A list of packs that only grows, and one table of the objects in its small packs.
+
+The revisions of a repository mostly differ by packs at the end, so their sets share one list. Each
+set sees only the packs before its own length. Must not know what an object is.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Sequence
+from typing import Final
+
+from quorepo.storage.packs.packfile import PackFile
+
+# Pushes and commits of the API bring a handful; a set of many packs has mostly such.
+_SMALL_PACK_OBJECTS_MAX: Final = 64
+
+
+class PackList:
+    """Thread-safe. At every moment a pack is `unindexed`, or all its objects are in `small`."""
+
+    __slots__ = ("__weakref__", "_lock", "_unindexed", "digests", "packs", "searches", "small")
+
+    def __init__(self, packs: Sequence[PackFile] = ()) -> None:
+        self.packs: tuple[PackFile, ...] = ()
+        self.digests: tuple[bytes, ...] = ()
+        # Object id to (place of its first indexed pack in the list, (pack, offset)).
+        self.small: dict[bytes, tuple[int, tuple[PackFile, int]]] = {}
+        self.searches = 0  # lookups that `small` did not answer; an estimate
+        self._unindexed: dict[PackFile, int] = {}  # with their places, in order
+        self._lock = threading.Lock()
+        self.extend(packs)
+
+    def extend(self, packs: Sequence[PackFile]) -> None:
+        """Appends packs."""
+        with self._lock:
+            for place, pack in enumerate(packs, len(self.packs)):
+                self._unindexed.setdefault(pack, place)
+            self.packs += tuple(packs)
+            self.digests += tuple(pack.digest for pack in packs)
+
+    def unindexed(self, count: int) -> list[PackFile]:
+        """Those of the first `count` packs whose objects `small` may lack, in order."""
+        with self._lock:
+            return [pack for pack, place in self._unindexed.items() if place < count]
+
+    def index(self, pack: PackFile) -> bool:
+        """Puts the objects of a pack of this list into `small`. False: the pack is not small."""
+        if pack.object_count > _SMALL_PACK_OBJECTS_MAX:
+            return False
+        with self._lock:
+            place = self._unindexed.get(pack)
+            if place is not None:
+                for oid, offset in pack.iter_places():
+                    known = self.small.get(oid)
+                    if known is None or known[0] > place:
+                        self.small[oid] = place, (pack, offset)
+                del self._unindexed[pack]
+        return True
+
+
+def common_length(one: tuple[bytes, ...], other: tuple[bytes, ...]) -> int:
+    """The length of the shorter list of digests if the longer list begins with it; otherwise 0."""
+    count = min(len(one), len(other))
+    return count if one[:count] == other[:count] else 0

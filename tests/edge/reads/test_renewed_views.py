@@ -1,0 +1,68 @@
+"""After a push the next view is made from the change, however many refs and packs there are."""
+
+from __future__ import annotations
+
+import pytest
+from support.git import WorkTree, git, refs_of
+from support.grpc_api import Api
+from support.upkeep import run_upkeep
+
+from quorepo.cluster.state import lookups
+from quorepo.storage.git.ref_table import Block
+from quorepo.v1 import ref_pb2
+
+
+@pytest.fixture
+def many_branches(api: Api, work: WorkTree, path: str) -> str:
+    oid = work.commit("first")
+    names = ["main", *(f"other/{number}" for number in range(600))]
+    lines = "".join(f"{oid} refs/heads/{name}\n" for name in names)
+    (work.path / ".git" / "packed-refs").write_text(lines)
+    url = api.under_test.url(path)
+    work.git("push", "--quiet", "--all", url)
+    assert len(refs_of(url)) >= len(names)
+    return url
+
+
+def test_a_push_reads_one_row_of_packs_and_parses_no_other_ref(
+    api: Api, work: WorkTree, path: str, many_branches: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server, reads = api.under_test, api.under_test.edge.reads
+    pack_rows, slow = [], []
+
+    def packs_in(*arguments, read=lookups.packs_in):
+        pack_rows.extend(rows := read(*arguments))
+        return rows
+
+    def note(owner, name: str) -> None:
+        function = getattr(owner, name)
+        patch.setattr(owner, name, lambda *a, **k: slow.append(name) or function(*a, **k))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(lookups, "packs_in", packs_in)
+        note(lookups, "refs_in")
+        note(Block, "rows")
+        note(reads, "in_thread")
+        for number in range(2):
+            work.commit(f"next {number}")
+            work.git("push", "--quiet", many_branches, "main")
+            server.settle()
+    assert (len(pack_rows), slow) == (2, [])
+    for _ in range(2):
+        view = server.do(reads.open(path))
+        fresh = reads.snapshot(view.group, view.repository_id)
+        assert list(view.refs.items()) == fresh.refs
+        assert view.pack_digests == [row.digest for row in fresh.packs]
+        assert bytes.fromhex(work.head()) in view.packs
+        run_upkeep(api, path, "optimize")
+    assert len(view.pack_digests) == 1
+
+
+def test_a_detached_head_does_not_become_a_ref(
+    api: Api, work: WorkTree, path: str, many_branches: str
+) -> None:
+    request = ref_pb2.SetHeadRequest(
+        repository=path, oid=work.head(), expected_branch=b"refs/heads/main"
+    )
+    api.call(api.refs.SetHead, request)
+    assert git("ls-remote", many_branches).stdout.count("\tHEAD\n") == 1
