@@ -45,6 +45,7 @@ _BATCH_ENTRIES_MAX = 256
 # A batch's rows are in memory, and then twice on disk, before the disk reserve sees any of them.
 _BATCH_BYTES_MAX = 4 * 1024 * 1024
 _SPARE_FILES = 2  # a pack and its index
+_ENSURED_MAX = 20_000  # repositories, in each group
 _PLACES_MAX = 1000  # packs, in each group
 
 AppliedCallback = Callable[[int, int, Mapping[int, Any]], None]
@@ -186,6 +187,8 @@ class DiskActions:
     def _ensure(self, repository_id: str, object_format: ObjectFormat) -> None:
         if repository_id not in self._ensured:
             ensure_repository(self._layout, repository_id, object_format)
+            if len(self._ensured) >= _ENSURED_MAX:
+                self._ensured.clear()  # a forgotten repository costs one more sync
             self._ensured.add(repository_id)
 
     def retire(self, repository_id: str) -> None:

@@ -47,6 +47,7 @@ def pytest_addoption(parser):
         help="`first`: what `make test` runs; `rest`: all other tests",
     )  # fmt: skip
     parser.addoption("--times", metavar="FILE", help="append the seconds that tests take")
+    parser.addoption("--forks", type=int, default=200_000, help="the size of test_many_forks.py")
 
 
 def pytest_configure(config):

@@ -15,7 +15,9 @@ from __future__ import annotations
 
 import contextlib
 import errno
-from collections.abc import Iterator, Mapping
+import functools
+import sqlite3
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 from quorepo.cluster.packs.gate import packs_inside
@@ -23,6 +25,7 @@ from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.database import fatal_from_os
 from quorepo.cluster.state.machine_packs import pack_problem
+from quorepo.cluster.state.pack_table import has_pack
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout, write_durably
@@ -63,7 +66,6 @@ def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> s
     Raises FatalError.
     """
     group, applied = store.group, store.applied_index
-    holders = store.pack_digests()
     coming: set[bytes] = set()
     written: dict[tuple[str, bytes], None] = {}
     synced = _synced_index(layout)
@@ -71,20 +73,28 @@ def restore_packs(layout: GroupLayout, store: StateStore, journal: Journal) -> s
     index = max(1, journal.first_index(group), min(synced, applied) + 1)
     with _ending_on_failure(f"restoring packs of group {group}"):
         while records := journal.read(group, index, journal.last_index(group) + 1, _READ_BYTES):
-            for data, at, _term in records:
-                for repository_id, pack in _packs_of(data):
-                    if at > applied:
-                        coming.add(pack.digest)
-                    known = repository_id, pack.digest
-                    named = repository_id in holders.get(pack.digest, ())
-                    if known not in written and _restore(layout, repository_id, pack, named=named):
-                        written[known] = None
+            packs = [(at, *brought) for data, at, _term in records for brought in _packs_of(data)]
+            keys = [(repository_id, pack.digest) for _, repository_id, pack in packs]
+            in_state = store.read("reading packs of", functools.partial(_in_state, keys))
+            for at, repository_id, pack in packs:
+                if at > applied:
+                    coming.add(pack.digest)
+                known = repository_id, pack.digest
+                named = known in in_state
+                if known not in written and _restore(layout, repository_id, pack, named=named):
+                    written[known] = None
             index = records[-1][1] + 1
         if written:
             sync_packs(layout, list(written))
         if synced != applied:
             write_durably(_record(layout), b"%d\n" % applied)
     return coming
+
+
+def _in_state(
+    packs: Iterable[tuple[str, bytes]], connection: sqlite3.Connection
+) -> set[tuple[str, bytes]]:
+    return {pack for pack in packs if has_pack(connection, *pack)}
 
 
 def _packs_of(data: bytes) -> Iterator[tuple[str, log_pb2.PackAddition]]:

@@ -12,9 +12,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import dataclasses
+import functools
+import itertools
 import logging
 import sqlite3
-from collections.abc import Callable, Container, Mapping, Sequence
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -23,7 +26,14 @@ from quorepo.cluster.packs.exchange import PackExchange
 from quorepo.cluster.packs.gate import pack_header
 from quorepo.cluster.packs.rate_limit import RateLimit
 from quorepo.cluster.peer.clients import PeerAddress
-from quorepo.cluster.state.pack_table import PackPlace, count_live_packs, live_packs
+from quorepo.cluster.state.pack_table import (
+    PackPlace,
+    has_pack,
+    is_live,
+    live_packs_page,
+    live_totals,
+    pack_holders,
+)
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack, retire_packs
@@ -38,12 +48,23 @@ log = logging.getLogger(__name__)
 _NAMED_MAX = 1000  # digests in a status
 # Where nothing is missing: a look at the files of 100,000 packs takes seconds that commits miss.
 _LOOK_INTERVAL_S = 3600.0
+_COUNT_SHARE_MAX = 0.002  # of the time; a count reads the whole pack table
 
 
 @dataclasses.dataclass(slots=True)
 class _Known:
     total: int = 0
-    missing: list[PackPlace] = dataclasses.field(default_factory=list)
+    missing: dict[PackPlace, None] = dataclasses.field(default_factory=dict)
+    missing_bytes: int = 0
+
+    def add(self, place: PackPlace) -> None:
+        self.missing[place] = None
+        self.missing_bytes += place.pack_bytes + place.index_bytes
+
+    def discard(self, place: PackPlace) -> None:
+        if place in self.missing:
+            del self.missing[place]
+            self.missing_bytes -= place.pack_bytes + place.index_bytes
 
 
 class PackRepair:
@@ -70,6 +91,8 @@ class PackRepair:
         self._interval_s = interval_s
         self._metrics = metrics
         self._known: dict[int, _Known] = {}
+        self._counted: dict[int, tuple[int, int]] = {}  # the state that each total is of
+        self._count_at_s: dict[int, float] = {}  # no count before this monotonic time
         self._asked = asyncio.Event()
         self._loop: asyncio.AbstractEventLoop | None = None
         held.on_lost = self._look_soon
@@ -79,8 +102,8 @@ class PackRepair:
         known = self._known.get(group.group, _Known())
         group.packs_total = known.total
         group.packs_missing = len(known.missing)
-        group.missing_bytes = sum(p.pack_bytes + p.index_bytes for p in known.missing)
-        group.missing_digests.extend(p.digest for p in known.missing[:_NAMED_MAX])
+        group.missing_bytes = known.missing_bytes
+        group.missing_digests.extend(p.digest for p in itertools.islice(known.missing, _NAMED_MAX))
 
     async def run(self) -> None:
         """Runs for ever."""
@@ -93,10 +116,11 @@ class PackRepair:
                 if due:
                     look_at = loop.time() + _LOOK_INTERVAL_S
                 for group in self._layouts:
-                    if due or self._known.get(group, _Known()).missing:
+                    if due:
                         await self.look(group)
                     else:
                         await self._count(group)
+                        await self._fetch_missing(group)
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._asked.wait(), self._interval_s)
         finally:
@@ -114,39 +138,67 @@ class PackRepair:
                 self._loop.call_soon_threadsafe(self._asked.set)
 
     async def _count(self, group: int) -> None:
-        """For the status; nothing is missing."""
+        """Counts the packs for the status, if the state has changed."""
+        if time.monotonic() < self._count_at_s.get(group, 0.0):
+            return
+        reader = self._readers[group]
         with contextlib.suppress(QuorepoError):  # no state just now: the last count stands
-            total = await self._in_thread(self._readers[group].read, count_live_packs)
-            self._known[group] = _Known(total)
+            applied = await self._in_thread(reader.applied)
+            if applied != self._counted.get(group):
+                total, cpu_s = await self._in_thread(reader.read, _timed_count)
+                self._known.setdefault(group, _Known()).total = total
+                self._counted[group] = applied
+                self._count_at_s[group] = time.monotonic() + cpu_s / _COUNT_SHARE_MAX
 
     async def look(self, group: int) -> None:
-        """Finds what is missing in a group, and fetches it."""
+        """Finds what is missing in a group, page by page, and fetches it."""
+        reader, known = self._readers[group], _Known()
+        page: list[PackPlace] = []
         try:
-            known = await self._in_thread(self._compare, group)
+            while page := await self._in_thread(
+                reader.read, functools.partial(live_packs_page, after=page[-1] if page else None)
+            ):
+                known.total += len(page)
+                for place in await self._in_thread(self._missing_among, group, page):
+                    known.add(place)
         except QuorepoError as error:
             log.info("search for missing packs failed", extra=fields(group=group, error=str(error)))
             return
         self._known[group] = known
-        self._metrics.packs_missing.labels(group).set(len(known.missing))
+        self._counted.pop(group, None)  # the pages may be of several states
+        await self._fetch_missing(group)
+
+    async def _fetch_missing(self, group: int) -> None:
+        """Fetches the packs that are on record as missing."""
+        known = self._known.get(group, _Known())
+        gauge = self._metrics.packs_missing.labels(group)
+        gauge.set(len(known.missing))
         if not known.missing:
             return
         log.warning("packs are missing", extra=fields(group=group, packs=len(known.missing)))
         for place in list(known.missing):
-            if await self._restore(group, place):
-                known.missing.remove(place)
-                self._metrics.packs_missing.labels(group).set(len(known.missing))
+            try:
+                is_missing = await self._in_thread(self._missing_among, group, [place])
+            except QuorepoError as error:
+                log.info("missing packs not fetched", extra=fields(group=group, error=str(error)))
+                return
+            if not is_missing or await self._restore(group, place):
+                known.discard(place)
+                gauge.set(len(self._known[group].missing))  # a newer look may have ended meanwhile
 
-    def _compare(self, group: int) -> _Known:
+    def _missing_among(self, group: int, places: Iterable[PackPlace]) -> list[PackPlace]:
         layout = self._layouts[group]
-        places, deleted = self._readers[group].read(_places)
-        missing = [place for place in places if not _there(layout, place, deleted)]
-        if missing:
-            # A pack that a transaction took out meanwhile is not missing, nor is one whose
-            # repository was deleted or taken back.
-            now, deleted = self._readers[group].read(_places)
-            still = set(now)
-            missing = [p for p in missing if p in still and not _there(layout, p, deleted)]
-        return _Known(len(places), missing)
+        absent = [place for place in places if not _there(layout, place, deleted=False)]
+        # A pack that a transaction took out meanwhile is not missing, nor is one whose repository
+        # was deleted or taken back.
+        return self._readers[group].read(
+            lambda connection: [
+                place
+                for place in absent
+                if is_live(connection, place)
+                and not _there(layout, place, deleted=_is_deleted(connection, place))
+            ]
+        )
 
     async def _restore(self, group: int, place: PackPlace) -> bool:
         header = pack_header(group, place)
@@ -175,10 +227,15 @@ class PackRepair:
         damaged, or the repository is just being deleted or taken back."""
         failpoint("repair.before_promote")
         layout = self._layouts[group]
-        deleted = place.repository_id in self._readers[group].read(_deleted)
-        try:
+
+        def promote(connection: sqlite3.Connection) -> None:
+            deleted = _is_deleted(connection, place)
             ensure_repository(layout, place.repository_id, place.object_format, deleted=deleted)
-            promote_pack(layout, place.repository_id, place.digest, deleted=deleted)
+            holders = pack_holders(connection, place.digest)
+            promote_pack(layout, place.repository_id, place.digest, holders, deleted=deleted)
+
+        try:
+            self._readers[group].read(promote)
         except FileNotFoundError:
             return False
         except CopyFailed as error:
@@ -191,33 +248,30 @@ class PackRepair:
 
     def _take_back_if_gone(self, group: int, place: PackPlace) -> None:
         """A transaction may have removed the pack while it was on its way."""
-        still = self._readers[group].read(
-            lambda connection: connection.execute(
-                "SELECT 1 FROM packs WHERE repository_id = ? AND digest = ?",
-                (place.repository_id, place.digest),
-            ).fetchone()
-        )
-        if still is None:
-            retire_packs(self._layouts[group], [(place.repository_id, place.digest)])
+        key = (place.repository_id, place.digest)
+        if not self._readers[group].read(lambda connection: has_pack(connection, *key)):
+            retire_packs(self._layouts[group], [key])
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(None, function, *arguments)
 
 
-def _deleted(connection: sqlite3.Connection) -> set[str]:
-    """Repositories whose folders belong into retired/."""
-    rows = connection.execute("SELECT repository_id FROM repositories WHERE deleted_ms IS NOT NULL")
-    return {row[0] for row in rows}
+def _timed_count(connection: sqlite3.Connection) -> tuple[int, float]:
+    """The number of live packs, and the CPU seconds that the count took."""
+    began_s = time.thread_time()
+    return live_totals(connection)[0], time.thread_time() - began_s
 
 
-def _places(connection: sqlite3.Connection) -> tuple[list[PackPlace], set[str]]:
-    return list(live_packs(connection)), _deleted(connection)
+def _is_deleted(connection: sqlite3.Connection, place: PackPlace) -> bool:
+    """Whether the folder of the pack's repository belongs into retired/."""
+    query = "SELECT 1 FROM repositories WHERE repository_id = ? AND deleted_ms IS NOT NULL"
+    return connection.execute(query, (place.repository_id,)).fetchone() is not None
 
 
-def _there(layout: GroupLayout, place: PackPlace, deleted: Container[str]) -> bool:
+def _there(layout: GroupLayout, place: PackPlace, *, deleted: bool) -> bool:
     """Whether the pack is in its repository's folder. A repository that is being deleted or
     undeleted may be in either place."""
     found = all(p.exists() for p in layout.pack_paths(place.repository_id, place.digest))
-    if found or place.repository_id not in deleted:
+    if found or not deleted:
         return found
     return all(p.exists() for p in layout.deleted_pack_paths(place.repository_id, place.digest))

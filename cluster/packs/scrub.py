@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import functools
 import hashlib
 import itertools
 import logging
 import math
 import os
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -31,7 +32,7 @@ from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.packs.rate_limit import RateLimit
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.state.pack_table import PackPlace, live_packs
+from quorepo.cluster.state.pack_table import PackPlace, is_live, live_packs_page, live_totals
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
@@ -136,21 +137,15 @@ class Scrubber:
     async def _pass(self) -> None:
         report = self._report
         self._shared_digests.clear()
-        work: list[tuple[int, PackPlace]] = []
+        totals: dict[int, tuple[int, int]] = {}
         for group in sorted(self._layouts):
-            try:
-                places = await self._in_thread(self._places, group)
-            except QuorepoError as error:
-                log.info("packs not verified", extra=fields(group=group, error=str(error)))
-                continue
-            work += [(group, place) for place in places]
-        report.packs_total = len(work)
-        report.bytes_total = sum(p.pack_bytes + p.index_bytes for _, p in work)
-        for group, place in work:
-            await self._check_suspects()
-            await self._check(group, place, report)
-            report.packs_checked += 1
-            report.bytes_checked += place.pack_bytes + place.index_bytes
+            with _skipping("packs not verified", group):
+                totals[group] = await self._in_thread(self._readers[group].read, live_totals)
+                report.packs_total += totals[group][0]
+                report.bytes_total += totals[group][1]
+        for group, (packs_left, bytes_left) in totals.items():
+            with _skipping("packs not verified", group):
+                await self._check_group(group, packs_left, bytes_left)
         left = await self._repair_missing(report)
         self._metrics.scrub_finished.set(time.time())
         report.passes += 1
@@ -160,8 +155,23 @@ class Scrubber:
         log.log(
             level,
             "packs verified",
-            extra=fields(packs=len(work), faults=len(report.faults), left=left),
+            extra=fields(packs=report.packs_checked, faults=len(report.faults), left=left),
         )
+
+    async def _check_group(self, group: int, packs_left: int, bytes_left: int) -> None:
+        """Checks all packs of a group, of which the report's totals expect so many."""
+        report = self._report
+        async for place in self._places(group):
+            await self._check_suspects()
+            await self._check(group, place, report)
+            size = place.pack_bytes + place.index_bytes
+            report.packs_checked += 1
+            report.bytes_checked += size
+            packs_left -= 1
+            bytes_left -= size
+        # Packs came and went during the pass.
+        report.packs_total -= packs_left
+        report.bytes_total -= bytes_left
 
     async def _check_suspects(self) -> None:
         """Checks suspect packs. Their faults go into the report of the running or the last pass."""
@@ -177,14 +187,10 @@ class Scrubber:
                 continue
             last_s.update(dict.fromkeys(due, now_s))
             self._shared_digests.clear()
-            try:
-                places = await self._in_thread(self._places, group)
-            except QuorepoError as error:
-                log.info("suspect packs not checked", extra=fields(group=group, error=str(error)))
-                continue
-            for place in places:
-                if place.digest in due:
-                    await self._check(group, place, self._report)
+            with _skipping("suspect packs not checked", group):
+                for digest in sorted(due):
+                    async for place in self._places(group, digest):
+                        await self._check(group, place, self._report)
             await self._repair_missing(self._report)
 
     async def _repair_missing(self, report: core_pb2.CoreNodeVerification) -> int:
@@ -210,7 +216,8 @@ class Scrubber:
         paths = _paths(self._layouts[group], place.repository_id, place.digest)
         kind = await self._fault_of(paths, place)
         self._metrics.scrubbed_bytes.inc(place.pack_bytes + place.index_bytes)
-        if not kind or place not in await self._in_thread(self._places, group, place.repository_id):
+        read = self._readers[group].read
+        if not kind or not await self._in_thread(read, functools.partial(is_live, place=place)):
             return  # it is right, or a transaction took it out meanwhile
         self._metrics.scrub_faults.labels(group, kind).inc()
         log.error(
@@ -294,11 +301,28 @@ class Scrubber:
             extra=fields(group=group, repository=place.repository_id, pack=place.digest.hex()),
         )
 
-    def _places(self, group: int, only: str = "") -> list[PackPlace]:
-        return self._readers[group].read(lambda connection: list(live_packs(connection, only=only)))
+    async def _places(self, group: int, digest: bytes | None = None) -> AsyncIterator[PackPlace]:
+        """The live packs, or those with one digest. Holds one page, and no transaction."""
+        after = None
+        while page := await self._in_thread(
+            self._readers[group].read,
+            functools.partial(live_packs_page, after=after, digest=digest),
+        ):
+            for place in page:
+                yield place
+            after = page[-1]
 
     async def _in_thread(self, function: Callable[..., Any], *arguments: Any) -> Any:
         return await asyncio.get_running_loop().run_in_executor(None, function, *arguments)
+
+
+@contextlib.contextmanager
+def _skipping(message: str, group: int) -> Iterator[None]:
+    """Logs that the group's state can't be read just now, and leaves the block."""
+    try:
+        yield
+    except QuorepoError as error:
+        log.info(message, extra=fields(group=group, error=str(error)))
 
 
 def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> tuple[Path, Path]:

@@ -12,6 +12,9 @@ way waits for. What the journal names is read from the journal, in pieces, on th
 last check and the removal from `DurablePacks` are one task there, so that no entry comes between. A
 file that is staged again meanwhile is another file, and stays.
 
+The search starts from the files that may go, and asks the state about each. So it reads neither the
+rows nor the folders of the other repositories, and a file that a listing misses merely stays.
+
 A purged repository has no retention. The sweep first has the log cut up to the purge, because the
 log of a quiet cluster would name its packs for months.
 """
@@ -22,12 +25,13 @@ import asyncio
 import contextlib
 import dataclasses
 import functools
+import itertools
 import logging
 import os
 import shutil
 import sqlite3
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from quorepo.cluster.core_metrics import ClusterMetrics
@@ -40,13 +44,14 @@ from quorepo.cluster.raft.journal import LogEntry
 from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.pack_table import (
     disposable_repositories,
+    is_needed,
     kept_removed_packs,
-    live_packs,
+    pack_holders,
 )
 from quorepo.cluster.state.purge_lookups import last_purge_index, purged_up_to
 from quorepo.cluster.state.recovery_schema import retention_horizon_ms
 from quorepo.cluster.state.store import StateStore
-from quorepo.storage.disk.inventory import repository_packs, retired_packs
+from quorepo.storage.disk.inventory import names_in, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, fsync_dir
 from quorepo.storage.disk.links import sweep_copies
 from quorepo.storage.logs import fields
@@ -56,6 +61,7 @@ log = logging.getLogger(__name__)
 _INTERVAL_S = 600.0
 _UPLOAD_AGE_S_MIN = 3600.0
 _READ_BYTES = 256 * 1024  # of the log, per errand on the Raft thread
+_PAGE_ITEMS = 1000  # per query, and per errand on the Raft thread
 _SWEPT = ".swept.tmp"
 
 
@@ -134,20 +140,35 @@ class Sweeper:
             found = await loop.run_in_executor(None, self._find, group, extent.first_index)
             if not found:
                 return 0
-            named, scanned = await self._named_by_log(group)
-            kept = named | self._wanted(group)
-            found = [item for item in found if not item.digests & kept]
-            layout = self._layouts[group]
-            elsewhere = await loop.run_in_executor(None, _staying, layout, found)
-            found = await asyncio.wrap_future(
-                self._host.run_on(group, lambda raft: self._let_go(raft, found, elsewhere, scanned))
-            )
-            removed: int = await loop.run_in_executor(None, self._remove, layout, found)
+            removed = await self._sweep_found(group, found)
         if removed:
             log.info(
                 "files removed after their retention", extra=fields(group=group, files=removed)
             )
         return removed
+
+    async def _sweep_found(self, group: int, found: list[_Found]) -> int:
+        """Removes the files that neither the log nor a snapshot needs, page by page."""
+        layout, store = self._layouts[group], self._stores[group]
+        named, scanned = await self._named_by_log(group, 0)
+        kept = named | self._wanted(group)
+        found = await asyncio.to_thread(_without, found, kept)
+        elsewhere = await asyncio.to_thread(
+            store.read, "looking for other copies in", functools.partial(_staying, layout, found)
+        )
+
+        def let_go(page: list[_Found], scanned: int) -> Awaitable[list[_Found]]:
+            return asyncio.wrap_future(
+                self._host.run_on(group, lambda raft: self._let_go(raft, page, elsewhere, scanned))
+            )
+
+        removed = 0
+        for start in range(0, len(found), _PAGE_ITEMS):
+            named, scanned = await self._named_by_log(group, scanned)
+            kept |= named
+            page = await let_go(_without(found[start : start + _PAGE_ITEMS], kept), scanned)
+            removed += await asyncio.to_thread(self._remove, layout, page)
+        return removed + await asyncio.to_thread(sweep_copies, layout.copies)
 
     # ---- what there is; on a thread
 
@@ -159,52 +180,36 @@ class Sweeper:
         layout, store = self._layouts[group], self._stores[group]
         self._sweep_uploads(layout, group)
         for folder in (layout.retired, layout.retired_pack_folder):
-            for half in list(folder.glob(f"*{_SWEPT}")):  # of a sweep that did not end
+            for name in list(names_in(folder, _SWEPT)):  # of a sweep that did not end
+                half = folder / (name + _SWEPT)
                 shutil.rmtree(half) if half.is_dir() else half.unlink()
         staged = _staged(layout.quarantine, self._clock() - self._retention.quarantine_s)
+        retired = retired_packs(layout)  # before the state is read, which then knows why
         retention_ms = int(1000 * self._retention.retired_s)
 
-        def look(
-            connection: sqlite3.Connection,
-        ) -> tuple[set[bytes], set[bytes], set[str], set[str]]:
+        def look(connection: sqlite3.Connection) -> list[_Found]:
             horizon_ms = retention_horizon_ms(connection, store.log_time_ms, retention_ms)
-            return (
-                {pack.digest for pack in live_packs(connection, horizon_ms)},
-                kept_removed_packs(connection, horizon_ms, first_index),
-                disposable_repositories(connection, horizon_ms, first_index),
-                purged_up_to(connection, first_index),
-            )
+            found = [
+                _Found("quarantine", frozenset({digest}), tuple(files))
+                for digest, files in staged.items()
+                if not is_needed(connection, digest, horizon_ms)
+                or _is_in_force(connection, layout, digest)  # the staged files are a duplicate
+            ]
+            kept = kept_removed_packs(connection, horizon_ms, first_index) if retired else set()
+            for digest in retired - kept:
+                if not is_needed(connection, digest, horizon_ms):
+                    pack, index = layout.retired_pack_paths(digest)
+                    files = _with_inodes(index, pack)
+                    found.append(_Found("retired pack", frozenset({digest}), files))
+            return [*found, *_of_deleted(connection, layout, horizon_ms, first_index)]
 
-        needed, kept, gone, purged = store.read("looking for what may be swept in", look)
-        in_repositories = (
-            {digest for _, digest in repository_packs(layout)} if staged or purged else set()
-        )
-        found = [
-            _Found("quarantine", frozenset({digest}), tuple(files))
-            for digest, files in sorted(staged.items())
-            # This is a duplicate of a pack that is in force and in its place.
-            if digest not in needed or digest in in_repositories
-        ]
-        for digest in sorted(retired_packs(layout) - needed - kept):
-            pack, index = layout.retired_pack_paths(digest)
-            found.append(_Found("retired pack", frozenset({digest}), _with_inodes(index, pack)))
-        for folder in sorted(layout.retired.glob("*.git")):
-            if folder.stem in gone or folder.stem in purged:
-                digests = frozenset(_digests_in(folder / "objects" / "pack"))
-                if folder.stem in purged:  # an entry that names such a pack finds the other link
-                    digests -= in_repositories
-                found.append(_Found("retired repository", digests, folder=folder))
-        for copy in sorted(layout.damaged.glob("*-pack-*")):
-            if copy.name.partition("-")[0] in purged:
-                found.append(_Found("retired pack", frozenset(), _with_inodes(copy)))
-        return found
+        return store.read("looking for what may be swept in", look)
 
     # ---- what the journal names; on the Raft thread, in pieces
 
-    async def _named_by_log(self, group: int) -> tuple[set[bytes], int]:
-        """The digests that entries name, and up to which index they were read."""
+    async def _named_by_log(self, group: int, scanned: int) -> tuple[set[bytes], int]:
+        """The digests that entries behind index `scanned` name, and the last index read."""
         named: set[bytes] = set()
-        scanned = 0
         loop = asyncio.get_running_loop()
         while True:
             read = functools.partial(_read_log, scanned=scanned, bytes_max=_READ_BYTES)
@@ -223,7 +228,7 @@ class Sweeper:
         if records and records[-1][1] < raft.log.last_index:
             return []  # too much is new; the next sweep tries again
         named = _named_in(records) | self._wanted(raft.group)
-        found = [item for item in found if not item.digests & named]
+        found = _without(found, named)
         for item in found:
             for digest in item.digests - elsewhere:
                 self._held.discard(raft.group, digest)
@@ -240,15 +245,58 @@ class Sweeper:
         for folder in (layout.quarantine, layout.retired, layout.retired_pack_folder):
             if folder.is_dir():
                 fsync_dir(folder)
-        return removed + sweep_copies(layout.copies)
+        return removed
 
 
-def _staying(layout: GroupLayout, found: Iterable[_Found]) -> set[bytes]:
-    """The packs in the folders of the repositories that stay, such as a deleted fork."""
-    staying = {digest for _, digest in repository_packs(layout)}
-    for folder in set(layout.retired.glob("*.git")) - {item.folder for item in found}:
-        staying |= _digests_in(folder / "objects" / "pack")
-    return staying
+def _of_deleted(
+    connection: sqlite3.Connection, layout: GroupLayout, horizon_ms: int, first_index: int
+) -> Iterator[_Found]:
+    """The files of the repositories that were deleted for good, or purged."""
+    purged = purged_up_to(connection, first_index)
+    retired = names_in(layout.retired, ".git")
+    while page := list(itertools.islice(retired, _PAGE_ITEMS)):
+        gone = disposable_repositories(connection, page, horizon_ms, first_index)
+        for repository_id in gone | purged.intersection(page):
+            folder = layout.retired / f"{repository_id}.git"
+            digests = _digests_in(folder / "objects" / "pack")
+            if repository_id in purged:  # an entry that names such a pack finds the other link
+                digests = {one for one in digests if not _is_in_force(connection, layout, one)}
+            yield _Found("retired repository", frozenset(digests), folder=folder)
+    for copy in sorted(layout.damaged.glob("*-pack-*")):
+        if copy.name.partition("-")[0] in purged:
+            yield _Found("retired pack", frozenset(), _with_inodes(copy))
+
+
+def _without(found: Iterable[_Found], kept: set[bytes]) -> list[_Found]:
+    return [item for item in found if item.digests.isdisjoint(kept)]
+
+
+def _is_in_force(connection: sqlite3.Connection, layout: GroupLayout, digest: bytes) -> bool:
+    """Whether a living repository has the pack in its set, and both files in its folder."""
+    holders = pack_holders(connection, digest, deleted_too=False)
+    return any(_are_there(layout.pack_paths(holder, digest)) for holder in holders)
+
+
+def _staying(
+    layout: GroupLayout, found: Sequence[_Found], connection: sqlite3.Connection
+) -> set[bytes]:
+    """The found packs that are also in a repository that stays, such as a deleted fork."""
+    going = {item.folder.stem for item in found if item.folder}
+    return {
+        digest
+        for digest in {digest for item in found for digest in item.digests}
+        if any(
+            _are_there(paths(holder, digest))
+            for holder in pack_holders(connection, digest)
+            if holder not in going
+            # The first again, because apply may undelete the repository in between.
+            for paths in (layout.pack_paths, layout.deleted_pack_paths, layout.pack_paths)
+        )
+    }
+
+
+def _are_there(paths: Iterable[Path]) -> bool:
+    return all(path.exists() for path in paths)
 
 
 def _read_log(raft: RaftGroup, scanned: int, bytes_max: int) -> list[LogEntry]:

@@ -6,8 +6,9 @@ Reads only; used on copies of a state as well as on the state in force.
 
 from __future__ import annotations
 
+import json
 import sqlite3
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from quorepo.internal.v1 import log_pb2
@@ -26,28 +27,66 @@ class PackPlace(NamedTuple):
 
 
 _KEPT = "r.purge_ms > (SELECT log_time_ms FROM position)"  # tombstones that can be taken back
+_LIVE_PACKS = (  # CROSS JOIN: in this order. SQLite might begin with all repositories.
+    "FROM packs AS p CROSS JOIN repositories AS r USING (repository_id)"
+    f" WHERE (r.deleted_ms IS NULL OR {_KEPT})"
+)
+_PAGE_PACKS = 1000
 
 
-def live_packs(
-    connection: sqlite3.Connection, deleted_after_ms: int | None = None, *, only: str = ""
+def _places(
+    connection: sqlite3.Connection, rest: str, values: Sequence[object] = ()
 ) -> Iterator[PackPlace]:
-    """The packs of all repositories that are not deleted or can be undeleted, by repository; with
-    `deleted_after_ms` also of those that were deleted after that log time. `only` names one
-    repository."""
-    horizon = (1 << 62) if deleted_after_ms is None else deleted_after_ms
     rows = connection.execute(
-        "SELECT p.repository_id, r.object_format, p.digest, p.index_digest, p.pack_bytes,"  # noqa: S608
-        " p.index_bytes FROM packs AS p JOIN repositories AS r USING (repository_id)"
-        f" WHERE (r.deleted_ms IS NULL OR r.deleted_ms > :horizon OR {_KEPT})"
-        f" {'AND repository_id = :only' if only else ''}"
-        " ORDER BY p.repository_id, p.added_counter, p.digest",
-        {"horizon": horizon, "only": only},
+        "SELECT p.repository_id, r.object_format, p.digest, p.index_digest, p.pack_bytes,"
+        f" p.index_bytes {_LIVE_PACKS} {rest}",
+        values,
     )
-    for repository_id, number, digest, index_digest, pack_bytes, index_bytes in rows:
-        yield PackPlace(
-            repository_id, ObjectFormat.from_number(number), digest, index_digest, pack_bytes,
-            index_bytes,
-        )  # fmt: skip
+    for repository_id, number, *described in rows:
+        yield PackPlace(repository_id, ObjectFormat.from_number(number), *described)
+
+
+def live_packs(connection: sqlite3.Connection) -> Iterator[PackPlace]:
+    """The packs of all repositories that are not deleted or can be undeleted, by repository."""
+    return _places(connection, "ORDER BY p.repository_id, p.added_counter, p.digest")
+
+
+def live_packs_page(
+    connection: sqlite3.Connection, after: PackPlace | None, digest: bytes | None = None
+) -> list[PackPlace]:
+    """The next of `live_packs` behind `after`, or only those with `digest`. Empty at the end.
+
+    The order is that of the table's key, so the pages miss no pack that was live all the time.
+    """
+    key = (after.repository_id, after.digest) if after else ("", b"")
+    if digest is None:
+        rest = "AND (p.repository_id, p.digest) > (?, ?) ORDER BY p.repository_id, p.digest"
+    else:
+        rest = "AND p.repository_id > ? AND p.digest = ? ORDER BY p.repository_id"
+    return list(_places(connection, f"{rest} LIMIT ?", (key[0], digest or key[1], _PAGE_PACKS)))
+
+
+def is_live(connection: sqlite3.Connection, place: PackPlace) -> bool:
+    """Whether `live_packs` gives this pack of this repository."""
+    key = (place.repository_id, place.digest)
+    return place in list(_places(connection, "AND p.repository_id = ? AND p.digest = ?", key))
+
+
+def has_pack(connection: sqlite3.Connection, repository_id: str, digest: bytes) -> bool:
+    """Whether the pack is in the set of the repository, which may be deleted."""
+    query = "SELECT 1 FROM packs WHERE repository_id = ? AND digest = ?"
+    return connection.execute(query, (repository_id, digest)).fetchone() is not None
+
+
+def is_needed(connection: sqlite3.Connection, digest: bytes, horizon_ms: int) -> bool:
+    """Whether a repository has the pack that lives, can be undeleted, or was deleted after log
+    time `horizon_ms`."""
+    row = connection.execute(
+        "SELECT 1 FROM packs AS p CROSS JOIN repositories AS r USING (repository_id)"  # noqa: S608
+        f" WHERE p.digest = ? AND (r.deleted_ms IS NULL OR r.deleted_ms > ? OR {_KEPT}) LIMIT 1",
+        (digest, horizon_ms),
+    ).fetchone()
+    return row is not None
 
 
 def live_additions(
@@ -69,22 +108,24 @@ def live_additions(
         yield holder, log_pb2.PackAddition(encoding=log_pb2.PACK_ENCODING_FILE, **described)
 
 
-def count_live_packs(connection: sqlite3.Connection) -> int:
-    """How many `live_packs` gives."""
-    (count,) = connection.execute(
-        "SELECT count(*) FROM packs AS p JOIN repositories AS r USING (repository_id)"  # noqa: S608
-        f" WHERE r.deleted_ms IS NULL OR {_KEPT}"
+def live_totals(connection: sqlite3.Connection) -> tuple[int, int]:
+    """How many packs `live_packs` gives, and the bytes of their files. SQLite reads the whole table
+    for this, without holding the interpreter."""
+    count, size = connection.execute(
+        f"SELECT count(*), coalesce(sum(p.pack_bytes + p.index_bytes), 0) {_LIVE_PACKS}"
     ).fetchone()
-    return int(count)
+    return count, size
 
 
-def pack_holders(connection: sqlite3.Connection, digest: bytes) -> Iterator[str]:
+def pack_holders(
+    connection: sqlite3.Connection, digest: bytes, *, deleted_too: bool = True
+) -> Iterator[str]:
     """Repositories that have the pack in their set, the living first, then the deleted ones, the
     last deleted first. Reads no more than is taken, and no row of a repository without the pack."""
-    for condition in (
-        "r.deleted_ms IS NULL",
-        "r.deleted_ms IS NOT NULL ORDER BY r.deleted_ms DESC",
-    ):
+    conditions = ["r.deleted_ms IS NULL"]
+    if deleted_too:
+        conditions.append("r.deleted_ms IS NOT NULL ORDER BY r.deleted_ms DESC")
+    for condition in conditions:
         rows = connection.execute(
             # CROSS JOIN: in this order. SQLite might begin with all deleted repositories.
             "SELECT r.repository_id FROM packs AS p CROSS JOIN repositories AS r"  # noqa: S608
@@ -96,17 +137,18 @@ def pack_holders(connection: sqlite3.Connection, digest: bytes) -> Iterator[str]
 
 
 def disposable_repositories(
-    connection: sqlite3.Connection, horizon_ms: int, first_index: int
+    connection: sqlite3.Connection, among: Sequence[str], horizon_ms: int, first_index: int
 ) -> set[str]:
-    """Repositories deleted at or before log time `horizon_ms` by an entry before `first_index`,
-    for good. A deletion that was cut from the history counts as such an entry."""
+    """The repositories `among` these that an entry before `first_index` deleted for good, at or
+    before log time `horizon_ms`. A deletion that was cut from the history counts as such an entry.
+    """
     rows = connection.execute(
         "SELECT r.repository_id FROM repositories AS r LEFT JOIN transactions AS t"  # noqa: S608
         " ON t.repository_id = r.repository_id AND t.kind = 'delete'"
-        " WHERE r.deleted_ms IS NOT NULL AND r.deleted_ms <= ?"
+        " WHERE r.repository_id IN (SELECT value FROM json_each(?)) AND r.deleted_ms <= ?"
         f" AND ({_KEPT}) IS NOT TRUE"
         " GROUP BY r.repository_id HAVING coalesce(max(t.log_index), 0) < ?",
-        (horizon_ms, first_index),
+        (json.dumps(among), horizon_ms, first_index),
     )
     return {row[0] for row in rows}
 

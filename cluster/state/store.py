@@ -46,7 +46,7 @@ from quorepo.cluster.state.generations import (
     state_path,
 )
 from quorepo.cluster.state.machine import Position, apply_entries, load_position
-from quorepo.cluster.state.pack_table import pack_holders
+from quorepo.cluster.state.pack_table import has_pack, pack_holders
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import make_room
@@ -226,15 +226,7 @@ class StateStore:
 
     def _removed(self, packs: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
         """Those of `packs` that no later entry of the same batch has added again."""
-        return [
-            (repository_id, digest)
-            for repository_id, digest in packs
-            if self._connection.execute(
-                "SELECT 1 FROM packs WHERE repository_id = ? AND digest = ?",
-                (repository_id, digest),
-            ).fetchone()
-            is None
-        ]
+        return [pack for pack in packs if not has_pack(self._connection, *pack)]
 
     def _still_deleted(self, repository_ids: Iterable[str]) -> list[str]:
         """Those of `repository_ids` that no later entry of the same batch has taken back."""
@@ -345,20 +337,6 @@ class StateStore:
                     (repository_id,),
                 ).fetchone()
             ]
-
-    def pack_digests(self) -> dict[bytes, list[str]]:
-        """Every digest in the pack table, with the repositories, deleted ones too, that have it.
-
-        A sweep must not touch these, nor those that entries still in the journal name.
-        """
-        holders: dict[bytes, list[str]] = {}
-        with self._reading("reading packs of") as connection:
-            rows = connection.execute(
-                "SELECT digest, repository_id FROM packs ORDER BY digest, repository_id"
-            )
-            for digest, repository_id in rows:
-                holders.setdefault(digest, []).append(repository_id)
-        return holders
 
     def removed_among(self, packs: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
         """Those of the packs (repository id, digest) that the repository had once and has no more:

@@ -1,12 +1,14 @@
 """Lists the repositories and packs on a node's disk, regardless of the node's state.
 
-Apply takes no lock, so it may move a repository between two listings.
+Apply takes no lock, so it may move a repository during a listing. Listings of repositories are lazy
+and in no order, because a folder may hold hundreds of thousands.
 """
 
 from __future__ import annotations
 
 import contextlib
 import os
+from collections.abc import Iterator
 from pathlib import Path
 
 from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
@@ -22,19 +24,33 @@ def retired_packs(layout: GroupLayout) -> set[bytes]:
     return _named_packs(layout.retired_pack_folder)
 
 
-def repository_ids(layout: GroupLayout) -> list[str]:
+def names_in(folder: Path, suffix: str) -> Iterator[str]:
+    """The names in a folder that end with `suffix`, without it; none if the folder is missing."""
+    with contextlib.suppress(FileNotFoundError), os.scandir(folder) as entries:
+        for entry in entries:
+            if entry.name.endswith(suffix):
+                yield entry.name.removesuffix(suffix)
+
+
+def repository_ids(layout: GroupLayout) -> Iterator[str]:
     """The ids of the repositories that have a folder and are not retired."""
-    return sorted(path.name.removesuffix(".git") for path in layout.repositories.glob("*.git"))
+    return names_in(layout.repositories, ".git")
 
 
-def repository_packs(layout: GroupLayout) -> list[tuple[str, bytes]]:
+def repository_packs(layout: GroupLayout) -> Iterator[tuple[str, bytes]]:
     """(repository id, digest) of all pack files in repositories of the group, halves too."""
-    found = []
-    for folder in sorted(layout.repositories.glob("*.git/objects/pack")):
-        repository_id = folder.parent.parent.name.removesuffix(".git")
-        with contextlib.suppress(FileNotFoundError):  # apply retired the repository meanwhile
-            found += [(repository_id, digest) for digest in sorted(_named_packs(folder))]
-    return found
+    for repository_id, packs, indexes in _packs_by_repository(layout.repositories):
+        yield from ((repository_id, digest) for digest in sorted(packs | indexes))
+
+
+def _packs_by_repository(parent: Path) -> Iterator[tuple[str, set[bytes], set[bytes]]]:
+    """Each repository in `parent`, with the digests of its .pack and of its .idx files."""
+    for repository_id in names_in(parent, ".git"):
+        try:
+            packs, indexes = _digests(parent / f"{repository_id}.git/objects/pack", "pack-")
+        except (FileNotFoundError, NotADirectoryError):
+            continue  # apply moved the repository meanwhile, or the disk lost the folder
+        yield repository_id, packs, indexes
 
 
 def _named_packs(folder: Path) -> set[bytes]:
@@ -50,15 +66,17 @@ def held_packs(layout: GroupLayout) -> set[bytes]:
     held = _complete_pairs(layout.quarantine, "")
     if layout.retired_pack_folder.is_dir():
         held |= _complete_pairs(layout.retired_pack_folder, "pack-")
-    for folder in layout.repositories.glob("*.git/objects/pack"):
-        held |= _complete_pairs(folder, "pack-")
+    for _, packs, indexes in _packs_by_repository(layout.repositories):
+        held |= packs & indexes
     return held
 
 
 def packs_anywhere(layout: GroupLayout) -> set[bytes]:
     """`held_packs`, and the packs of deleted repositories that are still in retired/."""
-    folders = layout.retired.glob("*.git/objects/pack")
-    return held_packs(layout).union(*(_complete_pairs(folder, "pack-") for folder in folders))
+    held = held_packs(layout)
+    for _, packs, indexes in _packs_by_repository(layout.retired):
+        held |= packs & indexes
+    return held
 
 
 def _complete_pairs(folder: Path, prefix: str) -> set[bytes]:

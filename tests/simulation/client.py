@@ -11,7 +11,7 @@ import functools
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
-from support.state.state_log import REPOSITORY, command, oid, transaction, update
+from support.state.state_log import REPOSITORY, command, oid, pack_table, transaction, update
 
 from quorepo.cluster.packs.gate import pack_needs
 from quorepo.cluster.raft.interface import Outcome, Proposal
@@ -129,7 +129,7 @@ class Clients:
     def _replacement(self, node: Node, number: int) -> log_pb2.ReplacePacks | None:
         """Consolidation of what a node knows to be in a repository."""
         repository_id = self._rng.choice(_REPOSITORIES)
-        known = node.packs.stores[1].pack_digests()
+        known = pack_table(node.packs.stores[1])
         packs = [digest for digest, holders in known.items() if repository_id in holders]
         if not packs:
             return None

@@ -14,6 +14,8 @@ import random
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
+from support.state.state_log import pack_table
+
 from quorepo.cluster.apply import ApplyThread, DiskActions
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.packs.inline_packs import restore_packs, sync_packs_now
@@ -133,7 +135,7 @@ class PackFiles:
     def check(self, group: int) -> None:
         """The rule of the module."""
         names, layout = self._node.disk.names, self.layouts[group]
-        for digest, repositories in self.stores[group].pack_digests().items():
+        for digest, repositories in pack_table(self.stores[group]).items():
             for repository_id in repositories:
                 paths = layout.pack_paths(repository_id, digest)
                 for path, data in zip(paths, self._contents[digest], strict=True):

@@ -116,7 +116,7 @@ class VirtualOs:
     def scandir(self, path: Any) -> Any:
         """The entries, of which only names are asked."""
         if isinstance(path, VirtualPath):
-            return contextlib.nullcontext(list(path.iterdir()))
+            return contextlib.nullcontext(sorted(path.glob("*")))
         return os.scandir(path)
 
     def file(self, descriptor: Any, *arguments: Any, **options: Any) -> Any:

@@ -12,6 +12,7 @@ from quorepo.cluster.state.database import initialize
 from quorepo.cluster.state.effects import Applied
 from quorepo.cluster.state.export import export_lines
 from quorepo.cluster.state.machine import apply_entry
+from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.objectformat import ObjectFormat
 
@@ -297,6 +298,15 @@ class Machine:
 
     def export(self) -> bytes:
         return b"".join(export_lines(self.connection))
+
+
+def pack_table(store: StateStore) -> dict[bytes, list[str]]:
+    """Every digest in the pack table, with the repositories, deleted ones too, that have it."""
+    query = "SELECT digest, repository_id FROM packs ORDER BY digest, repository_id"
+    holders: dict[bytes, list[str]] = {}
+    for digest, repository_id in store.read("reading", lambda c: c.execute(query).fetchall()):
+        holders.setdefault(digest, []).append(repository_id)
+    return holders
 
 
 def result_of(applied: Applied) -> log_pb2.Result:

@@ -235,7 +235,8 @@ async def test_the_disk_is_not_searched_again_and_again_while_nothing_is_missing
         lose(node.layout.pack_paths(repository_id, LOST.digest))
     node.others.reachable = False
     node.held.on_lost()  # type: ignore[misc]
-    await until(lambda: len(looks) > 5)
+    await until(lambda: node.others.refused > 5)
+    assert looks == [GROUP, GROUP], "a retry asks only for the packs that are missing"
     running.cancel()
     await asyncio.gather(running, return_exceptions=True)
 

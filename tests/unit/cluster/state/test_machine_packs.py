@@ -14,6 +14,7 @@ from support.state.state_log import (
     Machine,
     RecordingFiles,
     pack,
+    pack_table,
     pruning,
     replacement,
     result_of,
@@ -196,7 +197,7 @@ def test_removed_pack_moves_to_retired_and_can_come_back(
     log.command(transaction(update(MAIN, 1), packs=[pack(1)]))
     log.command(replacement([1], [9]))
     store.apply_batch(log.entries, files)
-    assert repository_packs(layout) == [(REPOSITORY, merged)]
+    assert sorted(repository_packs(layout)) == [(REPOSITORY, merged)]
     assert retired_packs(layout) == {first}
     assert held_packs(layout) == {first, merged}
     # The same bytes are pushed again: nothing was staged, the removed file serves.
@@ -206,7 +207,7 @@ def test_removed_pack_moves_to_retired_and_can_come_back(
     stage(layout, 10)
     log.command(replacement([1], [10]))
     store.apply_batch(log.entries, files)
-    assert repository_packs(layout) == sorted([(REPOSITORY, merged), (REPOSITORY, again)])
+    assert sorted(repository_packs(layout)) == sorted([(REPOSITORY, merged), (REPOSITORY, again)])
     assert retired_packs(layout) == {first}
 
 
@@ -259,7 +260,7 @@ def test_crash_between_commit_and_retirement_is_repaired_by_the_next_start(
         files.tidy(reopened)
     finally:
         reopened.close()
-    assert repository_packs(layout) == [(REPOSITORY, merged)]
+    assert sorted(repository_packs(layout)) == [(REPOSITORY, merged)]
     assert retired_packs(layout) == {first, second}
 
 
@@ -273,10 +274,10 @@ def test_pack_of_two_repositories_leaves_only_the_one(
     log.command(transaction(update(MAIN, 1), packs=[pack(1)], repository_id="other"))
     log.command(replacement([1], [9]))
     store.apply_batch(log.entries, files)
-    assert repository_packs(layout) == [("other", first), (REPOSITORY, merged)]
+    assert sorted(repository_packs(layout)) == [("other", first), (REPOSITORY, merged)]
     log.command(replacement([1], [9], repository_id="other"))
     store.apply_batch(log.entries, files)
-    assert repository_packs(layout) == [("other", merged), (REPOSITORY, merged)]
+    assert sorted(repository_packs(layout)) == [("other", merged), (REPOSITORY, merged)]
     assert retired_packs(layout) == {first}
 
 
@@ -355,12 +356,12 @@ def test_folder_is_what_the_table_says_after_any_deaths(
         countdown = 0
         reopened = StateStore.open(layout)
         try:
-            table = sorted(reopened.pack_digests())
+            table = sorted(pack_table(reopened))
             ever = [(REPOSITORY, digest) for entry in log.entries for digest in added_by(entry)]
             removed = {digest for _, digest in reopened.removed_among(ever)}
         finally:
             reopened.close()
-        assert [digest for _, digest in repository_packs(layout)] == table
+        assert sorted(digest for _, digest in repository_packs(layout)) == table
         assert removed <= retired_packs(layout)
         assert set(table) | removed <= held_packs(layout)
 

@@ -11,7 +11,15 @@ import threading
 from pathlib import Path
 
 import pytest
-from support.state.state_log import REPOSITORY, Log, RecordingFiles, pack, transaction, update
+from support.state.state_log import (
+    REPOSITORY,
+    Log,
+    RecordingFiles,
+    pack,
+    pack_table,
+    transaction,
+    update,
+)
 
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.database import fatal_from_sqlite, reader_error
@@ -188,7 +196,7 @@ def test_retired_packs_stay_named(store: StateStore) -> None:
     log.command(transaction(update(MAIN, 1), packs=[pack(1)], repository_id="a"))
     log.command(DELETE)
     store.apply_batch(log.entries, RecordingFiles())
-    assert store.pack_digests() == {
+    assert pack_table(store) == {
         pack(1).digest: ["a", REPOSITORY],
         pack(2).digest: [REPOSITORY],
     }

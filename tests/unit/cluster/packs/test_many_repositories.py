@@ -1,0 +1,243 @@
+"""What a node does regularly, or for one fork, does not cost more among many repositories; and work
+in pages misses nothing. Costs are steps of SQLite and looks at the disk."""
+
+from __future__ import annotations
+
+import asyncio
+import collections
+import os
+import sqlite3
+from types import SimpleNamespace
+
+import pytest
+from prometheus_client import CollectorRegistry
+from support.state.state_log import REPOSITORY, Machine, pack, transaction, update
+from support.state.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica, stage_pack
+
+from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.packs import pack_repair, sweep
+from quorepo.cluster.packs.inline_packs import restore_packs
+from quorepo.cluster.raft.entries import COMMAND, NO_OP
+from quorepo.cluster.state import pack_table
+from quorepo.cluster.state.reader import StateReader
+from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.errors import Unavailable
+
+SHARED = pack(1)
+
+
+class Template(SweptReplica):
+    """A replica with one repository, and its forks."""
+
+    def __init__(self, folder, forks):
+        super().__init__(folder)
+        self.forks = [f"f{number:04}" for number in range(forks)]
+        self.stage(SHARED.digest)
+        self.commit(transaction(update("refs/heads/main", 1), packs=[SHARED]))
+        self.commit(*map(fork, self.forks))
+        self.cut()
+
+    def stage(self, digest):
+        stage_pack(self.layout, digest)
+        self.held.add(GROUP, digest)
+
+    def commit(self, *bodies):
+        for body in bodies:
+            self.write(COMMAND, self.log.command(body))
+        self.store.apply_batch(self.log.entries, DiskActions(self.layout))
+
+    def cut(self):
+        entry = self.log.noop()
+        self.write(NO_OP, entry)
+        self.commit()
+        self.replica_log.drop_prefix(entry.index, entry.index)
+
+    def repair(self, fetch=None):
+        packs = SimpleNamespace(write_file=asyncio.to_thread, fetch=fetch)
+        return pack_repair.PackRepair(
+            layouts={GROUP: self.layout}, held=self.held, packs=packs, sources=lambda *_: [],
+            bytes_per_s=0, interval_s=60, metrics=ClusterMetrics(CollectorRegistry()),
+        )  # fmt: skip
+
+
+def fork(name):
+    return log_pb2.ForkRepository(repository_id=name, source_id=REPOSITORY)
+
+
+def delete(name):
+    return log_pb2.DeleteRepository(repository_id=name)
+
+
+@pytest.fixture
+def template(tmp_path, monkeypatch):
+    monkeypatch.setattr(os, "fsync", lambda descriptor: None)  # no power is cut here
+    made = []
+
+    def make(forks):
+        made.append(Template(tmp_path / str(len(made)), forks))
+        return made[-1]
+
+    yield make
+    for replica in made:
+        replica.close()
+
+
+@pytest.fixture
+def costs(monkeypatch):
+    """Counts the steps of the connections that are opened from now on, and looks at the disk."""
+    counted = collections.Counter()
+
+    def counting(name, function):
+        def call(*arguments, **options):
+            counted[name] += 1
+            return function(*arguments, **options)
+
+        return call
+
+    connect = sqlite3.connect
+
+    def watched(*arguments, **options):
+        connection = connect(*arguments, **options)
+        connection.set_progress_handler(counting("steps", lambda: 0), 1)
+        return connection
+
+    monkeypatch.setattr(sqlite3, "connect", watched)
+    for name in ("stat", "scandir", "listdir"):
+        monkeypatch.setattr(os, name, counting(name, getattr(os, name)))
+    return counted
+
+
+def fork_and_delete(replica):
+    replica.commit(fork("new"))
+    replica.commit(delete("new"))
+
+
+def sweep_abandoned_and_duplicate_packs(replica):
+    replica.stage(pack(2).digest)
+    replica.stage(SHARED.digest)
+    replica.wait(2 * QUARANTINE_S)
+    assert replica.sweep() == 4
+    assert replica.held.digests(GROUP) == {SHARED.digest}
+
+
+def restore_at_a_start(replica):
+    restore_packs(replica.layout, replica.store, replica.journal)
+
+
+def test_no_such_work_grows_with_the_number_of_forks(costs, template):
+    def cost(work, replica):
+        costs.clear()
+        work(replica)
+        assert costs["steps"]
+        return dict(costs)
+
+    few, many = template(3), template(30)
+    for work in (restore_at_a_start, sweep_abandoned_and_duplicate_packs, fork_and_delete):
+        assert cost(work, many) == cost(work, few), work.__name__
+
+
+def test_the_directory_gives_and_frees_a_path_in_the_same_steps_among_many(costs):
+    steps = []
+    with Machine(0) as directory:
+        for number in range(50):
+            place = {"path": f"forks/{number:02}", "repository_id": f"f{number:02}"}
+            directory.apply(log_pb2.ReservePath(**place, group=GROUP))
+            costs.clear()
+            directory.apply(log_pb2.ReservePath(path="a", repository_id="a", group=GROUP))
+            directory.apply(log_pb2.ReleasePath(path="a", repository_id="a"))
+            steps.append(costs["steps"])
+    assert steps[-1] == steps[5] > 0
+
+
+@pytest.mark.parametrize("digest", [None, SHARED.digest], ids=["all", "one digest"])
+def test_pages_miss_no_pack_while_repositories_come_and_go(template, costs, monkeypatch, digest):
+    monkeypatch.setattr(pack_table, "_PAGE_PACKS", 2)
+    replica = template(12)
+    reader = StateReader(replica.layout)
+    seen, steps = [], []
+
+    def next_page(connection):
+        costs.clear()
+        page = pack_table.live_packs_page(connection, seen[-1] if seen else None, digest)
+        steps.append(costs["steps"])
+        return page
+
+    while page := reader.read(next_page):
+        seen += page
+        replica.commit(delete(page[-1].repository_id), fork(f"a{len(seen)}"))
+    reader.close()
+    assert [place.repository_id for place in seen] == [*replica.forks, REPOSITORY]
+    assert steps[1] == steps[-3], "a page begins at its key"
+
+
+async def test_repair_finds_a_lost_pack_on_every_page(template, monkeypatch):
+    monkeypatch.setattr(pack_table, "_PAGE_PACKS", 2)
+    replica = template(0)
+    replica.stage(pack(2).digest)
+    replica.stage(pack(3).digest)
+    replica.commit(transaction(update("refs/heads/b", 2), packs=[pack(2), pack(3)]))
+    replica.commit(fork("a"), fork("b"))  # pages end inside repositories
+    for file in list(replica.layout.repositories.rglob("*.idx")):
+        file.unlink()
+
+    async def fetch(*_, pace):
+        raise Unavailable("no node answers")
+
+    repair, status = replica.repair(fetch), core_pb2.CoreGroupStatus(group=GROUP)
+    await repair.look(GROUP)
+    repair.describe(status)
+    repair.close()
+    assert (status.packs_total, status.packs_missing) == (9, 9)
+    assert status.missing_bytes == 3 * (3 * 1100 + 2 * (1 + 2 + 3))
+
+
+async def test_repair_counts_the_packs_only_after_a_change(template, monkeypatch):
+    replica = template(1)
+    counts = []
+
+    def count(connection):
+        counts.append(pack_table.live_totals(connection)[0])
+        return counts[-1], 0.0
+
+    monkeypatch.setattr(pack_repair, "_timed_count", count)
+    repair = replica.repair()
+    for change in ((), (), (fork("new"),), ()):
+        replica.commit(*change)
+        await repair._count(GROUP)
+    repair.close()
+    assert counts == [2, 3]
+
+
+def test_a_sweep_in_pages_takes_all_expired_forks_and_leaves_the_others(template, monkeypatch):
+    monkeypatch.setattr(sweep, "_PAGE_ITEMS", 2)
+    replica = template(7)
+    *expired, recent, living = replica.forks
+    replica.commit(*map(delete, expired), delete(REPOSITORY))
+    replica.wait(2 * RETIRED_S)
+    replica.commit(delete(recent))
+    replica.cut()
+    assert replica.sweep() == len(expired) + 1
+    assert [folder.stem for folder in replica.layout.retired.glob("*.git")] == [recent]
+    assert all(path.exists() for path in replica.layout.pack_paths(living, SHARED.digest))
+    assert replica.held.has(GROUP, SHARED.digest)
+
+
+def test_an_entry_that_comes_between_two_pages_of_a_sweep_saves_its_pack(template, monkeypatch):
+    monkeypatch.setattr(sweep, "_PAGE_ITEMS", 1)
+    replica = template(0)
+    staged = sorted(map(pack, (2, 3, 4)), key=lambda one: one.digest)
+    for one in staged:
+        replica.stage(one.digest)
+    replica.wait(2 * QUARANTINE_S)
+    remove, late = sweep._remove_files, [transaction(update("refs/heads/b", 2), packs=staged[2:])]
+
+    def append_once(files):
+        if late:
+            replica.write(COMMAND, replica.log.command(late.pop()))
+        return remove(files)
+
+    monkeypatch.setattr(sweep, "_remove_files", append_once)
+    assert replica.sweep() == 4
+    assert all(path.exists() for path in replica.layout.quarantine_paths(staged[2].digest))
+    assert replica.held.has(GROUP, staged[2].digest)
