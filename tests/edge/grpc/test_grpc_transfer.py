@@ -6,6 +6,7 @@ from __future__ import annotations
 import hashlib
 import subprocess
 import threading
+import uuid
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -254,6 +255,16 @@ def push_as(api: Api, request_id: str, path: str, body: bytes) -> tuple[list[str
     requests = messages(transfer_pb2.ReceivePackRequest, first, body)
     answer, trailer = send_whole(api, "ReceivePack", requests)
     return report(answer), trailer.revision if trailer.HasField("revision") else None
+
+
+def test_a_repeat_that_gets_no_slot_is_still_told_that_it_was_applied(tmp_path, path):
+    request_id, body = str(uuid.uuid4()), commands(CREATE) + pack(blob_entry(BLOB))
+    with serving_api(tmp_path / "data", push={"create_on_push": True, "wait_s": 0}) as api:
+        first = push_as(api, request_id, path, body)
+        with api.under_test.push_slots_held():
+            assert push_as(api, request_id, path, body) == first
+            assert "push.wait_s" in report(push(api, f"{path}-other", body))[1]
+    assert first[0] == ["unpack ok", f"ok {TAG_REF}"]
 
 
 def test_every_answer_tells_the_revision(api: Api, work: WorkTree, path: str) -> None:
