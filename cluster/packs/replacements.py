@@ -7,9 +7,10 @@ ReplacePacks depends on nothing but bytes named by digests, so it can be compute
 verdict on Prune depends on the refs at the revision that it was computed from; once this node's
 state is beyond that revision, apply refuses the entry, and no check is needed.
 
-Each check has a worker process of its own, one at a time, which ends with it: checks are rare and
-may need much memory. Owns which replacements have passed. Must not parse packs, and never blocks
-the Raft thread: `passed` only looks into a table.
+A long check has a worker process of its own, one at a time, which ends with it: such checks are
+rare and may need much memory. Short merges are frequent, and share a worker that stays. Owns which
+replacements have passed. Must not parse packs, and never blocks the Raft thread: `passed` only
+looks into a table.
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from quorepo.storage.upkeep.upkeep_jobs import (
     CheckReplacement,
     Retain,
 )
+from quorepo.storage.upkeep.upkeep_plan import SHORT, PackSize
 from quorepo.storage.workers.kept_worker import KeptWorker
 from quorepo.storage.workers.worker_pool import WorkerPool
 
@@ -100,6 +102,7 @@ class ReplacementChecks:
         self._proofs: collections.OrderedDict[bytes, _Proof] = collections.OrderedDict()
         self._running: dict[_Key, asyncio.Task[None]] = {}
         self._short_checks = KeptWorker(limits)
+        self._short_merges = KeptWorker(limits)
         self._one_at_a_time = asyncio.Lock()
 
     async def close(self) -> None:
@@ -109,6 +112,7 @@ class ReplacementChecks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._short_checks.close()
+        await self._short_merges.close()
         for reader in self._readers.values():
             reader.close()
 
@@ -233,6 +237,10 @@ class ReplacementChecks:
             complete=not absent,
             retain=retain,
         )
+        sizes = [PackSize(pack.digest, pack.object_count, pack.pack_bytes) for pack in body.added]
+        if retain is None and SHORT.holds(sizes):
+            await self._short_merges.run(job, repository, self._limits.worker_timeout_s)
+            return
         async with self._one_at_a_time, self._worker() as pool:
             await pool.run(job, repository, self._limits.worker_timeout_s)
 

@@ -396,7 +396,8 @@ class StorageSection(Section):
     consolidation_interval_s: float = Field(
         30.0,
         gt=0,
-        description="Seconds between two searches for repositories to consolidate or prune.",
+        description="Seconds between two searches for repositories to consolidate or prune. A "
+        "repository that a push takes beyond packs_max is noticed within a sixtieth of this time.",
     )
     packs_max: int = Field(
         50, ge=2, description="A repository with more packs than this is consolidated."

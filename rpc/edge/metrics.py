@@ -411,6 +411,11 @@ class EdgeMetrics:
             "Attempts to order a prune that a push overtook; they are repeated.",
             registry=self.registry,
         )
+        self.upkeep_packs_waiting = Gauge(
+            "quorepo_upkeep_packs_waiting",
+            "Packs beyond storage.packs_max, summed over the repositories that have more.",
+            registry=self.registry,
+        )
         self.upkeep_packs_removed = Counter(
             "quorepo_upkeep_packs_removed",
             "Packs that consolidations and prunes replaced.",

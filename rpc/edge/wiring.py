@@ -553,6 +553,7 @@ async def open_edge(
         stack.callback(edge.sender.close)
         stack.push_async_callback(edge.peers.close)
         stack.push_async_callback(edge.workers.close)
+        stack.push_async_callback(edge.pack_switch.close)
         stack.callback(edge.directory.close)
         await edge.workers.start()
         vital = [edge.guard.watch(), edge.directory.watch(), edge.trail.keep_writing()]

@@ -343,23 +343,26 @@ def retire_packs(layout: GroupLayout, packs: Sequence[tuple[str, bytes]]) -> Non
     """
     if not layout.retired_pack_folder.is_dir():
         layout.create()  # made by a version that had no such folder
-    derived: dict[Path, set[str]] = {}  # from the packs, by folder `objects`
+    by_repository: dict[str, list[str]] = {}
     for repository_id, digest in packs:
-        sources = layout.pack_paths(repository_id, digest)
-        derived.setdefault(sources[0].parent.parent, set()).add(digest.hex())
-        for source, target in zip(sources, layout.retired_pack_paths(digest), strict=True):
+        by_repository.setdefault(repository_id, []).append(_checked_hex(digest))
+    folders = {layout.repository(one) / "objects": names for one, names in by_repository.items()}
+    for folder, names in folders.items():
+        for file in (f"pack-{name}.{ending}" for name in names for ending in ("pack", "idx")):
             failpoint("layout.retire_pack.before_rename")
-            if not source.exists():
+            source = f"{folder}/pack/{file}"  # as text: a Path costs more than the rename
+            if not os.path.exists(source):
                 continue
-            source.rename(target)  # over an equal file
-            source.unlink(missing_ok=True)  # a rename between two links of one file does nothing
+            os.rename(source, f"{layout.retired_pack_folder}/{file}")  # over an equal file
+            with contextlib.suppress(FileNotFoundError):
+                os.unlink(source)  # a rename between two links of one file does nothing
     failpoint("layout.retire_pack.before_dir_fsync")
     # One folder once, however many packs: apply waits for it, and every write behind that.
     fsync_dir(layout.retired_pack_folder)
-    for folder, names in derived.items():
+    for folder, names in folders.items():
         if folder.is_dir():  # not when the repository was retired as well
             fsync_dir(folder / "pack")
-            _remove_derived(folder / "info", names)
+            _remove_derived(folder / "info", set(names))
 
 
 def _remove_derived(folder: Path, packs: set[str]) -> None:

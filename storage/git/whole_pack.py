@@ -170,9 +170,10 @@ def merged_roots(packs: PackSet) -> PackRoots:
         referred |= more
         new = (oid for oid in pack.iter_oids() if not known.is_usable or largest.find(oid) is None)
         roots.update((oid, kinds.get(oid, 0)) for oid in new)
-    if any(oid not in packs for oid in referred):
-        return PackRoots(False)
-    return roots_of({oid: kind for oid, kind in roots.items() if oid not in referred})
+    roots = {oid: kind for oid, kind in roots.items() if oid not in referred}
+    for pack in packs.packs:  # not `oid in packs`, which searches pack after pack for each id
+        referred.difference_update(pack.iter_oids())
+    return PackRoots(False) if referred else roots_of(roots)
 
 
 def find_roots(objects: PackSet, pack: PackFile) -> PackRoots:
@@ -187,22 +188,24 @@ def find_roots(objects: PackSet, pack: PackFile) -> PackRoots:
 def _references(objects: PackSet, pack: PackFile) -> tuple[set[bytes], dict[bytes, int]]:
     """All that the objects of a pack refer to, and which of them are commits and tags."""
     referred: set[bytes] = set()
-    entries = tree_entry_pattern(objects.object_format.hash_bytes).findall
-    reader = CommitReader(objects)
+    width = objects.object_format.hash_bytes
+    entries = tree_entry_pattern(width).findall
+    tags = CommitReader(PackSet([pack], objects.object_format))  # searches no other pack
     kinds: dict[bytes, int] = {}
     for offset, kind in zip(pack.iter_offsets(), entry_types(objects, pack), strict=True):
         if kind == TREE:
             content = objects.get_at(pack, offset)[1]
             referred.update(oid for mode, oid in entries(content) if KIND_OF[mode] != COMMIT)
-        elif kind in (COMMIT, TAG):
-            kinds[pack.oid_at(offset)] = kind
-    for oid, kind in kinds.items():
-        if kind == TAG:
-            referred.add(reader.tag_target(oid))
-        else:
+        elif kind == TAG:
+            oid = pack.oid_at(offset)
+            kinds[oid] = kind
+            referred.add(tags.tag_target(oid))
+        elif kind == COMMIT:
+            oid = pack.oid_at(offset)
+            kinds[oid] = kind
             # Not by the graph: `objects` may be a part of the repository, and generations that
             # were counted without the other packs would be stored wrong.
-            commit = parse_commit(objects.get(oid)[1], oid, objects.object_format.hash_bytes)
+            commit = parse_commit(objects.get_at(pack, offset)[1], oid, width)
             referred.add(commit.tree)
             referred.update(commit.parents)
     return referred, kinds

@@ -36,7 +36,7 @@ from quorepo.storage.git.derived import stage_derived
 from quorepo.storage.git.pack_entries import encode_distance, encode_header
 from quorepo.storage.git.whole_pack import find_roots, merged_roots
 from quorepo.storage.objectformat import ObjectFormat
-from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN, encode_roots
+from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN, PackRoots, encode_roots
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import OFS_DELTA, TYPE_NAMES, EntryHeader, PackFile
 from quorepo.storage.packs.packindex import write_index
@@ -85,12 +85,15 @@ def merge_packs(
 def _stage_derived(layout: GroupLayout, digest: bytes, parts: PackSet, *, is_pruned: bool) -> None:
     """The files travel with the new pack, so the next clone waits for them on no node."""
     pack = PackFile(*layout.quarantine_paths(digest), digest, parts.object_format)
-    roots = find_roots(parts, pack) if is_pruned else merged_roots(parts)
+    commits = scan_commits(parts, pack)
+    if any(parent not in commits for commit in commits.values() for parent in commit.parents):
+        roots = PackRoots(False)  # as after most merges, which then read no tree
+    else:
+        roots = find_roots(parts, pack) if is_pruned else merged_roots(parts)
     stage_derived(layout, digest, ROOTS_KIND, encode_roots(digest, roots))
     if roots.is_usable and pack.object_count >= GRAPH_OBJECTS_MIN:
         width = parts.object_format.hash_bytes
-        graph = encode_closed_graph(digest, width, scan_commits(parts, pack))
-        stage_derived(layout, digest, COMMITS_KIND, graph)
+        stage_derived(layout, digest, COMMITS_KIND, encode_closed_graph(digest, width, commits))
 
 
 class _Merger:

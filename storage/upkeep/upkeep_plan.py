@@ -13,13 +13,16 @@ automatic runs merge packs of about the same age, unless there are too many of t
 from __future__ import annotations
 
 import math
+import sys
 import zlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 _FACTOR: Final = 2
 # Into so many parts the grace time is divided: an object may seem younger than it is by one.
 _AGES: Final = 4
+# Each pack takes 34 bytes of the command, two descriptors in a worker, and two renames in apply.
+RUN_PACKS_MAX: Final = 1000
 
 
 class PackSize(NamedTuple):
@@ -29,6 +32,26 @@ class PackSize(NamedTuple):
     object_count: int
     pack_bytes: int
     arrived_ms: int = 0  # log time at which its youngest object was pushed
+
+
+Choose = Callable[[Sequence[PackSize]], Sequence[PackSize]]
+
+
+class Bound(NamedTuple):
+    """The most that one run rewrites."""
+
+    pack_bytes: int
+    object_count: int = sys.maxsize
+
+    def holds(self, packs: Sequence[PackSize]) -> bool:
+        return (
+            sum(pack.pack_bytes for pack in packs) <= self.pack_bytes
+            and sum(pack.object_count for pack in packs) <= self.object_count
+        )
+
+
+# A short merge takes about a second to build or to check, and never waits for a longer run.
+SHORT: Final = Bound(32 * 1024**2, 50_000)
 
 
 def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
@@ -49,16 +72,30 @@ def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
     return ordered[:split]
 
 
-def within_bytes(packs: Sequence[PackSize], bytes_max: int) -> list[PackSize]:
-    """The smallest of the packs that have at most `bytes_max` together; none when that is one."""
+def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[PackSize]:
+    """The packs that one run merges: the choice of `choose`, if the bound holds it.
+
+    Otherwise `choose` sees only the packs of up to half the bound, and the run takes the smallest
+    of its choice. A larger pack might never find a partner of its size, and every run would copy
+    it again with a few small packs.
+    """
+    wanted = choose(packs)
+    if not bound.holds(wanted):
+        wanted = choose([pack for pack in packs if bound.holds([pack, pack])])
     chosen: list[PackSize] = []
-    total = 0
-    for pack in sorted(packs, key=lambda pack: (pack.pack_bytes, pack.digest)):
-        total += pack.pack_bytes
-        if total > bytes_max:
+    total_bytes = objects = 0
+    for pack in smallest(wanted):
+        total_bytes += pack.pack_bytes
+        objects += pack.object_count
+        if total_bytes > bound.pack_bytes or objects > bound.object_count:
             break
         chosen.append(pack)
     return chosen if len(chosen) > 1 else []
+
+
+def smallest(packs: Sequence[PackSize]) -> list[PackSize]:
+    """The smallest packs, as many as one run takes."""
+    return sorted(packs, key=lambda pack: (pack.pack_bytes, pack.digest))[:RUN_PACKS_MAX]
 
 
 def of_one_age(packs: Sequence[PackSize], log_time_ms: int, grace_ms: int) -> list[list[PackSize]]:

@@ -7,6 +7,7 @@ event loop owns it.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from typing import Final, TypeVar
 
 from quorepo.storage.errors import Unavailable
@@ -42,12 +43,18 @@ class KeptWorker:
             await self._started()
             self._stay_for_a_while()
 
-    async def run(self, job: Job[_T], repository: PackSetDescription, timeout_s: float) -> _T:
+    async def run(
+        self,
+        job: Job[_T],
+        repository: PackSetDescription,
+        timeout_s: float,
+        on_progress: Callable[[str], None] | None = None,
+    ) -> _T:
         """What `WorkerPool.run` does. Raises Unavailable, too, when no process can be started."""
         async with self._turn:
             pool = await self._started()
             try:
-                return await pool.run(job, repository, timeout_s)
+                return await pool.run(job, repository, timeout_s, on_progress)
             finally:
                 self._stay_for_a_while()
 

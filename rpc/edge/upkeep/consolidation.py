@@ -3,11 +3,13 @@
 Owns what is merged when, the order of the steps and the retries:
 
     look      the repository at its newest revision, and which of its packs to merge
-    build     in a worker process of its own, below everything else in priority
+    build     in a worker process that no client's job uses
     copy      to every replica that can be reached; each checks it before it acknowledges it
     switch    ReplacePacks; refused when the packs changed meanwhile, and then all over
 
-pruning.py removes unreachable objects; this module also decides when to look for them.
+Three loops start the automatic runs (rpc/DESIGN.md, "How many packs a repository has"): short
+merges of repositories that have just got too many packs, the long merges that those leave over,
+and the regular search. The search also starts prunes, which pruning.py carries out.
 
 The node that was asked builds; the automatic runs are those of the node that leads the storage
 group, so that normally one node does them. Nothing depends on that: two nodes that consolidate one
@@ -19,10 +21,13 @@ pack.
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import functools
 import logging
 import random
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Literal
 
 from quorepo.cluster.state.rows import PackRow, PackUse
 from quorepo.rpc.config.sections import NodeSection, StorageSection
@@ -32,29 +37,41 @@ from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin, Origins
+from quorepo.rpc.edge.upkeep.due_repositories import PACKS_MIN, DueRepositories
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome, PackSwitch, Progress, silent
 from quorepo.rpc.edge.upkeep.pruning import Pruning
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.logs import fields
+from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.upkeep.upkeep_jobs import Consolidate
-from quorepo.storage.upkeep.upkeep_plan import PackSize, geometric, of_one_age, within_bytes
+from quorepo.storage.upkeep.upkeep_plan import (
+    SHORT,
+    Bound,
+    Choose,
+    PackSize,
+    geometric,
+    of_one_age,
+    smallest,
+    within,
+)
 
 log = logging.getLogger(__name__)
 
 _ATTEMPTS_MAX = 5
 _BACKOFF_S = 0.5
-_PAGE = 500
-_FAILURE_PAUSE_S, _FAILURE_PAUSE_S_MAX = 30.0, 3600.0
-# Repeated objects in a few packs are not worth a run.
-_PACKS_MIN = 8
+_LOOKS = 60  # at the changes, between two searches
+_LOOK_INTERVAL_S_MIN = 0.05
+_SHORT_MERGES_MAX = 8  # at a time; they mostly wait for the replicas
+_FAILURE_PAUSE_S_MAX = 3600.0
 
-Choose = Callable[[Sequence[PackSize]], Sequence[PackSize]]
+_Kind = Literal["short", "long", "prune"]
+_FAILURE_PAUSES_S: dict[_Kind, float] = {"short": 1.0, "long": 30.0, "prune": 30.0}
 
 
 class Upkeep:
-    """Keeps repositories in few packs; one run at a time on a node."""
+    """Keeps repositories in few packs."""
 
     def __init__(
         self,
@@ -84,7 +101,12 @@ class Upkeep:
         self._leads_since_s: float | None = None  # Unix time
         # Of repositories whose last automatic run of a kind failed: when to try again, and the
         # pause then.
-        self._failed: dict[tuple[str, bool], tuple[float, float]] = {}
+        self._failed: dict[tuple[str, _Kind], tuple[float, float]] = {}
+        self._bound = Bound(storage_config.consolidation_bytes_max)
+        self._due = DueRepositories(self._storage, storage_config)
+        self._short_wanted: set[str] = set()  # repository ids
+        self._short_running: dict[str, asyncio.Task[None]] = {}
+        self._long_wanted: dict[str, None] = {}  # the oldest wish first
 
     # ---- on demand
 
@@ -103,7 +125,20 @@ class Upkeep:
             Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
         """
         choose: Choose = geometric if incremental else list
-        return await self._repeat(path, origin, choose, progress or silent)
+        is_partial = False
+
+        def step(packs: Sequence[PackSize]) -> Sequence[PackSize]:
+            nonlocal is_partial
+            wanted = choose(packs)
+            chosen = smallest(wanted)
+            is_partial = len(chosen) < len(wanted)
+            return chosen
+
+        outcome = last = await self._repeat(path, origin, step, progress or silent)
+        while is_partial and last.packs_removed:
+            last = await self._repeat(path, origin, step, progress or silent)
+            outcome = last.after(outcome)
+        return outcome
 
     async def prune(
         self, path: str, origin: Origin, *, grace_s: float | None, progress: Progress | None = None
@@ -119,91 +154,146 @@ class Upkeep:
     async def run(self) -> None:
         """Looks after what needs it while this node leads the storage group; for ever."""
         settings = self._storage_config
-        while True:
-            await asyncio.sleep(settings.consolidation_interval_s)
-            try:
-                if (settings.consolidate or settings.prune) and await self._leads():
-                    await self._look()
-            except QuorepoError as error:
-                log.warning("upkeep has to wait", extra=fields(error=str(error)))
-            except Exception:
-                # A bug here must not take clients down with it; it is loud, and the next round
-                # may be luckier.
-                log.exception("upkeep failed")
+        search_s = settings.consolidation_interval_s
+        look_s = max(search_s / _LOOKS, _LOOK_INTERVAL_S_MIN)
+        async with asyncio.TaskGroup() as tasks:
+            if settings.consolidate:
+                tasks.create_task(_every(look_s, lambda: self._start_short_merges(tasks)))
+                tasks.create_task(_every(look_s, self._merge_long))
+            await _every(search_s, self._search)
 
-    async def _look(self) -> None:
-        """One round over all repositories."""
-        after = ""
-        seen: set[str] = set()
-        while not self._stopping.is_set():
-            page = await asyncio.to_thread(self._storage.pack_use, after, _PAGE, 1)
-            for use in page:
-                seen.add(use.repository_id)
-                if choose := self._choice(use):
-                    await self._look_after(use, choose)
-                if self._pruning.is_due(use, self._leads_since_s or 0.0):
-                    await self._look_after(use, None)
-            if len(page) < _PAGE:
-                self._pruning.forget(seen.__contains__)
+    async def _start_short_merges(self, tasks: asyncio.TaskGroup) -> None:
+        """Starts with the repositories that have most packs."""
+        due = self._due
+        # A node that joins has no state yet. The search reports a state that stays unavailable.
+        with contextlib.suppress(Unavailable):
+            self._short_wanted |= await due.changed()
+        self._metrics.upkeep_packs_waiting.set(due.surplus_packs)
+        uses = (due.to_merge.get(repository_id) for repository_id in self._short_wanted)
+        crowded = [use for use in uses if use is not None and due.is_crowded(use)]
+        self._short_wanted = set()
+        if not crowded or not await self._leads():
+            return
+        running = self._short_running
+        for use in sorted(crowded, key=lambda use: -use.pack_count):
+            repository_id = use.repository_id
+            is_full = len(running) >= _SHORT_MERGES_MAX
+            if is_full or repository_id in running or self._pauses(repository_id, "short"):
+                self._short_wanted.add(repository_id)
+            else:
+                running[repository_id] = tasks.create_task(self._merge_short(repository_id))
+
+    async def _merge_short(self, repository_id: str) -> None:
+        """Merges the packs that no long run has taken, and leaves large ones to a long merge."""
+        packs_max = self._storage_config.packs_max
+
+        async def merge(path: str, origin: Origin) -> None:
+            plan = await self._plan(geometric)
+
+            def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
+                free = [pack for pack in packs if pack.digest not in self._pack_switch.taken]
+                if len(free) <= packs_max:
+                    return []
+                chosen = plan(free, self._bound)
+                if not SHORT.holds(chosen):
+                    self._long_wanted[repository_id] = None
+                    chosen = plan(free, Bound(*map(min, SHORT, self._bound)))
+                # A repository of many large packs must not get a merge for every push.
+                return chosen if len(chosen) >= min(PACKS_MIN, packs_max) else []
+
+            await self._repeat(path, origin, choose, silent, is_short=True)
+
+        try:
+            await _logging_errors(self._look_after(repository_id, "short", merge))
+        finally:
+            del self._short_running[repository_id]
+
+    async def _merge_long(self) -> None:
+        """Runs the merges that were too large for short merges."""
+
+        async def merge(path: str, origin: Origin) -> None:
+            plan = await self._plan(geometric)
+
+            def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
+                chosen = plan(packs, self._bound)
+                return [] if SHORT.holds(chosen) else chosen
+
+            await self._repeat(path, origin, choose, silent)
+
+        while self._long_wanted:
+            repository_id = next(iter(self._long_wanted))
+            del self._long_wanted[repository_id]
+            if await self._leads():
+                await self._look_after(repository_id, "long", merge)
+
+    async def _search(self) -> None:
+        """Prunes what is due in the next part of the round, and merges all that is still due."""
+        settings, due = self._storage_config, self._due
+        await due.count_again(due.to_merge)
+        if not (settings.consolidate or settings.prune) or not await self._leads():
+            return
+        async for use in due.search(self._pruning.forget):
+            if self._stopping.is_set():
                 return
-            after = page[-1].repository_id
+            if self._pruning.is_due(use, self._leads_since_s or 0.0) and await self._leads():
+                prune = functools.partial(self._pruning.look_after, use)
+                await self._look_after(use.repository_id, "prune", prune)
+        for repository_id in list(due.to_merge):
+            if (found := due.to_merge.get(repository_id)) and await self._leads():
+                merge = functools.partial(self._merge_due, found)
+                await self._look_after(repository_id, "long", merge)
 
-    def _choice(self, use: PackUse) -> Choose | None:
-        """How a repository's packs are to be merged; None when they are few enough."""
-        settings = self._storage_config
-        if not settings.consolidate:
-            return None
-        if use.pack_count > settings.packs_max:
-            return geometric
-        repeated = use.repeated_bytes / max(1, use.pack_bytes)
-        if use.pack_count >= _PACKS_MIN and repeated > settings.repeated_fraction_max:
-            return list
-        return None
+    async def _merge_due(self, use: PackUse, path: str, origin: Origin) -> None:
+        """Merges the packs of a repository that has too many, or too many repeated objects."""
+        is_crowded = self._due.is_crowded(use)
+        packs_min = self._storage_config.packs_max + 1 if is_crowded else PACKS_MIN
+        plan = await self._plan(geometric if is_crowded else list)
 
-    async def _look_after(self, use: PackUse, choose: Choose | None) -> None:
-        """Merges packs of a repository as `choose` says, or prunes it."""
-        repository_id = use.repository_id
-        failed = repository_id, choose is None
-        not_before, pause_s = self._failed.get(failed, (0.0, _FAILURE_PAUSE_S))
-        if time.monotonic() < not_before or not await self._leads():
+        def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
+            return plan(packs, self._bound) if len(packs) >= packs_min else []
+
+        await self._repeat(path, origin, choose, silent)
+
+    def _pauses(self, repository_id: str, kind: _Kind) -> bool:
+        return time.monotonic() < self._failed.get((repository_id, kind), (0.0,))[0]
+
+    async def _look_after(
+        self, repository_id: str, kind: _Kind, run: Callable[[str, Origin], Awaitable[None]]
+    ) -> None:
+        """Calls `run` with the repository's path, unless such a run failed a short time ago."""
+        if self._stopping.is_set() or self._pauses(repository_id, kind):
             return
         paths = await asyncio.to_thread(self._directory.paths_of, repository_id)
         if not paths:
             return
-        origin = self._origins.new(f"node:{self._node.name}")
+        failed = repository_id, kind
         try:
-            if choose is None:
-                await self._pruning.look_after(use, paths[0].path, origin)
-            else:
-                chosen = await self._of_one_age(choose, use.pack_count)
-                await self._repeat(paths[0].path, origin, chosen, silent)
+            await run(paths[0].path, self._origins.new(f"node:{self._node.name}"))
             self._failed.pop(failed, None)
         except QuorepoError as error:
             # Nothing waits for it, and each attempt costs as much as one that succeeds.
+            _, pause_s = self._failed.get(failed, (0.0, _FAILURE_PAUSES_S[kind]))
             self._failed[failed] = (
                 time.monotonic() + pause_s,
                 min(2 * pause_s, _FAILURE_PAUSE_S_MAX),
             )
             log.warning(
-                "repository not pruned" if choose is None else "repository not consolidated",
+                "repository not pruned" if kind == "prune" else "repository not consolidated",
                 extra=fields(repository=repository_id, error=str(error), pause_s=pause_s),
             )
 
-    async def _of_one_age(self, choose: Choose, pack_count: int) -> Choose:
+    async def _plan(self, choose: Choose) -> Callable[[Sequence[PackSize], Bound], list[PackSize]]:
         """The same choice among packs of about one age, if that makes them fewer, and bounded."""
         settings = self._storage_config
         log_time_ms = await asyncio.to_thread(self._storage.log_time_ms)
-        is_crowded = pack_count > settings.packs_max
 
-        def chosen(packs: Sequence[PackSize]) -> Sequence[PackSize]:
+        def plan(packs: Sequence[PackSize], bound: Bound) -> list[PackSize]:
             for age in of_one_age(packs, log_time_ms, int(settings.prune_grace_s * 1000)):
-                if found := within_bytes(choose(age), settings.consolidation_bytes_max):
+                if found := within(age, bound, choose):
                     return found
-            if not is_crowded:
-                return []
-            return within_bytes(choose(packs), settings.consolidation_bytes_max)
+            return within(packs, bound, choose) if len(packs) > settings.packs_max else []
 
-        return chosen
+        return plan
 
     async def _leads(self) -> bool:
         status = await self._core.status(this_node_only=True)
@@ -217,14 +307,20 @@ class Upkeep:
     # ---- the steps
 
     async def _repeat(
-        self, path: str, origin: Origin, choose: Choose, progress: Progress
+        self,
+        path: str,
+        origin: Origin,
+        choose: Choose,
+        progress: Progress,
+        *,
+        is_short: bool = False,
     ) -> Outcome:
         """Runs attempts until one is not overtaken by another change of the packs."""
         with self._pack_switch.counted("consolidate", path) as run:
             for number in range(_ATTEMPTS_MAX):
                 try:
-                    async with self._pack_switch.lock:
-                        run.outcome = await self._consolidate(path, origin, choose, progress)
+                    attempt = self._short_attempt if is_short else self._long_attempt
+                    run.outcome = await attempt(path, origin, choose, progress)
                     return run.outcome
                 except PacksChanged as error:
                     log.info("packs changed meanwhile", extra=fields(error=str(error)))
@@ -234,17 +330,42 @@ class Upkeep:
                 "the packs change faster than they are merged", next_step="try again later"
             )
 
-    async def _consolidate(
+    async def _short_attempt(
         self, path: str, origin: Origin, choose: Choose, progress: Progress
     ) -> Outcome:
-        view = await self._reads.open(path)
-        chosen = choose([_size(row) for row in view.pack_rows])
+        async with self._pack_switch.turn(path):
+            view = await self._reads.open(path)
+            return await self._merge(view, _chosen(view, choose), origin, progress, is_short=True)
+
+    async def _long_attempt(
+        self, path: str, origin: Origin, choose: Choose, progress: Progress
+    ) -> Outcome:
+        async with self._pack_switch.long_run():
+            async with self._pack_switch.turn(path):
+                view = await self._reads.open(path)
+                chosen = _chosen(view, choose)
+                self._pack_switch.taken.update(pack.digest for pack in chosen)
+            return await self._merge(view, chosen, origin, progress, is_short=False)
+
+    async def _merge(
+        self,
+        view: RepositoryView,
+        chosen: Sequence[PackRow],
+        origin: Origin,
+        progress: Progress,
+        *,
+        is_short: bool,
+    ) -> Outcome:
         if len(chosen) < 2:
             return _unchanged(view)
         digests = [pack.digest for pack in chosen]
-        job = Consolidate(frozenset(digests), view.layout.new_upload())
-        replaced_bytes = sum(pack.pack_bytes for pack in chosen)
-        result = await self._pack_switch.build(job, view.describe(), replaced_bytes, progress)
+        result = await self._pack_switch.build(
+            Consolidate(frozenset(digests), view.layout.new_upload()),
+            describe(view.layout, view.repository_id, digests, view.object_format),
+            sum(pack.pack_bytes for pack in chosen),
+            progress,
+            is_short=is_short,
+        )
         if result is None:
             return _unchanged(view)
         command = self._pack_switch.command_at(origin, view.row.counter, digests)
@@ -263,6 +384,29 @@ class Upkeep:
         return self._pack_switch.switched(
             command, applied, view.pack_rows, digests, result, repeated
         )
+
+
+async def _every(interval_s: float, work: Callable[[], Awaitable[None]]) -> None:
+    while True:
+        await asyncio.sleep(interval_s)
+        await _logging_errors(work())
+
+
+async def _logging_errors(work: Awaitable[None]) -> None:
+    try:
+        await work
+    except QuorepoError as error:
+        log.warning("upkeep has to wait", extra=fields(error=str(error)))
+    except Exception:
+        # A bug here must not take clients down with it; it is loud, and the next round may be
+        # luckier.
+        log.exception("upkeep failed")
+
+
+def _chosen(view: RepositoryView, choose: Choose) -> list[PackRow]:
+    """The packs to merge, in the order in which they came."""
+    digests = {pack.digest for pack in choose([_size(row) for row in view.pack_rows])}
+    return [row for row in view.pack_rows if row.digest in digests]
 
 
 def _size(row: PackRow) -> PackSize:

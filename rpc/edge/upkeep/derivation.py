@@ -24,7 +24,7 @@ from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription
-from quorepo.storage.workers.worker_pool import WorkerPool
+from quorepo.storage.workers.kept_worker import KeptWorker
 
 log = logging.getLogger(__name__)
 
@@ -65,25 +65,28 @@ class Derivation:
     async def run(self) -> None:
         """Makes files; for ever."""
         self._reads.on_new_view = self.look
-        while True:
-            job, repository = await self._queue.get()
-            started = time.monotonic()
-            result = "failed"
-            try:
-                pool = WorkerPool(1, self._limits, 1)
-                try:
-                    await pool.start()
-                    await pool.run(job, repository, self._limits.worker_timeout_s)
-                finally:
-                    await pool.close()
-                result = "done"
-            except QuorepoError as error:
-                # The pack may be gone by now. If it is not, the next start tries again.
-                log.warning("derived files not made", extra=fields(error=str(error)))
-            finally:
-                self.waiting -= 1
-                self._metrics.derivations.labels(result).inc()
-                self._metrics.derivation_seconds.inc(time.monotonic() - started)
+        worker = KeptWorker(self._limits)  # a busy repository gets a merged pack every few seconds
+        try:
+            while True:
+                await self._derive(worker, *await self._queue.get())
+        finally:
+            await worker.close()
+
+    async def _derive(
+        self, worker: KeptWorker, job: Derive, repository: PackSetDescription
+    ) -> None:
+        started = time.monotonic()
+        result = "failed"
+        try:
+            await worker.run(job, repository, self._limits.worker_timeout_s)
+            result = "done"
+        except QuorepoError as error:
+            # The pack may be gone by now. If it is not, the next start tries again.
+            log.warning("derived files not made", extra=fields(error=str(error)))
+        finally:
+            self.waiting -= 1
+            self._metrics.derivations.labels(result).inc()
+            self._metrics.derivation_seconds.inc(time.monotonic() - started)
 
     def _put(self, repository: PackSetDescription, digests: list[bytes]) -> None:
         for digest in digests:

@@ -1,6 +1,8 @@
 """What consolidation and prune have in common: a pack built aside, one switch, an account of it.
 
-Must not know which packs are worth changing, nor how often that is tried.
+A node runs one long run at a time, and short merges beside it. Each kind has its own worker
+process, because the edge's workers are there for clients. A long run takes its packs, and short
+merges leave those alone. Must not know which packs are worth changing, nor how often that is tried.
 """
 
 from __future__ import annotations
@@ -12,6 +14,7 @@ import logging
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Iterator, Sequence
 from typing import TypeVar
+from weakref import WeakValueDictionary
 
 from quorepo.cluster.state.rows import PackRow
 from quorepo.internal.v1 import log_pb2
@@ -27,7 +30,7 @@ from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import PackSetDescription
 from quorepo.storage.verify.ingest import IngestResult
 from quorepo.storage.workers.jobs import Job
-from quorepo.storage.workers.worker_pool import WorkerPool
+from quorepo.storage.workers.kept_worker import KeptWorker
 
 log = logging.getLogger(__name__)
 
@@ -49,6 +52,17 @@ class Outcome:
     bytes_added: int = 0
     objects: int = 0  # in the new pack
     objects_dropped: int = 0  # pruned, or repeated ones that were left out
+
+    def after(self, earlier: Outcome) -> Outcome:
+        """The account of two consecutive runs together."""
+        return dataclasses.replace(
+            self,
+            packs_before=earlier.packs_before,
+            packs_removed=earlier.packs_removed + self.packs_removed,
+            bytes_removed=earlier.bytes_removed + self.bytes_removed,
+            bytes_added=earlier.bytes_added + self.bytes_added,
+            objects_dropped=earlier.objects_dropped + self.objects_dropped,
+        )
 
 
 @dataclasses.dataclass(slots=True)
@@ -80,8 +94,29 @@ class PackSwitch:
         self._clock = clock
         self._metrics = metrics
         self._limits = limits
-        self.lock = asyncio.Lock()  # one run at a time on a node
+        self.lock = asyncio.Lock()  # one long run at a time on a node
+        self.taken: set[bytes] = set()  # the packs of that run
+        self._turns: WeakValueDictionary[str, asyncio.Lock] = WeakValueDictionary()
+        self._long_worker, self._short_worker = KeptWorker(limits), KeptWorker(limits)
         self.running: list[str] = []  # the runs that work or wait, for people
+
+    async def close(self) -> None:
+        """Ends the worker processes."""
+        await asyncio.gather(self._long_worker.close(), self._short_worker.close())
+
+    def turn(self, path: str) -> asyncio.Lock:
+        """A short merge holds this lock of its repository throughout, and a long run until it has
+        taken its packs. So the two never replace the same pack."""
+        return self._turns.setdefault(path, asyncio.Lock())
+
+    @contextlib.asynccontextmanager
+    async def long_run(self) -> AsyncIterator[None]:
+        """Waits for the long runs before this one; gives back `taken` at the end."""
+        async with self.lock:
+            try:
+                yield
+            finally:
+                self.taken.clear()
 
     @contextlib.contextmanager
     def counted(self, kind: str, path: str) -> Iterator[Run]:
@@ -100,7 +135,13 @@ class PackSwitch:
             self._metrics.upkeep_seconds.labels(kind).inc(time.monotonic() - started)
 
     async def build(
-        self, job: Job[_T], repository: PackSetDescription, replaced_bytes: int, progress: Progress
+        self,
+        job: Job[_T],
+        repository: PackSetDescription,
+        replaced_bytes: int,
+        progress: Progress,
+        *,
+        is_short: bool = False,
     ) -> _T:
         """Runs a job that puts a new pack, durable, into this node's quarantine; returns its
         answer.
@@ -109,18 +150,8 @@ class PackSwitch:
         would not leave the reserve of this node's disk.
         """
         self._disk.check_new(replaced_bytes)
-        async with self._worker() as worker:
-            return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
-
-    @contextlib.asynccontextmanager
-    async def _worker(self) -> AsyncIterator[WorkerPool]:
-        """A worker process of this run's own: those of the edge are there for clients."""
-        pool = WorkerPool(1, self._limits, 1)
-        try:
-            await pool.start()
-            yield pool
-        finally:
-            await pool.close()
+        worker = self._short_worker if is_short else self._long_worker
+        return await worker.run(job, repository, self._limits.worker_timeout_s, progress)
 
     def command_at(self, origin: Origin, counter: int, removed: Iterable[bytes]) -> log_pb2.Command:
         """A separate request for these packs at this revision. A repeat finds them replaced, and a

@@ -21,7 +21,7 @@ import asyncio
 import dataclasses
 import logging
 import random
-from collections.abc import Callable
+from collections.abc import Container
 from sqlite3 import Connection
 
 from quorepo.cluster.state.recovery_schema import repository_cut, retention_horizon_ms
@@ -130,10 +130,10 @@ class Pruning:
         )
         self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
 
-    def forget(self, known: Callable[[str], bool]) -> None:
+    def forget(self, known: Container[str]) -> None:
         """Drops what is remembered of repositories that are not `known` any more."""
         for table in (self._looked_s, self._clean):
-            for repository_id in [one for one in table if not known(one)]:
+            for repository_id in [one for one in table if one not in known]:
                 del table[repository_id]
 
     def _now_s(self) -> float:
@@ -158,7 +158,7 @@ class Pruning:
     ) -> Outcome:
         with self._pack_switch.counted("prune", path) as run:
             for _ in range(_BUILDS_MAX):
-                async with self._pack_switch.lock:
+                async with self._pack_switch.long_run():
                     view = await self._reads.open(path)
                     built = await self._build(view, grace_s, progress, dead_part, bytes_max)
                     if built is None:
@@ -186,13 +186,15 @@ class Pruning:
     ) -> _Built | None:
         """None when nothing is dead, or too little."""
         repository_id = view.repository_id
-        before_ms = await asyncio.to_thread(
-            self._storage.read, lambda state: self._horizon_ms(state, grace_s)
-        )
-        roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
-        if roots is None or roots.deleted:
-            raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
-        old = [row for row in roots.packs if row.arrived_ms < before_ms]
+        async with self._pack_switch.turn(view.path):
+            before_ms = await asyncio.to_thread(
+                self._storage.read, lambda state: self._horizon_ms(state, grace_s)
+            )
+            roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
+            if roots is None or roots.deleted:
+                raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
+            old = [row for row in roots.packs if row.arrived_ms < before_ms]
+            self._pack_switch.taken.update(row.digest for row in old)
         if not old:
             return None
         cut = await asyncio.to_thread(

@@ -5,16 +5,20 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import threading
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.edge import EdgeUnderTest
 from support.git import WorkTree, clone, git
 from support.grpc_api import Api, Refused, serving_api
 from support.upkeep import looked_after, optimize_elsewhere, packs_of, push_many, run_upkeep
 from support.waiting import eventually
 
+from quorepo.rpc.edge.upkeep import consolidation
 from quorepo.storage.disk.inventory import retired_packs
 from quorepo.storage.errors import Unavailable
+from quorepo.storage.upkeep import upkeep_plan
 from quorepo.v1 import ref_pb2, repository_pb2
 
 pytestmark = pytest.mark.thorough
@@ -288,6 +292,83 @@ def test_automatic_runs_merge_small_packs_and_not_the_large_one_below_them(
             work.git("push", "--quiet", server.url("r"), "HEAD:refs/heads/main")
         eventually(lambda: len(packs_of(server)) <= 5, timeout_s=60, what="consolidated")
         assert base in packs_of(server)
+
+
+@pytest.fixture
+def never_searched(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[EdgeUnderTest]:
+    """A leader that follows the changes, and whose first search is an hour away."""
+    monkeypatch.setattr(consolidation, "_LOOKS", 10**6)
+    with looked_after(tmp_path, packs_max=3, consolidation_interval_s=3600.0) as server:
+        yield server
+
+
+def push_to(server: EdgeUnderTest, work: WorkTree, path: str, count: int) -> None:
+    for number in range(count):
+        work.commit(f"{number}")
+        work.git("push", "--quiet", server.url(path), "HEAD:refs/heads/main")
+
+
+@pytest.mark.parametrize("kind", ["optimize", "prune"])
+def test_packs_are_merged_at_once_while_a_long_run_hangs(
+    never_searched: EdgeUnderTest, work: WorkTree, tmp_path: Path, kind: str
+) -> None:
+    """Those of another repository, and the new packs of the long run's own repository."""
+    server, edge = never_searched, never_searched.edge
+    work.commit("dead", {"dead.txt": "dead\n"})
+    work.git("push", "--quiet", server.url("r"), "HEAD:refs/heads/main")
+    work.git("commit", "--quiet", "--amend", "--message=alive")
+    work.git("push", "--quiet", "--force", server.url("r"), "HEAD:refs/heads/main")
+    push_to(server, work, "r", 1)
+    hangs, goes_on = threading.Event(), asyncio.Event()
+
+    async def hang() -> None:
+        server.core.before_replacement = None
+        hangs.set()
+        await goes_on.wait()
+
+    server.core.before_replacement = hang
+    arguments = {"grace_s": 0.0} if kind == "prune" else {}
+    run = getattr(edge.upkeep, kind)("r", edge.origins.new("admin"), **arguments)
+    long_run = asyncio.run_coroutine_threadsafe(run, server.loop)
+    assert hangs.wait(60)
+    taken = set(edge.pack_switch.taken)
+    push_to(server, work, "r", 4)
+    push_to(server, work, "s", 4)
+    eventually(lambda: len(set(packs_of(server)) - taken) <= 3, timeout_s=60, what="its own")
+    eventually(lambda: len(packs_of(server, "s")) <= 3, timeout_s=60, what="another")
+    assert taken <= set(packs_of(server))
+    server.loop.call_soon_threadsafe(goes_on.set)
+    assert long_run.result(60).packs_removed
+    assert "quorepo_upkeep_retries_total{" not in edge.metrics.text().decode()
+    clone(server.url("r"), tmp_path / "clone")
+
+
+def test_a_merge_that_is_not_short_waits_for_long_runs_and_shows_in_a_metric(
+    never_searched: EdgeUnderTest, work: WorkTree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    server = never_searched
+    monkeypatch.setattr(consolidation, "SHORT", upkeep_plan.Bound(1))
+
+    def shows(count: int) -> bool:
+        return f"\nquorepo_upkeep_packs_waiting {count}.0" in server.edge.metrics.text().decode()
+
+    lock = server.edge.pack_switch.lock
+    server.do(lock.acquire())
+    push_to(server, work, "r", 5)
+    eventually(lambda: shows(2), timeout_s=60, what="two packs wait")
+    server.loop.call_soon_threadsafe(lock.release)
+    eventually(lambda: len(packs_of(server)) <= 3 and shows(0), timeout_s=60, what="merged")
+
+
+def test_more_packs_than_one_command_takes_are_merged_in_steps(
+    api: Api, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(upkeep_plan, "RUN_PACKS_MAX", 3)
+    push_many(api, work, path, 6)
+    outcome = run_upkeep(api, path, "optimize")
+    assert (outcome.packs_before, outcome.packs_after, outcome.objects) == (6, 1, 18)
+    steps = [len(command.replace_packs.removed) for command in api.under_test.core.commands[-3:]]
+    assert steps == [3, 3, 2]
 
 
 def test_ref_to_an_object_that_is_pruned_meanwhile_is_refused(

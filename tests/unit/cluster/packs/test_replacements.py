@@ -471,3 +471,18 @@ async def test_peer_refuses_a_wrong_replacement_and_takes_a_right_one(
         await sender.stop()
         await receiver.stop()
         await setup.checks.close()
+
+
+async def test_short_merges_share_a_process_and_wait_for_no_long_check(setup: Setup) -> None:
+    checks = setup.checks
+    try:
+        async with checks._one_at_a_time:
+            pools = []
+            for digests in (setup.digests[:2], setup.digests[1:]):
+                body = setup.command(setup.merged(digests), digests).replace_packs
+                await asyncio.wait_for(checks.check(GROUP, body), 60)
+                pools.append(checks._short_merges._pool)
+        assert setup.observed.outcomes == ["passed", "passed"]
+        assert pools[0] is pools[1] is not None
+    finally:
+        await checks.close()

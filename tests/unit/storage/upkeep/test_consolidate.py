@@ -45,8 +45,8 @@ from quorepo.storage.git.whole_pack import pack_roots
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_roots import decode_roots
-from quorepo.storage.packs.pack_set import PackCache
-from quorepo.storage.packs.packfile import BLOB, OFS_DELTA
+from quorepo.storage.packs.pack_set import PackCache, PackSet
+from quorepo.storage.packs.packfile import BLOB, OFS_DELTA, TREE
 from quorepo.storage.upkeep import consolidate
 from quorepo.storage.upkeep.consolidate import CHAIN_DEPTH_MAX
 from quorepo.storage.upkeep.replacement import NewPack, check_replacement
@@ -379,3 +379,29 @@ def test_kill_at_every_step_leaves_all_objects_readable(tmp_path: Path, point: s
     assert again.returncode == 0, again.stderr
     assert len(held_packs(store.layout)) == 4
     store.fsck(*heads)
+
+
+@pytest.mark.parametrize("is_closed", [True, False])
+def test_a_merge_seeks_no_object_pack_by_pack_and_reads_trees_only_for_a_closed_pack(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_closed: bool
+) -> None:
+    monkeypatch.setattr(consolidate, "ROOTS_OBJECTS_MIN", 1)
+    store, _ = pushed_in_steps(tmp_path, 0, 12)
+    digests = store.digests if is_closed else store.digests[1:]
+    searched, types_read = [], set()
+    locate, get_at = PackSet.locate, PackSet.get_at
+
+    def counted_locate(packs, oid):
+        searched.append(len(packs.packs))
+        return locate(packs, oid)
+
+    def counted_get_at(packs, pack, offset):
+        found = get_at(packs, pack, offset)
+        types_read.add(found[0])
+        return found
+
+    monkeypatch.setattr(PackSet, "locate", counted_locate)
+    monkeypatch.setattr(PackSet, "get_at", counted_get_at)
+    merge(store, digests)
+    assert set(searched) <= {1}
+    assert (TREE in types_read) == is_closed

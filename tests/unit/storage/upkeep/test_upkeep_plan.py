@@ -9,12 +9,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from quorepo.storage.upkeep.upkeep_plan import (
+    RUN_PACKS_MAX,
+    Bound,
     PackSize,
     deadest,
     geometric,
     of_one_age,
     turn_of,
-    within_bytes,
+    within,
 )
 
 
@@ -68,9 +70,30 @@ def test_a_day_of_pushes_costs_few_copies(pushes: list[int]) -> None:
 
 @given(st.lists(st.integers(1, 100), max_size=30), st.integers(1, 5000))
 def test_one_run_is_bounded(all_counts: list[int], bytes_max: int) -> None:
-    chosen = within_bytes(sizes(*all_counts), bytes_max)
+    chosen = within(sizes(*all_counts), Bound(bytes_max), list)
     assert len(chosen) != 1
     assert sum(pack.pack_bytes for pack in chosen) <= bytes_max
+
+
+def test_one_run_takes_a_bounded_number_of_packs_and_objects() -> None:
+    packs = sizes(*[3] * 5000)
+    assert len(within(packs, Bound(1 << 40), geometric)) == RUN_PACKS_MAX
+    assert len(within(packs, Bound(1 << 40, object_count=300), geometric)) == 100
+
+
+def test_packs_that_are_too_large_for_one_run_do_not_make_every_run_large() -> None:
+    """The two large packs break the progression for ever, so it always names all packs."""
+    packs, copied = sizes(9000, 9001), 0
+    for number in range(5000):
+        packs.append(PackSize(b"p%d" % number, 1, 10))
+        if len(packs) > 20:
+            merged = within(packs, Bound(100_000), geometric)
+            total = sum(counts(merged))
+            copied += total
+            packs = [p for p in packs if p not in merged]
+            packs.append(PackSize(b"m%d" % number, total, total * 10))
+        assert len(packs) <= 20
+    assert copied < 10 * 5000
 
 
 HOUR_MS, GRACE_MS = 3_600_000, 14 * 24 * 3_600_000

@@ -1,0 +1,34 @@
+"""How many packs the living repositories have, and how large those are. Reads only."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from collections.abc import Sequence
+
+from quorepo.cluster.state.rows import PackUse
+
+
+def pack_use_after(connection: sqlite3.Connection, after: str, limit: int) -> list[PackUse]:
+    """The next repositories that have a pack, in the order of their ids."""
+    return _pack_use(connection, "repository_id > ?", after, limit)
+
+
+def pack_use_of(connection: sqlite3.Connection, repository_ids: Sequence[str]) -> list[PackUse]:
+    """Those of the repositories that have a pack."""
+    among = "repository_id IN (SELECT value FROM json_each(?))"
+    return _pack_use(connection, among, json.dumps(repository_ids), len(repository_ids))
+
+
+def _pack_use(
+    connection: sqlite3.Connection, condition: str, value: str, limit: int
+) -> list[PackUse]:
+    rows = connection.execute(
+        "SELECT repository_id, count(*), sum(pack_bytes),"  # noqa: S608
+        " sum(max(0, pack_bytes - thin_bytes - 32)), counter FROM packs"
+        " JOIN repositories USING (repository_id)"
+        f" WHERE {condition} AND deleted_ms IS NULL"
+        " GROUP BY repository_id ORDER BY repository_id LIMIT ?",
+        (value, limit),
+    )
+    return [PackUse._make(row) for row in rows]

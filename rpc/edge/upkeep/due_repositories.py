@@ -1,0 +1,109 @@
+"""Finds the repositories that need upkeep, at a cost that follows the changes and not their number.
+
+Every node follows the table of transactions, so a new leader knows at once which repositories have
+too many packs. A slow round over all repositories finds the rest: those that had too many packs
+before this process started, and those whose prune is due by time alone. Must not know how packs are
+merged, nor whether this node leads.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+import math
+from collections.abc import AsyncIterator, Callable, Collection, Container
+from sqlite3 import Connection
+from typing import Final
+
+from quorepo.cluster.state.pack_use import pack_use_after, pack_use_of
+from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.rows import PackUse
+from quorepo.rpc.config.sections import StorageSection
+
+# Fewer packs are not worth a run for their repeated objects, nor a run between two searches.
+PACKS_MIN: Final = 8
+_PAGE = 500
+_SEARCHED_MIN = 2000  # repositories in one search: about 20 ms
+
+
+class DueRepositories:
+    """Owned by one event loop."""
+
+    def __init__(self, storage: StateReader, storage_config: StorageSection) -> None:
+        self._storage = storage
+        self._storage_config = storage_config
+        self.to_merge: dict[str, PackUse] = {}  # by repository id
+        self._followed_index: int | None = None  # log index
+        self._after = ""  # the repository id that the round has come to
+        self._seen: set[str] = set()  # in this round
+        self._searched_max: float = math.inf  # the first round is one search
+
+    def is_crowded(self, use: PackUse) -> bool:
+        return use.pack_count > self._storage_config.packs_max
+
+    @property
+    def surplus_packs(self) -> int:
+        """The packs beyond storage.packs_max, in all repositories that are known to have any."""
+        packs_max = self._storage_config.packs_max
+        return sum(max(0, use.pack_count - packs_max) for use in self.to_merge.values())
+
+    async def changed(self) -> set[str]:
+        """The ids of the repositories that changed since the last call; updates `to_merge`."""
+        if self._followed_index is None:
+            self._followed_index = await asyncio.to_thread(self._storage.applied_index)
+        changed: set[str] = set()
+        index = self._followed_index
+        while True:
+            rows, index, _ = await asyncio.to_thread(self._storage.transactions, index, _PAGE)
+            changed.update(row.repository_id for row in rows)
+            if len(rows) < _PAGE:
+                break
+        await self.count_again(changed)
+        self._followed_index = index
+        return changed
+
+    async def count_again(self, repository_ids: Collection[str]) -> None:
+        """Brings `to_merge` up to date for these repositories."""
+        ids = list(repository_ids)
+        for start in range(0, len(ids), _PAGE):
+            page = ids[start : start + _PAGE]
+            uses = await self._read(functools.partial(pack_use_of, repository_ids=page))
+            for repository_id in page:
+                self.to_merge.pop(repository_id, None)
+            for use in uses:
+                self._note(use)
+
+    async def search(self, forget: Callable[[Container[str]], None]) -> AsyncIterator[PackUse]:
+        """The next repositories of the round; updates `to_merge`. When the round ends, `forget`
+        gets the ids that still exist.
+
+        A search takes so many repositories that a round lasts half of storage.prune_interval_s at
+        most.
+        """
+        searched = 0
+        while searched < self._searched_max:
+            page = await self._read(lambda state: pack_use_after(state, self._after, _PAGE))
+            for use in page:
+                self._note(use)
+            for use in page:
+                self._seen.add(use.repository_id)
+                self._after = use.repository_id
+                yield use
+            if len(page) < _PAGE:
+                settings = self._storage_config
+                part = 2 * settings.consolidation_interval_s / settings.prune_interval_s
+                self._searched_max = max(_SEARCHED_MIN, part * len(self._seen))
+                forget(self._seen)
+                self._after, self._seen = "", set()
+                return
+            searched += len(page)
+
+    async def _read(self, lookup: Callable[[Connection], list[PackUse]]) -> list[PackUse]:
+        return await asyncio.to_thread(self._storage.read, lookup)
+
+    def _note(self, use: PackUse) -> None:
+        settings = self._storage_config
+        repeated = use.repeated_bytes / max(1, use.pack_bytes)
+        repeats = use.pack_count >= PACKS_MIN and repeated > settings.repeated_fraction_max
+        if settings.consolidate and (repeats or self.is_crowded(use)):
+            self.to_merge[use.repository_id] = use
