@@ -38,7 +38,6 @@ from quorepo.cluster.state.rows import (
     KnownPacks,
     NodeRow,
     PackRow,
-    PackUse,
     PathRow,
     PruneNews,
     PruneRoots,
@@ -345,19 +344,6 @@ class StateReader:
                 " AND counter = ? AND position > ? ORDER BY position LIMIT ?",
                 (repository_id, counter, after_position, limit),
             ).fetchall()
-
-    def pack_use(self, after: str = "", limit: int = 1000, packs_min: int = 2) -> list[PackUse]:
-        """By repository id, from behind `after`: living repositories of at least so many packs."""
-        with self._reading() as (_, connection):
-            rows = connection.execute(
-                "SELECT repository_id, count(*), sum(pack_bytes),"
-                " sum(max(0, pack_bytes - thin_bytes - 32)), counter FROM packs"
-                " JOIN repositories USING (repository_id)"
-                " WHERE repository_id > ? AND deleted_ms IS NULL"
-                " GROUP BY repository_id HAVING count(*) >= ? ORDER BY repository_id LIMIT ?",
-                (after, packs_min, limit),
-            ).fetchall()
-        return [PackUse._make(row) for row in rows]
 
     def prune_roots(self, repository_id: str, since_ms: int) -> PruneRoots | None:
         """What refs point to, and pointed to at log time `since_ms` or later. None: unknown id."""

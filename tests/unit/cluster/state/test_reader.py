@@ -20,6 +20,7 @@ from support.state.state_log import (
 )
 
 from quorepo.cluster.state.lookups import paths_alike_in
+from quorepo.cluster.state.pack_use import pack_use_after, pack_use_of
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.rows import RefRow
 from quorepo.cluster.state.store import StateStore
@@ -373,13 +374,14 @@ def test_use_of_packs_is_counted_for_living_repositories(
             updates = update(f"refs/heads/{number}", 1)
             writer.apply(transaction(updates, repository_id=repository_id, packs=[pack(number)]))
     writer.apply(log_pb2.DeleteRepository(repository_id="c" * 32))
-    found = reader.pack_use()
-    assert [(use.repository_id[0], use.pack_count) for use in found] == [("a", 3), ("d", 2)]
+    found = reader.read(lambda state: pack_use_after(state, "", 10))
+    counts = [(use.repository_id[0], use.pack_count) for use in found]
+    assert counts == [("a", 3), ("b", 1), ("d", 2)]
     assert found[0].pack_bytes == 1000 + 1001 + 1002
     assert found[0].repeated_bytes == 3 * (500 - 32) + 3
-    assert reader.pack_use(packs_min=3) == found[:1]
-    assert reader.pack_use(after="a" * 32) == found[1:]
-    assert reader.pack_use(limit=1) == found[:1]
+    assert reader.read(lambda state: pack_use_after(state, "a" * 32, 10)) == found[1:]
+    assert reader.read(lambda state: pack_use_after(state, "", 1)) == found[:1]
+    assert reader.read(lambda state: pack_use_of(state, ["c" * 32, "d" * 32])) == found[2:]
 
 
 def test_roots_of_a_prune_are_those_of_one_moment(writer: Writer, reader: StateReader) -> None:
