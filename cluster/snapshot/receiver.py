@@ -185,7 +185,7 @@ class SnapshotReceiver:
             await self._read(sources[0], staged, pace)
             await self._packs.write_file(staged.verify)
         progress.bytes_done, progress.doing = manifest.database_bytes, "packs"
-        packs = await self._in_thread(staged.packs)
+        packs = await self._in_thread(staged.distinct_packs)
         self._wanted[group] = frozenset(pack.digest for pack in packs)
         async with self._kept(sources[0], manifest):
             lost = await self._fetch_packs(group, sources, packs, pace)

@@ -163,9 +163,16 @@ class StagedSnapshot:
 
         Raises CorruptPack, and InvalidArgument for a state that this program doesn't know.
         """
+        return list(self._live_packs())
+
+    def distinct_packs(self) -> list[PackPlace]:
+        """`packs`, but a pack that forks share only once: one copy serves them all."""
+        return list({pack.digest: pack for pack in self._live_packs()}.values())
+
+    def _live_packs(self) -> Iterator[PackPlace]:
         try:
             with self._reading() as connection:
-                return list(live_packs(connection))
+                yield from live_packs(connection)
         except sqlite3.Error as error:
             self.discard()
             raise CorruptPack(f"the snapshot's pack table cannot be read: {error}") from error

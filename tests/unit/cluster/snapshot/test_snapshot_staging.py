@@ -36,7 +36,7 @@ WRITTEN_OUT = re.compile(r'failpoint\(\s*"([a-z_.]+)"')
 PACKS = [pretended_pack(number) for number in range(3)]
 
 
-def source_state(tmp_path: Path) -> tuple[Path, peer_pb2.SnapshotManifest, bytes]:
+def source_state(tmp_path: Path, forks: int = 0) -> tuple[Path, peer_pb2.SnapshotManifest, bytes]:
     """A state with a repository of three packs; its copy, the manifest, and its export."""
     layout = GroupLayout(tmp_path / "source", GROUP)
     layout.create()
@@ -44,6 +44,8 @@ def source_state(tmp_path: Path) -> tuple[Path, peer_pb2.SnapshotManifest, bytes
     log.noop(term=2)
     for number, pack in enumerate(PACKS, 1):
         log.command(transaction(update(f"refs/heads/b{number}", number), packs=[pack]))
+    for number in range(forks):
+        log.command(log_pb2.ForkRepository(repository_id=f"f{number}", source_id=REPOSITORY))
     store = StateStore.open(layout)
     store.apply_batch(log.entries, RecordingFiles())
     copy = tmp_path / "copy.sqlite3"
@@ -101,6 +103,15 @@ def test_database_is_resumed_where_it_stopped(tmp_path: Path) -> None:
     other = peer_pb2.SnapshotManifest.FromString(manifest.SerializeToString())
     other.log_time_ms += 1
     assert StagedSnapshot.begin(layout, other).received_bytes == 0
+
+
+def test_a_pack_that_forks_share_is_fetched_and_counted_once(tmp_path: Path) -> None:
+    copy, manifest, _ = source_state(tmp_path, forks=4)
+    staged = take(receiver(tmp_path), manifest, copy)
+    assert len(staged.packs()) == 5 * len(PACKS)
+    assert [place.digest for place in sorted(staged.distinct_packs())] == sorted(
+        pack.digest for pack in PACKS
+    )
 
 
 @pytest.mark.parametrize("damage", ["flipped", "short", "another position"])
