@@ -8,7 +8,6 @@ import functools
 import itertools
 import json
 import os
-import select
 import shutil
 import signal
 import socket
@@ -267,17 +266,18 @@ def _children(pid: int) -> list[int]:
 def kill_node(supervisor: int) -> None:
     """kill -9. The core and the edge die a moment after their supervisor, and until then they
     answer and hold the ports and the data directory. So this waits for them too."""
-    with contextlib.ExitStack() as stack:
-        processes = []
-        for pid in (supervisor, *_children(supervisor)):
-            with contextlib.suppress(ProcessLookupError):  # it ended meanwhile
-                processes.append(os.pidfd_open(pid))
-                stack.callback(os.close, processes[-1])
-        os.kill(supervisor, signal.SIGKILL)
-        for process in processes:
-            ends = select.poll()
-            ends.register(process)
-            assert ends.poll(PATIENCE_S * 1000), "a process outlives its supervisor"
+    processes = [supervisor, *_children(supervisor)]
+    os.kill(supervisor, signal.SIGKILL)
+    eventually(lambda: all(map(_has_ended, processes)), what="the end of the node's processes")
+
+
+def _has_ended(pid: int) -> bool:
+    """Not by a pidfd, which conda-forge's Python lacks. A zombie's threads may still hold files."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    return "State:\tZ" in status and "Threads:\t1\n" in status
 
 
 @functools.cache
