@@ -22,7 +22,7 @@ from typing import Any
 
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git import receive_pack, upload_pack
+from quorepo.storage.git import fetch_parser, receive_pack, upload_pack
 from quorepo.storage.git.advertise import (
     RefsView,
     advertise_capabilities_v2,
@@ -139,9 +139,9 @@ class StoredRepository:
         try:
             request: upload_pack.V2Request
             if version == 2:
-                request = upload_pack.parse_v2_request(body, self.object_format)
+                request = fetch_parser.parse_v2_request(body, self.object_format)
             else:
-                request = upload_pack.parse_v0_request(body, self.object_format, version=version)
+                request = fetch_parser.parse_v0_request(body, self.object_format, version=version)
         except QuorepoError as error:
             return error_packet(str(error))
         if isinstance(request, upload_pack.LsRefsRequest):

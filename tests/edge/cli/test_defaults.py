@@ -53,6 +53,6 @@ def test_the_name_of_a_debug_bundle_chooses_its_format(run, tmp_path):
 def test_the_plan_of_an_undeletion_shows_its_moment(run, client, path):
     client.repositories.create(path)
     client.repositories.delete(path)
-    plan = run("repo", "undelete", "--below", "client/", "--since", "@60", "--dry-run").stdout
+    plan = run("repo", "undelete", "--below", "team/", "--since", "@60", "--dry-run").stdout
     assert plan.startswith("the moment is 1970-01-01T00:01:00Z")
     assert path in plan

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from support.jobs import sent
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound, QuorepoError
-from quorepo.storage.git import upload_pack
+from quorepo.storage.git import fetch_parser, upload_pack
 from quorepo.storage.git.advertise import (
     RefsView,
     advertise_capabilities_v2,
@@ -61,7 +61,7 @@ def test_v0_request() -> None:
         + lines(b"have " + CX, b"have " + BX)
         + FLUSH
     )
-    request = upload_pack.parse_v0_request(body)
+    request = fetch_parser.parse_v0_request(body)
     assert request == FetchRequest(
         version=0,
         wants=(A, B),
@@ -80,7 +80,7 @@ def test_v0_request() -> None:
 
 
 def test_v0_request_of_a_client_without_capabilities() -> None:
-    request = upload_pack.parse_v0_request(lines(b"want " + AX) + FLUSH + lines(b"done"))
+    request = fetch_parser.parse_v0_request(lines(b"want " + AX) + FLUSH + lines(b"done"))
     assert request == FetchRequest(version=0, wants=(A,), done=True)
     assert upload_pack.sends_pack(request, Negotiation())
     assert upload_pack.fetch_preamble(request, Negotiation()) == b"0008NAK\n"
@@ -90,7 +90,7 @@ def test_v0_request_of_a_client_without_capabilities() -> None:
 
 
 def test_v0_request_for_shallow_lines_only() -> None:
-    request = upload_pack.parse_v0_request(lines(b"want " + AX, b"deepen 1") + FLUSH)
+    request = fetch_parser.parse_v0_request(lines(b"want " + AX, b"deepen 1") + FLUSH)
     assert not upload_pack.sends_pack(request, Negotiation(ready=True))
     answer = upload_pack.fetch_preamble(request, Negotiation(shallow=(A,)))
     assert answer == encode(b"shallow " + AX) + FLUSH
@@ -139,7 +139,7 @@ def test_v0_acknowledgments(
 ) -> None:
     end = lines(b"done") if done else FLUSH
     body = lines(b"want " + AX + mode) + FLUSH + lines(b"have " + CX, b"have " + BX) + end
-    request = upload_pack.parse_v0_request(body)
+    request = fetch_parser.parse_v0_request(body)
     negotiation = Negotiation(common, ready)
     assert list(read_all(upload_pack.fetch_preamble(request, negotiation))) == expected
     assert upload_pack.sends_pack(request, negotiation) == (done or b"no-done" in mode)
@@ -162,7 +162,7 @@ def test_v2_fetch_request() -> None:
         b"have " + BX,
         head=(b"agent=git/2", b"object-format=sha1", b"server-option=x"),
     )
-    request = upload_pack.parse_v2_request(body)
+    request = fetch_parser.parse_v2_request(body)
     assert isinstance(request, FetchRequest)
     assert request.deepen_since == 1_700_000_000
     assert request.deepen_not == (b"v1",)
@@ -210,7 +210,7 @@ def test_v2_fetch_request() -> None:
 def test_v2_sections(
     arguments: tuple[bytes, ...], negotiation: Negotiation, expected: list[Packet]
 ) -> None:
-    request = upload_pack.parse_v2_request(v2(b"fetch", *arguments))
+    request = fetch_parser.parse_v2_request(v2(b"fetch", *arguments))
     assert isinstance(request, FetchRequest)
     assert list(read_all(upload_pack.fetch_preamble(request, negotiation))) == expected
     assert upload_pack.sends_pack(request, negotiation) == (expected[-1:] == [b"packfile\n"])
@@ -247,7 +247,7 @@ def test_v2_sections(
 )
 def test_v2_refusals(body: bytes, words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
-        upload_pack.parse_v2_request(body)
+        fetch_parser.parse_v2_request(body)
 
 
 @pytest.mark.parametrize(
@@ -261,14 +261,14 @@ def test_v2_refusals(body: bytes, words: str) -> None:
 )
 def test_v0_refusals(body: bytes, words: str) -> None:
     with pytest.raises(InvalidArgument, match=words):
-        upload_pack.parse_v0_request(body)
+        fetch_parser.parse_v0_request(body)
 
 
 def test_probe_asks_for_nothing() -> None:
     for request in (
-        upload_pack.parse_v0_request(FLUSH),
-        upload_pack.parse_v0_request(b""),
-        upload_pack.parse_v2_request(FLUSH),
+        fetch_parser.parse_v0_request(FLUSH),
+        fetch_parser.parse_v0_request(b""),
+        fetch_parser.parse_v2_request(FLUSH),
     ):
         assert isinstance(request, FetchRequest)
         assert not request.wants
@@ -279,7 +279,7 @@ def test_probe_asks_for_nothing() -> None:
 def test_lines_are_limited() -> None:
     body = v2(b"fetch", *[b"have " + AX] * 50)
     with pytest.raises(LimitExceeded) as caught:
-        upload_pack.parse_v2_request(body, lines_max=40)
+        fetch_parser.parse_v2_request(body, lines_max=40)
     assert caught.value.limit == "limits.negotiation_lines_max"
 
 
@@ -303,8 +303,8 @@ HEADS = st.sampled_from([b"", *(lines(b"command=" + c) + DELIM for c in COMMANDS
 )
 def test_fuzzed_requests_raise_only_our_errors(body: bytes, head: bytes, end: bytes) -> None:
     for parse, data in (
-        (upload_pack.parse_v0_request, body),
-        (upload_pack.parse_v2_request, head + body + end),
+        (fetch_parser.parse_v0_request, body),
+        (fetch_parser.parse_v2_request, head + body + end),
     ):
         try:
             request = parse(data)
@@ -339,7 +339,7 @@ def test_filters(text: bytes, expected: ObjectFilter) -> None:
 
 def test_ls_refs() -> None:
     def ask(*arguments: bytes, **changes: object) -> list[Packet]:
-        request = upload_pack.parse_v2_request(v2(b"ls-refs", *arguments))
+        request = fetch_parser.parse_v2_request(v2(b"ls-refs", *arguments))
         assert isinstance(request, upload_pack.LsRefsRequest)
         return list(read_all(upload_pack.ls_refs(request, view(**changes))))
 
@@ -405,7 +405,7 @@ def test_empty_repository_advertises_capabilities_only() -> None:
 def test_a_name_of_deepen_not_counts_once() -> None:
     """Each was looked up by itself: a hundred thousand lines took the event loop for a minute."""
     lines = [b"deepen-not v1", b"deepen-not v2"] * 1000
-    request = upload_pack.parse_v2_request(v2(b"fetch", *lines, b"want " + AX))
+    request = fetch_parser.parse_v2_request(v2(b"fetch", *lines, b"want " + AX))
     assert isinstance(request, FetchRequest)
     assert request.deepen_not == (b"v1", b"v2")
 
@@ -423,7 +423,7 @@ def test_names_of_deepen_not_are_resolved_in_the_view() -> None:
 
 def test_a_client_that_wants_no_progress_is_told_none() -> None:
     for words, told in ((), encode(b"\x02half\n")), ((b"no-progress",), b""):
-        request = upload_pack.parse_v2_request(v2(b"fetch", *words, b"want " + AX))
+        request = fetch_parser.parse_v2_request(v2(b"fetch", *words, b"want " + AX))
         assert isinstance(request, FetchRequest)
         assert request.side_band == 65520
         assert upload_pack.progress_frames(request, "half\n") == told
@@ -431,16 +431,16 @@ def test_a_client_that_wants_no_progress_is_told_none() -> None:
 
 def test_infinite_depth_is_gits() -> None:
     body = v2(b"fetch", b"deepen 2147483647")
-    request = upload_pack.parse_v2_request(body)
+    request = fetch_parser.parse_v2_request(body)
     assert isinstance(request, FetchRequest)
     assert request.depth == INFINITE_DEPTH
     with pytest.raises(InvalidArgument):
-        upload_pack.parse_v2_request(v2(b"fetch", b"deepen 2147483648"))
+        fetch_parser.parse_v2_request(v2(b"fetch", b"deepen 2147483648"))
 
 
 def test_v2_wanted_refs_are_resolved_and_named_before_the_pack() -> None:
     body = v2(b"fetch", b"want-ref HEAD", b"want-ref refs/heads/z", b"want " + CX, b"done")
-    request = upload_pack.parse_v2_request(body)
+    request = fetch_parser.parse_v2_request(body)
     assert isinstance(request, FetchRequest)
     assert request.want_refs == (b"HEAD", b"refs/heads/z")
     refs = {b"HEAD": A, b"refs/heads/z": B}
@@ -460,7 +460,7 @@ def test_v2_wanted_refs_are_resolved_and_named_before_the_pack() -> None:
 
 def test_v2_sideband_all_frames_every_line_and_no_marker() -> None:
     body = v2(b"fetch", b"sideband-all", b"want " + AX, b"have " + BX)
-    request = upload_pack.parse_v2_request(body)
+    request = fetch_parser.parse_v2_request(body)
     assert isinstance(request, FetchRequest)
     answer = upload_pack.fetch_preamble(request, Negotiation((B,), ready=True))
     assert list(read_all(answer)) == [
@@ -471,14 +471,14 @@ def test_v2_sideband_all_frames_every_line_and_no_marker() -> None:
         b"\x01packfile\n",
     ]
     assert upload_pack.request_error(request, "no") == encode(b"\x03no")
-    plain = upload_pack.parse_v2_request(v2(b"fetch", b"want " + AX))
+    plain = fetch_parser.parse_v2_request(v2(b"fetch", b"want " + AX))
     assert isinstance(plain, FetchRequest)
     assert upload_pack.request_error(plain, "no") == encode(b"ERR no")
 
 
 def test_v2_object_info_request_and_answer() -> None:
     body = v2(b"object-info", b"size", b"oid " + AX, b"oid " + BX)
-    request = upload_pack.parse_v2_request(body)
+    request = fetch_parser.parse_v2_request(body)
     assert request == ObjectInfoRequest((A, B), size=True)
     answer = upload_pack.object_info_answer(request, [17, None])
     assert list(read_all(answer)) == [b"size", AX + b" 17", BX + b" ", Marker.FLUSH]
@@ -487,7 +487,7 @@ def test_v2_object_info_request_and_answer() -> None:
 
 def test_what_a_client_says_of_itself_is_kept_for_the_log() -> None:
     head = (b"agent=git/9", b"session-id=abc", b"server-option=a=b", b"server-option=")
-    request = upload_pack.parse_v2_request(v2(b"fetch", b"want " + AX, head=head))
+    request = fetch_parser.parse_v2_request(v2(b"fetch", b"want " + AX, head=head))
     assert isinstance(request, FetchRequest)
     assert (request.agent, request.session_id) == ("git/9", "abc")
 
@@ -495,4 +495,4 @@ def test_what_a_client_says_of_itself_is_kept_for_the_log() -> None:
 def test_a_v2_client_that_names_no_object_format_means_sha1() -> None:
     """git's serve.c: otherwise an old client would be given ids that it can't read."""
     with pytest.raises(InvalidArgument, match="server sha256; client sha1"):
-        upload_pack.parse_v2_request(v2(b"ls-refs"), ObjectFormat.SHA256)
+        fetch_parser.parse_v2_request(v2(b"ls-refs"), ObjectFormat.SHA256)
