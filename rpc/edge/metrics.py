@@ -42,134 +42,105 @@ class EdgeMetrics:
         self._declare_health()
 
     def _declare_git(self) -> None:
-        self.pushes = Counter(
+        self.pushes = self._counter(
             "quorepo_pushes",
             "Pushes by result: ok, partial, rejected (by a rule), failed (this node or the cluster"
             " could not take it), unknown; the client went away before it was proposed (cancelled)"
             " or after (abandoned).",
-            ["result"],
-            registry=self.registry,
+            "result",
         )
         for result in ("failed", "unknown"):
             self.pushes.labels(result)
-        self.push_phase_seconds = Histogram(
+        self.push_phase_seconds = self._histogram(
             "quorepo_push_phase_seconds",
             "Time of one push in a phase: receive, check, verify, replicate, commit, total.",
-            ["phase"],
-            buckets=_LATENCY_BUCKETS,
-            registry=self.registry,
+            "phase",
         )
-        self.fetches = Counter(
+        self.fetches = self._counter(
             "quorepo_fetches",
             "Packs sent: clone (no haves) or fetch, by result: ok, failed, cancelled.",
-            ["kind", "result"],
-            registry=self.registry,
+            "kind",
+            "result",
         )
-        self.fetch_seconds = Histogram(
-            "quorepo_fetch_seconds",
-            "Time from a fetch request to its last byte.",
-            buckets=_LATENCY_BUCKETS,
-            registry=self.registry,
+        self.fetch_seconds = self._histogram(
+            "quorepo_fetch_seconds", "Time from a fetch request to its last byte."
         )
-        self.advertisements = Counter(
+        self.advertisements = self._counter(
             "quorepo_ref_advertisements",
             "Ref advertisements and ls-refs answers, by service.",
-            ["service"],
-            registry=self.registry,
+            "service",
         )
-        self.bytes_received = Counter(
-            "quorepo_git_bytes_received",
-            "Bytes of git request bodies, inflated.",
-            ["service"],
-            registry=self.registry,
+        self.bytes_received = self._counter(
+            "quorepo_git_bytes_received", "Bytes of git request bodies, inflated.", "service"
         )
-        self.bytes_sent = Counter(
-            "quorepo_git_bytes_sent",
-            "Bytes of git response bodies.",
-            ["service"],
-            registry=self.registry,
+        self.bytes_sent = self._counter(
+            "quorepo_git_bytes_sent", "Bytes of git response bodies.", "service"
         )
-        self.in_flight = Gauge(
-            "quorepo_git_requests_in_flight",
-            "Git requests being served, by service.",
-            ["service"],
-            registry=self.registry,
+        self.in_flight = self._gauge(
+            "quorepo_git_requests_in_flight", "Git requests being served, by service.", "service"
         )
-        self.http_requests = Counter(
-            "quorepo_http_requests",
-            "HTTP requests by status code.",
-            ["status"],
-            registry=self.registry,
+        self.http_requests = self._counter(
+            "quorepo_http_requests", "HTTP requests by status code.", "status"
         )
 
     def _declare_health(self) -> None:
-        self.learner_behind = Gauge(
+        self.learner_behind = self._gauge(
             "quorepo_learner_behind_seconds",
             "How old this learner's state may be: below 2 while it keeps up, and 0 on a voter.",
-            registry=self.registry,
         )
-        self.ready = Gauge(
+        self.ready = self._gauge(
             "quorepo_ready",
             "1 while this node serves git clients all that they ask for, as /readyz says.",
-            registry=self.registry,
         )
-        self.health = Gauge(
+        self.health = self._gauge(
             "quorepo_health",
             "1 for the verdict on the cluster as this node sees it, as `quorepo cluster health`"
             " gives it.",
-            ["verdict"],
-            registry=self.registry,
+            "verdict",
         )
-        self.health_problems = Gauge(
+        self.health_problems = self._gauge(
             "quorepo_health_problems",
             "What is wrong with the cluster as this node sees it, by the kind of the problem.",
-            ["kind"],
-            registry=self.registry,
+            "kind",
         )
         self.backup = BackupMetrics()
         self.registry.register(self.backup)
-        self.cluster_info = Gauge(
+        self.cluster_info = self._gauge(
             "quorepo_cluster_info",
             "1, with the id of the cluster that this node belongs to.",
-            ["cluster_id"],
-            registry=self.registry,
+            "cluster_id",
         )
-        self.clock_offset = Gauge(
+        self.clock_offset = self._gauge(
             "quorepo_clock_offset_seconds",
             "This node's clock against the time that the clocks of most members show.",
-            registry=self.registry,
         )
 
     def _declare_calls(self) -> None:
-        self.errors = Counter(
+        self.errors = self._counter(
             "quorepo_edge_errors",
             "Errors told to clients, by the reason in the error tree (storage/errors.py).",
-            ["reason"],
-            registry=self.registry,
+            "reason",
         )
 
-        self.cancelled_calls = Counter(
+        self.cancelled_calls = self._counter(
             "quorepo_grpc_calls_cancelled",
             "Calls of the API that ended before their answer did: the client left, or its deadline"
             " was over.",
-            ["method"],
-            registry=self.registry,
+            "method",
         )
 
     def _declare_callbacks(self) -> None:
-        self.callbacks = Counter(
+        self.callbacks = self._counter(
             "quorepo_callbacks",
             "Questions to callbacks, by kind (push, login, rename) and result: yes; no; failed: no"
             " usable answer; busy: not asked, callbacks.concurrent_max.",
-            ["kind", "result"],
-            registry=self.registry,
+            "kind",
+            "result",
         )
-        self.callback_seconds = Histogram(
+        self.callback_seconds = self._histogram(
             "quorepo_callback_seconds",
             "Time from a request to a callback to its answer or its failure.",
-            ["kind"],
-            buckets=_LATENCY_BUCKETS,
-            registry=self.registry,
+            "kind",
         )
         for kind in ("push", "login", "rename"):
             self.callback_seconds.labels(kind)
@@ -177,229 +148,194 @@ class EdgeMetrics:
                 self.callbacks.labels(kind, result)
 
     def _declare_access(self) -> None:
-        self.rule_refusals = Counter(
+        self.rule_refusals = self._counter(
             "quorepo_rule_refusals",
             "Ref changes that a rule or a token's claim refused, by the check that failed.",
-            ["check"],
-            registry=self.registry,
+            "check",
         )
-        self.access_refusals = Counter(
+        self.access_refusals = self._counter(
             "quorepo_access_refusals",
             "Requests of known callers that lacked a right, by the action that they wanted.",
-            ["action"],
-            registry=self.registry,
+            "action",
         )
-        self.visits_ended = Counter(
+        self.visits_ended = self._counter(
             "quorepo_access_ended",
             "Requests and connections that were ended because their credential or grant ended.",
-            registry=self.registry,
         )
-        self.users_file_unusable = Gauge(
+        self.users_file_unusable = self._gauge(
             "quorepo_users_file_unusable",
             "1 while auth.tokens_file is not usable, so that its former users stay in force.",
-            registry=self.registry,
         )
-        self.access_age = Gauge(
+        self.access_age = self._gauge(
             "quorepo_access_age_seconds",
             "How long this node has judged users without a majority; 0 while it hears a majority.",
-            registry=self.registry,
         )
 
     def _declare_ssh(self) -> None:
-        self.ssh_logins = Counter(
+        self.ssh_logins = self._counter(
             "quorepo_ssh_logins",
             "SSH connections by what became of them: ok; refused: no key of a user in time; busy:"
             " ssh.logins_max.",
-            ["result"],
-            registry=self.registry,
+            "result",
         )
         for result in ("ok", "refused", "busy"):
             self.ssh_logins.labels(result)
 
     def _declare_tls(self) -> None:
-        self.listener_certificate_expiry = Gauge(
+        self.listener_certificate_expiry = self._gauge(
             "quorepo_listener_certificate_expiry_seconds",
             "Seconds until the certificate of a listener of clients expires.",
-            ["listener"],
-            registry=self.registry,
+            "listener",
         )
-        self.certificate_reloads = Counter(
+        self.certificate_reloads = self._counter(
             "quorepo_listener_certificate_reloads",
             "Certificates of listeners taken while running, by result: ok, failed (the one before"
             " stays).",
-            ["listener", "result"],
-            registry=self.registry,
+            "listener",
+            "result",
         )
         # An alert sees no increase where there was no series before, here and below.
         for listener in ("http", "grpc", "metrics"):
             self.certificate_reloads.labels(listener, "failed")
 
     def _declare_config(self) -> None:
-        self.config_reloads = Counter(
+        self.config_reloads = self._counter(
             "quorepo_config_reloads",
             "Changes of the configuration file that were taken while running (ok), and looks at one"
             " that this node would not start with (failed; one every five seconds).",
-            ["result"],
-            registry=self.registry,
+            "result",
         )
         for result in ("ok", "failed"):
             self.config_reloads.labels(result)
 
     def _declare_fetches(self) -> None:
-        self.old_reads = Counter(
+        self.old_reads = self._counter(
             "quorepo_reads_without_majority",
             "Answers to git clients from what this node has, while no majority was there"
             " (git.serve_without_majority).",
-            registry=self.registry,
         )
-        self.questions = Counter(
+        self.questions = self._counter(
             "quorepo_history_questions",
             "Questions about history (logs, diffs, blame, archives), by where they are answered: "
             "edge or worker.",
-            ["question", "where"],
-            registry=self.registry,
+            "question",
+            "where",
         )
-        self.answers = Counter(
+        self.answers = self._counter(
             "quorepo_fetch_answers",
             "Answers to fetches: hit (finished before), built, shared (built for another client).",
-            ["source"],
-            registry=self.registry,
+            "source",
         )
-        self.answer_bytes = Counter(
+        self.answer_bytes = self._counter(
             "quorepo_fetch_answer_bytes",
             "Bytes of packs sent to clients: hit, built or shared as in quorepo_fetch_answers.",
-            ["source"],
-            registry=self.registry,
+            "source",
         )
-        self.build_seconds = Histogram(
-            "quorepo_fetch_build_seconds",
-            "Time to build an answer, waiting for a worker included.",
-            buckets=_LATENCY_BUCKETS,
-            registry=self.registry,
+        self.build_seconds = self._histogram(
+            "quorepo_fetch_build_seconds", "Time to build an answer, waiting for a worker included."
         )
-        self.worker_wait_seconds = Histogram(
+        self.worker_wait_seconds = self._histogram(
             "quorepo_worker_wait_seconds",
             "Time that a job of a push or a fetch waited for a worker process.",
-            buckets=_LATENCY_BUCKETS,
-            registry=self.registry,
         )
-        self.cache_answers = Gauge(
+        self.cache_answers = self._gauge(
             "quorepo_fetch_cache_answers",
             "Finished answers that are kept; those that are stored packs cost no bytes.",
-            registry=self.registry,
         )
-        self.cache_bytes = Gauge(
-            "quorepo_fetch_cache_bytes",
-            "Bytes of files of finished answers that are kept.",
-            registry=self.registry,
+        self.cache_bytes = self._gauge(
+            "quorepo_fetch_cache_bytes", "Bytes of files of finished answers that are kept."
         )
-        self.workers_busy = Gauge(
-            "quorepo_workers_busy", "Worker processes that do a job.", registry=self.registry
-        )
-        self.workers_queue = Gauge(
-            "quorepo_workers_queue", "Jobs that wait for a worker.", registry=self.registry
-        )
-        self.derivations = Counter(
+        self.workers_busy = self._gauge("quorepo_workers_busy", "Worker processes that do a job.")
+        self.workers_queue = self._gauge("quorepo_workers_queue", "Jobs that wait for a worker.")
+        self.derivations = self._counter(
             "quorepo_derivations",
             "Large packs whose derived files were made, by result: done, failed.",
-            ["result"],
-            registry=self.registry,
+            "result",
         )
         self.derivations.labels("failed")
-        self.packs_to_derive = Gauge(
+        self.packs_to_derive = self._gauge(
             "quorepo_packs_to_derive",
             "Large packs whose derived files are not made yet; fetches from them cost more.",
-            registry=self.registry,
         )
-        self.derivation_seconds = Counter(
-            "quorepo_derivation_seconds",
-            "Time that making derived files took.",
-            registry=self.registry,
+        self.derivation_seconds = self._counter(
+            "quorepo_derivation_seconds", "Time that making derived files took."
         )
 
     def _declare_operations(self) -> None:
-        self.operations = Counter(
+        self.operations = self._counter(
             "quorepo_operations",
             "Calls of OperationService by outcome: ok, up_to_date, conflict, refused, unavailable,"
             " unknown, cancelled, failed.",
-            ["operation", "outcome"],
-            registry=self.registry,
+            "operation",
+            "outcome",
         )
         for method in operation_pb2.DESCRIPTOR.services_by_name["OperationService"].methods:
             self.operations.labels(method.name, "failed")
-        self.operation_seconds = Histogram(
-            "quorepo_operation_seconds",
-            "Time of one call of OperationService.",
-            ["operation"],
-            buckets=_LATENCY_BUCKETS,
-            registry=self.registry,
+        self.operation_seconds = self._histogram(
+            "quorepo_operation_seconds", "Time of one call of OperationService.", "operation"
         )
-        self.operation_phase_seconds = Histogram(
+        self.operation_phase_seconds = self._histogram(
             "quorepo_operation_phase_seconds",
             "Time of an operation in a phase: receive, look (at the refs), build, replicate,"
             " commit; once per attempt.",
-            ["phase"],
-            buckets=_LATENCY_BUCKETS,
-            registry=self.registry,
+            "phase",
         )
-        self.watchers = Gauge(
-            "quorepo_watchers", "Calls of Watch being served.", registry=self.registry
-        )
-        self.watch_events = Counter(
-            "quorepo_watch_events", "Events sent to watchers.", registry=self.registry
-        )
-        self.watch_lag_entries = Gauge(
+        self.watchers = self._gauge("quorepo_watchers", "Calls of Watch being served.")
+        self.watch_events = self._counter("quorepo_watch_events", "Events sent to watchers.")
+        self.watch_lag_entries = self._gauge(
             "quorepo_watch_lag_entries",
             "Log entries that this node has applied and the slowest watcher has not been sent.",
-            registry=self.registry,
         )
 
     def _declare_imports(self) -> None:
-        self.imports = Counter(
+        self.imports = self._counter(
             "quorepo_imports",
             "Repositories made from a bundle or from another server (url), by result: ok, failed,"
             " unknown, cancelled.",
-            ["source", "result"],
-            registry=self.registry,
+            "source",
+            "result",
         )
-        self.imports_running = Gauge(
-            "quorepo_imports_running", "Imports that this node runs.", registry=self.registry
+        self.imports_running = self._gauge(
+            "quorepo_imports_running", "Imports that this node runs."
         )
 
     def _declare_upkeep(self) -> None:
-        self.upkeep_runs = Counter(
+        self.upkeep_runs = self._counter(
             "quorepo_upkeep_runs",
             "Consolidations and prunes by result: done, nothing (to do), failed.",
-            ["kind", "result"],
-            registry=self.registry,
+            "kind",
+            "result",
         )
-        self.upkeep_retries = Counter(
+        self.upkeep_retries = self._counter(
             "quorepo_upkeep_retries",
             "Consolidations and prunes that another change of the packs overtook.",
-            ["kind"],
-            registry=self.registry,
+            "kind",
         )
-        self.upkeep_seconds = Counter(
+        self.upkeep_seconds = self._counter(
             "quorepo_upkeep_seconds",
             "Time that consolidations and prunes took, retries and waiting included.",
-            ["kind"],
-            registry=self.registry,
+            "kind",
         )
-        self.upkeep_dead_bytes = Counter(
+        self.upkeep_dead_bytes = self._counter(
             "quorepo_upkeep_dead_bytes",
             "Bytes of packs that looks for dead objects found no ref to lead to.",
-            registry=self.registry,
         )
-        self.prune_attempts_overtaken = Counter(
+        self.prune_attempts_overtaken = self._counter(
             "quorepo_prune_attempts_overtaken",
             "Attempts to order a prune that a push overtook; they are repeated.",
-            registry=self.registry,
         )
-        self.upkeep_packs_removed = Counter(
-            "quorepo_upkeep_packs_removed",
-            "Packs that consolidations and prunes replaced.",
-            registry=self.registry,
+        self.upkeep_packs_removed = self._counter(
+            "quorepo_upkeep_packs_removed", "Packs that consolidations and prunes replaced."
         )
+
+    def _counter(self, name: str, meaning: str, *labels: str) -> Counter:
+        return Counter(name, meaning, labels, registry=self.registry)
+
+    def _gauge(self, name: str, meaning: str, *labels: str) -> Gauge:
+        return Gauge(name, meaning, labels, registry=self.registry)
+
+    def _histogram(self, name: str, meaning: str, *labels: str) -> Histogram:
+        return Histogram(name, meaning, labels, buckets=_LATENCY_BUCKETS, registry=self.registry)
 
     def phase(self, phase: str) -> contextlib.AbstractContextManager[None]:
         """Times one phase of a push, also when it ends in an error."""

@@ -99,8 +99,7 @@ from quorepo.rpc.edge.core_client.client import Core, CoreClient
 from quorepo.rpc.edge.fetch.bundle_urls import BundleUrls
 from quorepo.rpc.edge.fetch.bundles import Bundles
 from quorepo.rpc.edge.fetch.fetch import Fetches
-from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
-from quorepo.rpc.edge.fetch.fetch_files import FetchFiles
+from quorepo.rpc.edge.fetch.fetch_cache import FetchCache, FetchFiles
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
 from quorepo.rpc.edge.grpc.access_service import AccessCalls, AccessService
 from quorepo.rpc.edge.grpc.audit_service import AuditService

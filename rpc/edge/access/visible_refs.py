@@ -36,7 +36,7 @@ class VisibleRefs:
         return () if not hidden or self._guard.may(identity, "admin") else hidden
 
     def shown_to(self, identity: Identity, view: RepositoryView) -> RepositoryView:
-        """The same picture as this caller may see it. Reads nothing."""
+        """The same view as this caller may see it. Reads nothing."""
         hidden = self.hidden_from(identity)
         return _Visible(view, hidden) if hidden else view
 

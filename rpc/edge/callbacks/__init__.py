@@ -1,1 +1,1 @@
-"""A say for a forge: HTTP callbacks that decide on changes of refs, and on unknown callers."""
+"""HTTP callbacks through which a forge decides on changes of refs, and on unknown callers."""

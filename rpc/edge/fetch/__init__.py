@@ -1,1 +1,1 @@
-"""Clones and fetches for every protocol: advertisements, answers, and their caches."""
+"""Clones and fetches for every protocol: answers, bundles, and their caches."""

@@ -13,6 +13,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import shutil
+import uuid
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine, Iterator
 from dataclasses import dataclass, field
@@ -20,7 +22,6 @@ from io import FileIO
 from pathlib import Path
 from typing import Any, TypeVar
 
-from quorepo.rpc.edge.fetch.fetch_files import FetchFiles
 from quorepo.rpc.edge.shared_calls import SharedCalls, Tell
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import DamagedPack, StorageFull, Unavailable
@@ -310,3 +311,24 @@ def _has_failed(task: asyncio.Task[bytes]) -> bool:
 
 def _ids(negotiation: Negotiation) -> int:
     return 1 + len(negotiation.common) + len(negotiation.shallow) + len(negotiation.unshallow)
+
+
+class FetchFiles:
+    """The folder of the files that workers make for one request. None outlives a restart."""
+
+    def __init__(self, data_dir: Path) -> None:
+        self._folder = data_dir / "tmp"
+
+    def clear(self) -> None:
+        """Makes the folder, and removes what an edge left in it that was here before."""
+        # The edge may start before the core, and `parents` would leave the data directory open.
+        for folder in (self._folder.parent, self._folder):
+            folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+        for path in (*self._folder.glob("fetch-*"), *self._folder.glob("read-*")):
+            path.unlink(missing_ok=True)
+        for folder in (*self._folder.glob("merge-*"), *self._folder.glob("preview-*")):
+            shutil.rmtree(folder)
+
+    def new(self) -> Path:
+        """An unused file name. The caller removes the file."""
+        return self._folder / f"fetch-{uuid.uuid4().hex}.pack"

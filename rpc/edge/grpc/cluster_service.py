@@ -1,4 +1,4 @@
-"""ClusterService of quorepo.v1: the picture of the cluster, and changes of its members."""
+"""ClusterService of quorepo.v1: the status of the cluster, and changes of its members."""
 
 from __future__ import annotations
 
@@ -144,8 +144,8 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         with contextlib.suppress(Unavailable):  # no state yet
             running = (await self._members.desired_members()).running
             if running is not None:
-                picture = await self._core_status(context)
-                response.running.CopyFrom(change_message(running, picture))
+                groups = await self._core_status(context)
+                response.running.CopyFrom(change_message(running, groups))
         return response
 
     async def GetNode(
@@ -178,13 +178,13 @@ class ClusterService(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.PromoteNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
         asked = await self._asked(request)
-        return await self._answer(await self._members.promote(request.node, asked))
+        return await self._answer(await self._members.set_vote(request.node, asked, votes=True))
 
     async def DemoteNode(
         self, request: cluster_pb2.DemoteNodeRequest, context: Context
     ) -> cluster_pb2.MembershipResponse:
         asked = await self._asked(request)
-        return await self._answer(await self._members.demote(request.node, asked))
+        return await self._answer(await self._members.set_vote(request.node, asked, votes=False))
 
     async def RemoveNode(
         self, request: cluster_pb2.RemoveNodeRequest, context: Context

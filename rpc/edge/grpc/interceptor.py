@@ -14,7 +14,7 @@ import copy
 import dataclasses
 import logging
 from collections.abc import AsyncIterator, Mapping
-from typing import Any, NoReturn
+from typing import Any, NoReturn, Self
 
 import grpc
 import grpc.aio
@@ -31,7 +31,6 @@ from quorepo.rpc.edge.audit.auditor import AuditedVisit, Auditor
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.call_record import address_of, answered, describe
 from quorepo.rpc.edge.grpc.error_status import Context, abort
-from quorepo.rpc.edge.grpc.named_repository import Requests, named_repository
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
@@ -60,6 +59,7 @@ _OPEN_SERVICES = frozenset(
     }
 )
 _WRITE_TIMEOUT_S = 60.0  # a client that reads nothing for so long loses its stream
+_HEADER_TIMEOUT_S = 10.0
 
 
 def caller() -> Identity:
@@ -372,3 +372,37 @@ async def _write(context: Context, response: Any) -> None:
             await context.write(response)
     except TimeoutError:
         raise Unavailable(f"nothing was read for {_WRITE_TIMEOUT_S:g} s, stream closed") from None
+
+
+class Requests:
+    """A stream of requests whose first message can be looked at before the service reads it."""
+
+    def __init__(self, requests: AsyncIterator[Any]) -> None:
+        # Not iterated yet: gRPC warns of an iterator that a refused call never reads.
+        self._requests = requests
+        self._held: Any = None
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Any:
+        held, self._held = self._held, None
+        return await anext(self._requests) if held is None else held
+
+    async def first(self) -> Any:
+        """None: the stream is empty. Raises Unavailable if nothing comes."""
+        try:
+            async with asyncio.timeout(_HEADER_TIMEOUT_S):
+                self._held = await anext(self, None)
+        except TimeoutError:
+            raise Unavailable(f"no request came within {_HEADER_TIMEOUT_S:g} s") from None
+        return self._held
+
+
+async def named_repository(request: Any) -> str:
+    """The path that a call names, for a guest's login; of a batch, the first path. Empty: none."""
+    if isinstance(request, Requests):
+        request = getattr(await request.first(), "header", None)
+    request = next(iter(getattr(request, "requests", ())), request)
+    path = getattr(request, "repository", getattr(request, "path", ""))
+    return path if isinstance(path, str) else ""

@@ -77,7 +77,7 @@ class _Request:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Ready:
-    """What it asks for was looked at."""
+    """A request's changes, checked against a view of its repository."""
 
     view: RepositoryView
     changes: list[RefChange] | QuorepoError  # the error tells of the repository's objects

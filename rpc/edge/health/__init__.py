@@ -1,1 +1,1 @@
-"""The picture of the cluster, what is wrong with it, and what probes and metrics are told."""
+"""The status of the cluster, its problems, and the answers to probes."""

@@ -1,10 +1,9 @@
-"""The picture of the whole cluster that one node can take: what GetStatus answers, and what health
-is judged by.
+"""The cluster's status as one node can collect it. GetStatus returns it, and health is judged by
+it.
 
 The core asks the other cores how far they are; this module asks the other edges whether they serve
 clients, through the same health check that a load balancer uses. All calls share one short
-deadline: a node that does not answer is shown as not reachable. Must not know what is wrong with
-what it shows.
+deadline: a node that does not answer is shown as not reachable. Must not judge the status.
 """
 
 from __future__ import annotations

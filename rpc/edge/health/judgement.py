@@ -1,8 +1,8 @@
 """What is wrong with a cluster: what each node serves now, what the next failure costs, what to do.
 
-One pure function of a picture of the cluster. `quorepo cluster health`, `status` and `doctor`, the
+One pure function of a status of the cluster. `quorepo cluster health`, `status` and `doctor`, the
 answer of /readyz, the metrics and so the alerts all come from here, so that they never disagree.
-Owns the rules and the words. Must not know how the picture was taken or how problems are shown.
+Owns the rules and the words. Must not know how the status was taken or how problems are shown.
 """
 
 from __future__ import annotations

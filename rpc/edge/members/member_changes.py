@@ -31,14 +31,13 @@ from quorepo.rpc.config.config_types import NODE_NAME
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.members.membership_plan import (
     add_plan,
-    demote_plan,
     drain_plan,
     forget_plan,
-    promote_plan,
     removal_way_out,
     remove_plan,
     replace_plan,
     transfer_plan,
+    vote_plan,
 )
 from quorepo.rpc.edge.reads.reads import GROUP_DIRECTORY, GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.record import current_change
@@ -88,7 +87,7 @@ class Members:
     # ---- what there is
 
     async def status(self) -> core_pb2.CoreStatus:
-        """Every reachable node's picture, as one. Raises Unavailable."""
+        """Every reachable node's status, as one. Raises Unavailable."""
         return await self._core.status(_STATUS_TIMEOUT_S)
 
     async def desired_members(self) -> DesiredMembers:
@@ -171,35 +170,23 @@ class Members:
         )
         return await self._begin(status, plan, begin, asked)
 
-    async def promote(
-        self, node: str, asked: MemberRequest
+    async def set_vote(
+        self, node: str, asked: MemberRequest, *, votes: bool
     ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
-        """A learner that was kept one."""
+        """Promotes a kept learner, or demotes a node. A demotion also keeps a learner that is still
+        catching up from getting the vote."""
         _check_name(node)
         if (known := await self._repeated(asked)) is not None:
-            return cluster_pb2.MembershipPlan(action="promote", node=node), known
-        status = await self._confirmed_status()
-        plan = promote_plan(status, node)
-        begin = log_pb2.BeginMembershipChange(
-            kind=log_pb2.MEMBERSHIP_KIND_PROMOTE, node=node, replica_id=_replica_id(status, node)
-        )
-        return await self._begin(status, plan, begin, asked)
-
-    async def demote(
-        self, node: str, asked: MemberRequest
-    ) -> tuple[cluster_pb2.MembershipPlan, ChangeRow | None]:
-        """Also keeps a learner that is still catching up from getting the vote."""
-        _check_name(node)
-        if (known := await self._repeated(asked)) is not None:
-            return cluster_pb2.MembershipPlan(action="demote", node=node), known
+            action = "promote" if votes else "demote"
+            return cluster_pb2.MembershipPlan(action=action, node=node), known
         status = await self._confirmed_status()
         begin = log_pb2.BeginMembershipChange(
-            kind=log_pb2.MEMBERSHIP_KIND_DEMOTE,
+            kind=log_pb2.MEMBERSHIP_KIND_PROMOTE if votes else log_pb2.MEMBERSHIP_KIND_DEMOTE,
             node=node,
             replica_id=_replica_id(status, node),
-            keep_learner=True,
+            keep_learner=not votes,
         )
-        return await self._begin(status, demote_plan(status, node), begin, asked)
+        return await self._begin(status, vote_plan(status, node, votes=votes), begin, asked)
 
     async def remove(
         self, node: str, asked: MemberRequest

@@ -1,6 +1,6 @@
 """Nodes, replicas and changes of the members in the words of quorepo.v1.
 
-Must not know where the pictures come from.
+Must not know where the statuses come from.
 """
 
 from __future__ import annotations
@@ -176,7 +176,7 @@ def group_message(status: core_pb2.CoreGroupStatus) -> cluster_pb2.GroupStatus:
 def change_message(
     row: ChangeRow, status: core_pb2.CoreStatus | None = None
 ) -> cluster_pb2.MembershipChange:
-    """A change; with how far it is when it runs and a picture of the groups is given."""
+    """A change; with how far it is when it runs and a status of the groups is given."""
     message = cluster_pb2.MembershipChange(
         change_id=row.change_id.hex(),
         kind=_KINDS.get(row.kind, ""),

@@ -1,6 +1,6 @@
 """What a membership step would do to every group's quorum: the arithmetic, and why it is refused.
 
-Pure, over a picture of the cluster (CoreStatus, every reachable node's own view in it). The leader
+Pure, over a status of the cluster (CoreStatus, every reachable node's own view in it). The leader
 that carries the step out checks again (cluster/members/membership_steps.py): a plan holds only for
 the present moment.
 """
@@ -93,42 +93,28 @@ def _after_catching_up(node: str, keep_learner: bool) -> str:
     return "once it has caught up it votes, group by group"
 
 
-def promote_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.MembershipPlan:
-    """A learner gets the vote."""
+def vote_plan(status: core_pb2.CoreStatus, node: str, *, votes: bool) -> cluster_pb2.MembershipPlan:
+    """A learner gets the vote, or a voter becomes a learner and stays one."""
 
-    def promote(members: Sequence[MemberOf]) -> list[MemberOf]:
+    def set_vote(members: Sequence[MemberOf]) -> list[MemberOf]:
         return [
-            dataclasses.replace(m, votes=True, may_lead=True) if m.node == node else m
+            dataclasses.replace(m, votes=votes, may_lead=votes) if m.node == node else m
             for m in members
         ]
 
-    plan = _plan(status, "promote", node, promote)
+    plan = _plan(status, "promote" if votes else "demote", node, set_vote)
     replicas = _replicas(status, node)
     if not replicas:
         plan.impossible.insert(0, _no_node(node))
-    elif all(replica.votes for replica in replicas):
+    elif votes and all(replica.votes for replica in replicas):
         plan.impossible.append(f"node {node!r} votes already")
-    plan.steps.append(f"once {node} has caught up it votes, group by group")
-    return plan
-
-
-def demote_plan(status: core_pb2.CoreStatus, node: str) -> cluster_pb2.MembershipPlan:
-    """A voter becomes a learner, and stays one."""
-
-    def demote(members: Sequence[MemberOf]) -> list[MemberOf]:
-        return [
-            dataclasses.replace(m, votes=False, may_lead=False) if m.node == node else m
-            for m in members
-        ]
-
-    plan = _plan(status, "demote", node, demote)
-    replicas = _replicas(status, node)
-    if not replicas:
-        plan.impossible.insert(0, _no_node(node))
+    if votes:
+        plan.steps.append(f"once {node} has caught up it votes, group by group")
+        return plan
     if any(replica.role == "leader" for replica in replicas):
         plan.steps.append(f"{node} hands over what it leads")
     plan.steps.append(f"{node} keeps its copies, and counts for no majority")
-    plan.steps.append(f"it stays a learner until: quorepo node promote {node}")
+    plan.steps.append(_after_catching_up(node, keep_learner=True))
     return plan
 
 

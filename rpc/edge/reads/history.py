@@ -26,8 +26,7 @@ from quorepo.rpc.config.sections import ApiSection, NodeSection
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.fork_walks import ForkWalks
-from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
-from quorepo.rpc.edge.reads.read_deadlines import took_too_long
+from quorepo.rpc.edge.reads.question_workers import QuestionWorkers, took_too_long
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound

@@ -12,7 +12,9 @@ import contextlib
 from collections.abc import AsyncIterator
 from typing import Final
 
+from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.request.visits import user_served
+from quorepo.storage.errors import DeadlineExceeded, LimitExceeded, QuorepoError
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.workers.shares import Places
 from quorepo.storage.workers.worker_pool import WorkerPool
@@ -45,3 +47,20 @@ class QuestionWorkers:
                 yield own
             finally:
                 await own.close()
+
+
+def took_too_long(api: ApiSection, what: str, timeout_s: float, limit: str) -> QuorepoError:
+    """The error for `what`, which had `timeout_s`: what the caller's deadline left of the limit.
+
+    `limit` is the name of a key of `[api]`.
+    """
+    if timeout_s < getattr(api, limit):
+        return DeadlineExceeded(
+            f"{what} took longer than the {timeout_s:.3g} s that the call's deadline left",
+            next_step="ask for less, or give it more time",
+        )
+    return LimitExceeded(
+        f"{what} took longer than api.{limit} ({timeout_s:g} s)",
+        limit=f"api.{limit}",
+        next_step="ask for less, or ask the operator to raise the limit",
+    )

@@ -1,7 +1,7 @@
-"""The read path: path -> repository -> one consistent picture of it, linearizable by default.
+"""The read path: path -> repository -> one consistent view of it, linearizable by default.
 
-Owns the read index before a read, the cache of pictures by revision and the peeled values of tags.
-Must not know HTTP, gRPC or how a picture is sent to a client.
+Owns the read index before a read, the cache of views by revision and the peeled values of tags.
+Must not know HTTP, gRPC or how a view is sent to a client.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ READ_INDEX_TIMEOUT_S = 10.0  # how long a read waits for a leader before it give
 Consistency = Literal["linearizable", "local"]
 
 _PEELED_MAX = 262_144  # entries, about 100 bytes each
-_VIEW_COST_MAX = 1_000_000  # refs and packs of all cached pictures together
-_HELD_OPEN = 4  # times limits.open_packs_max: packs that cached pictures hold open together
+_VIEW_COST_MAX = 1_000_000  # refs and packs of all cached views together
+_HELD_OPEN = 4  # times limits.open_packs_max: packs that cached views hold open together
 _READER_THREADS = 4
 _APART_CACHE_BYTES_MAX = 8 * 1024 * 1024
 _RENEWED_AT_ONCE_MAX = 500  # refs, and packs: at most a millisecond, mostly a third of one
@@ -89,7 +89,7 @@ class Reads:
         self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
         glances = {group: NonblockingReader(layouts[group]) for group in readers}
         self._nonblocking = NonblockingReads(glances, GROUP_DIRECTORY, changes)
-        # A reader thread calls this with every new picture.
+        # A reader thread calls this with every new view.
         self.on_new_view: Callable[[RepositoryView], None] = lambda view: None
         self._threads = ThreadPoolExecutor(_READER_THREADS, thread_name_prefix="reads")
 
@@ -120,7 +120,7 @@ class Reads:
         return self._readers[group]
 
     def are_open(self, view: RepositoryView, *, with_graph: bool) -> bool:
-        """Whether the packs of a picture, and the graph of its commits, can be read without
+        """Whether the packs of a view, and the graph of its commits, can be read without
         waiting. If not, a thread opens them for the next request.
 
         Raises DamagedPack.
@@ -257,7 +257,7 @@ class Reads:
             finding.exception()  # all who waited for it may have left
 
     def at_hand(self, path: str) -> RepositoryView | None:
-        """The picture that is remembered, if it is what this node's state shows now. That of a
+        """The view that is remembered, if it is what this node's state shows now. That of a
         small repository is renewed here: a thread would take three times as long."""
         found = self._nonblocking.look(path)
         view = None if found is None else self._views.get(found.row.repository_id)

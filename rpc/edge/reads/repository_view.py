@@ -3,7 +3,7 @@
 Owns what is read of it at most once: its packs, its refs and their encodings. Must not know HTTP,
 gRPC, nor when a newer one takes its place (`reads.py`).
 
-A picture is read in one SQLite transaction that is closed before anything is streamed; it names
+A view is read in one SQLite transaction that is closed before anything is streamed; it names
 the packs that exist at its revision, so what lies in a folder decides nothing.
 """
 
@@ -48,7 +48,7 @@ class RepositoryView:
         before: RepositoryView | None = None,
         on_open: Callable[[RepositoryView], None] = lambda view: None,
     ) -> None:
-        """`before` is the picture that this picture replaces. `on_open` is called when this picture
+        """`before` is the view that this view replaces. `on_open` is called when this view
         opens packs, in the thread that needed them."""
         self.path = path.path
         self.group = path.group
@@ -73,7 +73,7 @@ class RepositoryView:
         self._packs: PackSet | None = None
         self._packs_healed_ns = 0  # before they were opened
         self._on_open = on_open
-        # Kept until this picture's packs are open, because most packs are the same.
+        # Kept until this view's packs are open, because most packs are the same.
         self._packs_before: PackSet | None = (
             None if before is None else before._packs or before._packs_before
         )
@@ -131,11 +131,11 @@ class RepositoryView:
 
     @property
     def holds_packs(self) -> bool:
-        """Whether this picture holds packs open."""
+        """Whether this view holds packs open."""
         return self._packs is not None or self._packs_before is not None
 
     def holds_any(self, packs: Set[PackFile]) -> bool:
-        """Whether this picture holds any of these packs open."""
+        """Whether this view holds any of these packs open."""
         held = self._packs or self._packs_before
         return held is not None and not packs.isdisjoint(held.packs)
 
@@ -151,7 +151,7 @@ class RepositoryView:
             self.let_packs_close()
 
     def describe(self) -> PackSetDescription:
-        """How this picture is named to a worker process."""
+        """How this view is named to a worker process."""
         return describe(self.layout, self.repository_id, self.pack_digests, self.object_format)
 
     def refs_view(self) -> RefsView:
@@ -203,13 +203,13 @@ class RepositoryView:
             return self.stored.table
 
     def encoded(self, key: str, encode: Callable[[RefsView], bytes]) -> bytes:
-        """`encode(git_view)`, remembered under `key` for the life of this picture."""
+        """`encode(git_view)`, remembered under `key` for the life of this view."""
         if key not in self._encoded:
             self._encoded[key] = encode(self.git_view())
         return self._encoded[key]
 
     def has_encoded(self, key: str) -> bool:
-        """Whether `encoded` of this key is remembered: then nothing of this picture is slow."""
+        """Whether `encoded` of this key is remembered: then nothing of this view is slow."""
         return key in self._encoded
 
     def resolve(self, name: bytes) -> bytes | None:

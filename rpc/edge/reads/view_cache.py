@@ -1,4 +1,4 @@
-"""The newest pictures of repositories that were read lately, and which of them hold packs open.
+"""The newest views of repositories that were read lately, and which of them hold packs open.
 
 Owns how many are kept, and how many packs stay open for them. Must not know how one is made.
 """
@@ -18,11 +18,11 @@ _HELD_OPEN_MIN = 8
 
 
 class ViewCache:
-    """The newest picture of each recently read repository, bounded by refs and packs in total."""
+    """The newest view of each recently read repository, bounded by refs and packs in total."""
 
     def __init__(self, cost_max: int, open_packs_max: int) -> None:
-        """`cost_max`: refs and packs of all pictures together, and 100 for each. `open_packs_max`:
-        packs that all pictures together hold open, but for those of the last few."""
+        """`cost_max`: refs and packs of all views together, and 100 for each. `open_packs_max`:
+        packs that all views together hold open, but for those of the last few."""
         self._cost_max = cost_max
         self._cost = 0
         self._views: collections.OrderedDict[str, RepositoryView] = collections.OrderedDict()
@@ -33,7 +33,7 @@ class ViewCache:
         self._lock = threading.Lock()
 
     def get(self, repository_id: str) -> RepositoryView | None:
-        """The repository's latest picture, if it is still cached."""
+        """The repository's latest view, if it is still cached."""
         with self._lock:
             view = self._views.get(repository_id)
             if view is not None:
@@ -43,7 +43,7 @@ class ViewCache:
             return view
 
     def put(self, view: RepositoryView) -> None:
-        """Keeps a picture in place of the one before, and drops old ones to make room."""
+        """Keeps a view in place of the one before, and drops old ones to make room."""
         with self._lock:
             self._drop(view.repository_id)
             self._views[view.repository_id] = view
@@ -60,7 +60,7 @@ class ViewCache:
                 self._hold(view)
 
     def let_go(self, packs: Set[PackFile]) -> None:
-        """Makes every picture release these packs."""
+        """Makes every view release these packs."""
         with self._lock:
             for repository_id in [id_ for id_ in self._open if self._views[id_].holds_any(packs)]:
                 self._close(repository_id)

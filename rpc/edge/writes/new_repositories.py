@@ -276,7 +276,7 @@ class NewRepositories:
             raise Rejected(f"ref {_shown(parts[-1][position].name)}: {reason}; nothing was made")
         if len(parts) > 1 and (record := current_change()) is not None:
             record.asked(_changes(content))
-        # Prepares a picture for the next reader, and the derived files of a large pack.
+        # Prepares a view for the next reader, and the derived files of a large pack.
         look = self._reads.find(path, consistency="local")
         self._tasks.spawn(look, f"look at {path}")
         await self._access_changes.make_creator_admin(

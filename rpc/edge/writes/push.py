@@ -453,7 +453,7 @@ class _Push:
         if series.is_begun and verified.target.view is None:
             await self._warn_of_names_alike()
         if verified.packs:
-            # Prepares a picture for the next reader, and the derived files of a large pack.
+            # Prepares a view for the next reader, and the derived files of a large pack.
             look = self._pushes.reads.find(self._path, consistency="local")
             self._pushes.tasks.spawn(look, f"look at {self._path}")
 

@@ -1,7 +1,7 @@
 """What can be refused before the pack is read, and the words for every refusal of a ref.
 
-Pure: commands and one picture of the refs go in, reasons come out. Apply checks all of it again in
-log order; a reason given here is certain because the picture was linearizable as the push began.
+Pure: commands and one view of the refs go in, reasons come out. Apply checks all of it again in
+log order; a reason given here is certain because the view was linearizable as the push began.
 """
 
 from __future__ import annotations

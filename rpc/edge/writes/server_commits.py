@@ -23,8 +23,7 @@ from quorepo.rpc.edge.config_watch import FsckRules
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S
 from quorepo.rpc.edge.metrics import EdgeMetrics
-from quorepo.rpc.edge.reads.question_workers import QuestionWorkers
-from quorepo.rpc.edge.reads.read_deadlines import took_too_long
+from quorepo.rpc.edge.reads.question_workers import QuestionWorkers, took_too_long
 from quorepo.rpc.edge.reads.reads import READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
@@ -85,13 +84,13 @@ LeftS = Callable[[float], float]  # of the caller's time, at most so much
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class _Early:
-    """An attempt made before this node knew that its picture is the newest."""
+    """An attempt made before this node knew that its view is the newest."""
 
     view: RepositoryView
     built: Built | Exception
 
     def still_holds(self, now: RepositoryView) -> bool:
-        """Whether the picture that the attempt used is still current, as far as is known."""
+        """Whether the view that the attempt used is still current, as far as is known."""
         before = self.view.row
         return (before.repository_id, before.incarnation, before.counter) == (
             now.row.repository_id,
@@ -224,7 +223,7 @@ class Operations:
                     self._backoff.won((path, ref), change.new)
             early = None
             assert result is not None
-            # Prepares the new picture for the next reader, which is often this client.
+            # Prepares the new view for the next reader, which is often this client.
             self._tasks.spawn(self._reads.find(path, consistency="local"), f"look at {path}")
             if not (again and _is_stale(result)):
                 return Done(json.loads(result.answer or b"{}"), result, change)
@@ -260,7 +259,7 @@ class Operations:
             return None
         try:
             return _Early(view, await build(view))
-        except Exception as error:  # it may be of a picture that is too old  # noqa: BLE001
+        except Exception as error:  # it may be of a view that is too old  # noqa: BLE001
             return _Early(view, error)
 
     async def _kept(self, step: Origin, view: RepositoryView) -> log_pb2.TransactionResult | None:

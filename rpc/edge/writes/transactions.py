@@ -84,7 +84,7 @@ class Transactions:
         """What apply said to this request before, if it was applied with `first_answer(path)`.
 
         Args:
-            view: what is at the path; of a picture that was taken before this question, so that
+            view: what is at the path; of a view that was taken before this question, so that
                 a caller that finds nothing here can't be refused for the request's own effect.
         """
         group = GROUP_STORAGE if view is None else view.group

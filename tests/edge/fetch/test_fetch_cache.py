@@ -15,8 +15,7 @@ from support.git import WorkTree, clone, git
 from support.raw_http import FETCH_TYPE, packet, request
 from support.waiting import PATIENCE_S
 
-from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache
-from quorepo.rpc.edge.fetch.fetch_files import FetchFiles
+from quorepo.rpc.edge.fetch.fetch_cache import Answer, FetchCache, FetchFiles
 from quorepo.rpc.edge.fetch.fetch_keys import answer_key, negotiation_key
 from quorepo.rpc.edge.fetch.pack_stream import send_pack, small_reply
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies

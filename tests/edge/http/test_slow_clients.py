@@ -28,8 +28,7 @@ from support.raw_http import (
 )
 from support.waiting import eventually
 
-from quorepo.rpc.edge.fetch.fetch_cache import FetchCache
-from quorepo.rpc.edge.fetch.fetch_files import FetchFiles
+from quorepo.rpc.edge.fetch.fetch_cache import FetchCache, FetchFiles
 from quorepo.rpc.edge.fetch.small_replies import SmallReplies
 from quorepo.rpc.edge.request import uploads
 from quorepo.rpc.edge.request.uploads import Incoming

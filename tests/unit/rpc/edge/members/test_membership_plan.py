@@ -8,10 +8,10 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.members.membership_plan import (
     add_plan,
     drain_plan,
-    promote_plan,
     remove_plan,
     replace_plan,
     transfer_plan,
+    vote_plan,
 )
 
 PACK, OTHER_PACK = b"p" * 32, b"q" * 32
@@ -125,20 +125,20 @@ def test_who_is_there_or_is_not_there_is_said() -> None:
     three = picture("n1", "n2", "n3")
     assert "is a member already" in add_plan(three, "n2", "n2@b", keep_learner=False).impossible[0]
     assert "there is no node 'n9'" in remove_plan(three, "n9").impossible[0]
-    assert "there is no node 'n9'" in promote_plan(three, "n9").impossible[0]
-    assert "votes already" in promote_plan(three, "n2").impossible[0]
+    assert "there is no node 'n9'" in vote_plan(three, "n9", votes=True).impossible[0]
+    assert "votes already" in vote_plan(three, "n2", votes=True).impossible[0]
     assert "nothing to replace" in replace_plan(three, "n2", "n2@a").impossible[0]
     assert "there is no node 'n9'" in replace_plan(three, "n9", "n9@a").impossible[0]
     assert "there is no node 'n9'" in drain_plan(three, "n9", draining=True).impossible[0]
     learner = picture("n1", "n2", "n3", "n4", learners=("n4",))
-    promotion = promote_plan(learner, "n4")
+    promotion = vote_plan(learner, "n4", votes=True)
     assert not promotion.impossible
     assert "after promotion 4 voters, majority 3" in promotion.groups[0].arithmetic
 
 
 def test_a_dead_learner_that_would_vote_is_refused_when_it_costs_the_majority() -> None:
     status = picture("n1", "n2", "n3", "n4", dead=("n3", "n4"), learners=("n4",))
-    assert "would lose its majority" in promote_plan(status, "n4").refusals[0]
+    assert "would lose its majority" in vote_plan(status, "n4", votes=True).refusals[0]
 
 
 def test_somebody_stays_who_may_lead() -> None:
