@@ -22,7 +22,15 @@ from typing import Any
 
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import QuorepoError
-from quorepo.storage.git import fetch_parser, receive_pack, upload_pack
+from quorepo.storage.git import (
+    base_bundle,
+    fetch_answer,
+    fetch_parser,
+    fetch_request,
+    object_info,
+    receive_pack,
+    upload_pack,
+)
 from quorepo.storage.git.advertise import (
     RefsView,
     advertise_capabilities_v2,
@@ -103,7 +111,7 @@ class StoredRepository:
         self.jobs_run.append((job.name, answer))
         return answer
 
-    def fetch(self, request: upload_pack.FetchRequest) -> bytes:
+    def fetch(self, request: fetch_request.FetchRequest) -> bytes:
         """The whole answer to a fetch request."""
         try:
             view = self.view()
@@ -112,12 +120,12 @@ class StoredRepository:
             excluded = upload_pack.excluded_tips(request, view)
             negotiation = self.run_job(Negotiate(request, view.tips(), excluded))
         except QuorepoError as error:
-            return upload_pack.request_error(request, str(error))
+            return fetch_answer.request_error(request, str(error))
         # What needs no worker is the same without one.
         at_once = negotiate_at_once(self.objects(), request, view.tips())
         assert at_once in (None, negotiation)
-        preamble = upload_pack.fetch_preamble(request, negotiation)
-        if not upload_pack.sends_pack(request, negotiation):
+        preamble = fetch_answer.fetch_preamble(request, negotiation)
+        if not fetch_answer.sends_pack(request, negotiation):
             return preamble
         out = self.out_folder / f"answer-{next(_names)}.pack"
         tags = upload_pack.included_tags(request, view)
@@ -128,31 +136,31 @@ class StoredRepository:
         return b"".join(
             [
                 preamble,
-                upload_pack.progress_frames(request, "served by a test\n"),
-                upload_pack.pack_frames(request, data),
-                upload_pack.fetch_epilogue(request),
+                fetch_answer.progress_frames(request, "served by a test\n"),
+                fetch_answer.pack_frames(request, data),
+                fetch_answer.fetch_epilogue(request),
             ]
         )
 
     def answer(self, version: int, body: bytes) -> bytes:
         """The answer to a POST of git-upload-pack."""
         try:
-            request: upload_pack.V2Request
+            request: fetch_request.V2Request
             if version == 2:
                 request = fetch_parser.parse_v2_request(body, self.object_format)
             else:
                 request = fetch_parser.parse_v0_request(body, self.object_format, version=version)
         except QuorepoError as error:
             return error_packet(str(error))
-        if isinstance(request, upload_pack.LsRefsRequest):
+        if isinstance(request, fetch_request.LsRefsRequest):
             return upload_pack.ls_refs(request, self.view())
-        if isinstance(request, upload_pack.ObjectInfoRequest):
+        if isinstance(request, fetch_request.ObjectInfoRequest):
             sizes = self.run_job(ObjectSizes(request.oids, self.view().tips()))
-            return upload_pack.object_info_answer(request, sizes)
-        if isinstance(request, upload_pack.BundleUriRequest):
-            return upload_pack.bundle_uri_answer(None)
+            return object_info.object_info_answer(request, sizes)
+        if isinstance(request, fetch_request.BundleUriRequest):
+            return base_bundle.bundle_uri_answer(None)
         if not request.wants and not request.haves and not request.want_refs:
-            return upload_pack.fetch_preamble(request, upload_pack.Negotiation())
+            return fetch_answer.fetch_preamble(request, fetch_request.Negotiation())
         return self.fetch(request)
 
     def receive(self, body: bytes) -> bytes:

@@ -8,7 +8,14 @@ from hypothesis import strategies as st
 from support.jobs import sent
 
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound, QuorepoError
-from quorepo.storage.git import fetch_parser, upload_pack
+from quorepo.storage.git import (
+    base_bundle,
+    fetch_answer,
+    fetch_parser,
+    fetch_request,
+    object_info,
+    upload_pack,
+)
 from quorepo.storage.git.advertise import (
     RefsView,
     advertise_capabilities_v2,
@@ -82,17 +89,17 @@ def test_v0_request() -> None:
 def test_v0_request_of_a_client_without_capabilities() -> None:
     request = fetch_parser.parse_v0_request(lines(b"want " + AX) + FLUSH + lines(b"done"))
     assert request == FetchRequest(version=0, wants=(A,), done=True)
-    assert upload_pack.sends_pack(request, Negotiation())
-    assert upload_pack.fetch_preamble(request, Negotiation()) == b"0008NAK\n"
-    assert upload_pack.pack_frames(request, b"PACK") == b"PACK"
-    assert upload_pack.progress_frames(request, "x\n") == b""
-    assert upload_pack.fetch_epilogue(request) == b""
+    assert fetch_answer.sends_pack(request, Negotiation())
+    assert fetch_answer.fetch_preamble(request, Negotiation()) == b"0008NAK\n"
+    assert fetch_answer.pack_frames(request, b"PACK") == b"PACK"
+    assert fetch_answer.progress_frames(request, "x\n") == b""
+    assert fetch_answer.fetch_epilogue(request) == b""
 
 
 def test_v0_request_for_shallow_lines_only() -> None:
     request = fetch_parser.parse_v0_request(lines(b"want " + AX, b"deepen 1") + FLUSH)
-    assert not upload_pack.sends_pack(request, Negotiation(ready=True))
-    answer = upload_pack.fetch_preamble(request, Negotiation(shallow=(A,)))
+    assert not fetch_answer.sends_pack(request, Negotiation(ready=True))
+    answer = fetch_answer.fetch_preamble(request, Negotiation(shallow=(A,)))
     assert answer == encode(b"shallow " + AX) + FLUSH
 
 
@@ -141,8 +148,8 @@ def test_v0_acknowledgments(
     body = lines(b"want " + AX + mode) + FLUSH + lines(b"have " + CX, b"have " + BX) + end
     request = fetch_parser.parse_v0_request(body)
     negotiation = Negotiation(common, ready)
-    assert list(read_all(upload_pack.fetch_preamble(request, negotiation))) == expected
-    assert upload_pack.sends_pack(request, negotiation) == (done or b"no-done" in mode)
+    assert list(read_all(fetch_answer.fetch_preamble(request, negotiation))) == expected
+    assert fetch_answer.sends_pack(request, negotiation) == (done or b"no-done" in mode)
 
 
 def test_v2_fetch_request() -> None:
@@ -212,8 +219,8 @@ def test_v2_sections(
 ) -> None:
     request = fetch_parser.parse_v2_request(v2(b"fetch", *arguments))
     assert isinstance(request, FetchRequest)
-    assert list(read_all(upload_pack.fetch_preamble(request, negotiation))) == expected
-    assert upload_pack.sends_pack(request, negotiation) == (expected[-1:] == [b"packfile\n"])
+    assert list(read_all(fetch_answer.fetch_preamble(request, negotiation))) == expected
+    assert fetch_answer.sends_pack(request, negotiation) == (expected[-1:] == [b"packfile\n"])
 
 
 @pytest.mark.parametrize(
@@ -272,8 +279,8 @@ def test_probe_asks_for_nothing() -> None:
     ):
         assert isinstance(request, FetchRequest)
         assert not request.wants
-        assert not upload_pack.sends_pack(request, Negotiation())
-        assert upload_pack.fetch_preamble(request, Negotiation()) == b""
+        assert not fetch_answer.sends_pack(request, Negotiation())
+        assert fetch_answer.fetch_preamble(request, Negotiation()) == b""
 
 
 def test_lines_are_limited() -> None:
@@ -312,11 +319,11 @@ def test_fuzzed_requests_raise_only_our_errors(body: bytes, head: bytes, end: by
             continue
         if isinstance(request, FetchRequest):
             assert sent(request) == request
-            upload_pack.fetch_preamble(request, Negotiation())
+            fetch_answer.fetch_preamble(request, Negotiation())
         elif isinstance(request, ObjectInfoRequest):
-            upload_pack.object_info_answer(request, [None] * len(request.oids))
+            object_info.object_info_answer(request, [None] * len(request.oids))
         elif isinstance(request, BundleUriRequest):
-            upload_pack.bundle_uri_answer(None)
+            base_bundle.bundle_uri_answer(None)
         else:
             upload_pack.ls_refs(request, view())
 
@@ -340,7 +347,7 @@ def test_filters(text: bytes, expected: ObjectFilter) -> None:
 def test_ls_refs() -> None:
     def ask(*arguments: bytes, **changes: object) -> list[Packet]:
         request = fetch_parser.parse_v2_request(v2(b"ls-refs", *arguments))
-        assert isinstance(request, upload_pack.LsRefsRequest)
+        assert isinstance(request, fetch_request.LsRefsRequest)
         return list(read_all(upload_pack.ls_refs(request, view(**changes))))
 
     assert ask() == [
@@ -426,7 +433,7 @@ def test_a_client_that_wants_no_progress_is_told_none() -> None:
         request = fetch_parser.parse_v2_request(v2(b"fetch", *words, b"want " + AX))
         assert isinstance(request, FetchRequest)
         assert request.side_band == 65520
-        assert upload_pack.progress_frames(request, "half\n") == told
+        assert fetch_answer.progress_frames(request, "half\n") == told
 
 
 def test_infinite_depth_is_gits() -> None:
@@ -446,7 +453,7 @@ def test_v2_wanted_refs_are_resolved_and_named_before_the_pack() -> None:
     refs = {b"HEAD": A, b"refs/heads/z": B}
     resolved = upload_pack.resolve_wanted_refs(request, refs.get)
     assert resolved.wants == (C, A, B)
-    answer = upload_pack.fetch_preamble(resolved, Negotiation())
+    answer = fetch_answer.fetch_preamble(resolved, Negotiation())
     assert list(read_all(answer)) == [
         b"wanted-refs\n",
         AX + b" HEAD\n",
@@ -462,7 +469,7 @@ def test_v2_sideband_all_frames_every_line_and_no_marker() -> None:
     body = v2(b"fetch", b"sideband-all", b"want " + AX, b"have " + BX)
     request = fetch_parser.parse_v2_request(body)
     assert isinstance(request, FetchRequest)
-    answer = upload_pack.fetch_preamble(request, Negotiation((B,), ready=True))
+    answer = fetch_answer.fetch_preamble(request, Negotiation((B,), ready=True))
     assert list(read_all(answer)) == [
         b"\x01acknowledgments\n",
         b"\x01ACK " + BX + b"\n",
@@ -470,19 +477,19 @@ def test_v2_sideband_all_frames_every_line_and_no_marker() -> None:
         Marker.DELIM,
         b"\x01packfile\n",
     ]
-    assert upload_pack.request_error(request, "no") == encode(b"\x03no")
+    assert fetch_answer.request_error(request, "no") == encode(b"\x03no")
     plain = fetch_parser.parse_v2_request(v2(b"fetch", b"want " + AX))
     assert isinstance(plain, FetchRequest)
-    assert upload_pack.request_error(plain, "no") == encode(b"ERR no")
+    assert fetch_answer.request_error(plain, "no") == encode(b"ERR no")
 
 
 def test_v2_object_info_request_and_answer() -> None:
     body = v2(b"object-info", b"size", b"oid " + AX, b"oid " + BX)
     request = fetch_parser.parse_v2_request(body)
     assert request == ObjectInfoRequest((A, B), size=True)
-    answer = upload_pack.object_info_answer(request, [17, None])
+    answer = object_info.object_info_answer(request, [17, None])
     assert list(read_all(answer)) == [b"size", AX + b" 17", BX + b" ", Marker.FLUSH]
-    assert upload_pack.object_info_answer(ObjectInfoRequest(), []) == FLUSH
+    assert object_info.object_info_answer(ObjectInfoRequest(), []) == FLUSH
 
 
 def test_what_a_client_says_of_itself_is_kept_for_the_log() -> None:
