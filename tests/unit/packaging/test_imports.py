@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ast
+import re
 import subprocess
 import sys
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -64,6 +66,7 @@ def test_the_project_can_be_imported_from_anywhere(tmp_path: Path) -> None:
 def test_help_imports_nothing_heavy(tmp_path: Path) -> None:
     code = """
 import sys
+import tomllib
 from quorepo.rpc.cli.main import root
 root.main(["--help"], standalone_mode=False)
 heavy = {"grpc", "pydantic", "dulwich", "aiohttp", "rich", "google.protobuf"} & set(sys.modules)
@@ -71,3 +74,17 @@ assert not heavy, heavy
 """
     result = run_elsewhere(tmp_path, code)
     assert result.returncode == 0, result.stderr
+
+
+def test_every_folder_has_its_place_in_the_order_of_imports() -> None:
+    """import-linter misses a folder without `__init__.py`, and the first folder inside another."""
+    contracts = tomllib.loads((ROOT / "pyproject.toml").read_text())["tool"]["importlinter"]
+    placed = {
+        ROOT.joinpath(*f"{container}.{name}".split(".")[1:])
+        for contract in contracts["contracts"]
+        for container in contract.get("containers", [])
+        for name in re.findall(r"[\w.]+", " ".join(contract["layers"]))
+    }
+    folders = {path.parent for layer in LAYERS for path in modules(layer)}
+    assert folders - placed == set()
+    assert [folder for folder in folders if not (folder / "__init__.py").exists()] == []
