@@ -7,6 +7,7 @@ descriptors tell them all.
 from __future__ import annotations
 
 import difflib
+import os
 import re
 import sys
 import uuid
@@ -158,6 +159,8 @@ def _call(method: Method, messages: list[Any], settings: Settings) -> None:
             answer = client.call(messages, timeout_s=timeout_s)
             for message in answer if is_stream else [answer]:
                 _print(to_document(message), settings.output, is_stream=is_stream)
+    except BrokenPipeError:  # the reader has enough; click's exit code 1 would deny a change
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
     except Failure as failure:
         if not isinstance(error := failure.__cause__, ApiError):
             raise

@@ -73,7 +73,7 @@ def ask_status(settings: Settings) -> Any:
     """A node's GetStatusResponse. Raises Failure."""
     from quorepo.v1 import cluster_pb2
 
-    with api_client(settings) as client:
+    with api_client(settings, one_node=True) as client:
         return client.call(cluster_pb2.GetStatusRequest())
 
 

@@ -53,7 +53,9 @@ class ClientOptions:
     token: str | None = dataclasses.field(default=None, repr=False)
     token_file: Path | None = None
     # Only quorepo's own commands set the rest, through `Client.with_options`.
-    one_node: bool = False  # each call asks the first endpoint that serves, or else that answers
+    # Each call asks the first endpoint that serves, or else that answers, and fails after 5 s if
+    # none has ever answered.
+    one_node: bool = False
     always_tls: bool = False  # without `ca_pem`, the system's CAs are trusted
     server_name: str = ""  # the name in the certificate, if it is not the endpoint's host
 

@@ -176,7 +176,7 @@ def _of_the_cluster(bundle: _Bundle, settings: Settings) -> None:
     from quorepo.v1 import cluster_pb2
 
     def ask(request: Any) -> dict[str, Any]:
-        with api_client(settings) as client:
+        with api_client(settings, one_node=True) as client:
             answer = client.call(request)
         return MessageToDict(answer, preserving_proto_field_name=True)
 

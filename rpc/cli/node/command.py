@@ -63,7 +63,7 @@ def node_list(settings: Settings) -> None:
     """
     from quorepo.v1 import cluster_pb2
 
-    with api_client(settings) as client:
+    with api_client(settings, one_node=True) as client:
         answer = client.call(cluster_pb2.ListNodesRequest())
     nodes = [
         {
@@ -115,7 +115,7 @@ def info(settings: Settings, node: str) -> None:
     Example:
       quorepo node info n2
     """
-    with api_client(settings) as client:
+    with api_client(settings, one_node=True) as client:
         answer = client.cluster.node(node)
     found = answer.node
     document: dict[str, Any] = {
@@ -332,7 +332,7 @@ def _drain(
     *,
     back: bool = False,
 ) -> None:
-    with api_client(settings) as client:
+    with api_client(settings, one_node=True) as client:
         change = client.cluster.undrain_node if back else client.cluster.drain_node
         plan = change(node, dry_run=True)
         refuse_impossible(plan)

@@ -87,7 +87,7 @@ def _make(node: str, ttl_s: float, path: Path | None, settings: Settings, *, lea
             next_step="name another file",
             exit_code=EXIT_USAGE,
         )
-    with api_client(settings) as client:
+    with api_client(settings, one_node=True) as client:
         made = client.call(request)
     if learner and not made.keep_learner:
         raise Failure(
@@ -147,7 +147,7 @@ def list_tokens(settings: Settings) -> None:
     """
     from quorepo.v1 import cluster_pb2
 
-    with api_client(settings) as client:
+    with api_client(settings, one_node=True) as client:
         answer = client.call(cluster_pb2.ListJoinTokensRequest())
     rows = [_document(token) for token in answer.tokens]
     columns = ("id", "state", "node", "expires", "used_by", "actor", "learner")
@@ -177,7 +177,7 @@ def revoke(settings: Settings, token_id: str, request_id: str | None) -> None:
     request = cluster_pb2.RevokeJoinTokenRequest(
         id=token_id, request_id=request_id_bytes(request_id)
     )
-    with api_client(settings) as client:
+    with api_client(settings, one_node=True) as client:
         answer = client.call(request)
     emit_done(
         _document(answer.token), settings.output, f"revoked {answer.token.id}: it lets nobody in"

@@ -37,6 +37,7 @@ _HEALTH_TIMEOUT_S = 1.0
 _HEALTH_INTERVAL_S = 5.0  # a node that serves is asked again after this
 _DOWN_S = 1.0  # a node that does not serve is left alone for this long
 _NOBODY_DELAY_S = 0.1
+_SILENCE_S = 5.0  # with `one_node`: for probes, which must end soon after a machine is gone
 _STREAM_TIMEOUT_S = 3600.0
 _NO_TIMEOUT_S = 10 * 365 * 86400.0
 
@@ -292,7 +293,7 @@ class Transport:
             unready_will_do: a local read is answered by a node without a leader too.
         """
         unready_will_do = unready_will_do or self._options.one_node
-        give_up_at = time.monotonic() + self._options.timeout_s
+        began = time.monotonic()
         while True:
             candidates = self._in_turn()
             for endpoint in candidates:
@@ -306,7 +307,10 @@ class Transport:
                         return endpoint
             if all(e.nothing_there and not e.answered for e in candidates):
                 raise attempts.gave_up(_nobody(candidates, unready_will_do))
-            time_left_s = min(attempts.time_left_s(), give_up_at - time.monotonic())
+            limit_s = self._options.timeout_s
+            if self._options.one_node and not any(e.answered for e in candidates):
+                limit_s = min(limit_s, _SILENCE_S)
+            time_left_s = min(attempts.time_left_s(), began + limit_s - time.monotonic())
             if time_left_s <= _NOBODY_DELAY_S:
                 raise attempts.gave_up(_nobody(candidates, unready_will_do))
             await asyncio.sleep(_NOBODY_DELAY_S)

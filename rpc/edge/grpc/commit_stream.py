@@ -126,7 +126,8 @@ class CommitStream:
             _check_path(action.previous_path)
         if action.mode not in _MODES or (kind == "chmod" and not action.mode):
             raise InvalidArgument(
-                f"{_shown(action.path)}: mode {action.mode:o} is none of 100644, 100755, 120000"
+                f"{_shown(action.path)}: mode {action.mode:o} is none of 100644, 100755, 120000 "
+                "(in octal; JSON needs 33188, 33261 or 40960)"
             )
         has_content = kind in _WITH_CONTENT or (kind == "move" and action.has_content)
         if action.content and not has_content:

@@ -24,6 +24,7 @@ from typing import Any, cast
 from urllib.parse import urlsplit
 
 from quorepo.storage.logs import LogLevel, configure_logging, fields
+from quorepo.storage.process import die_with_parent
 from quorepo.storage.workers.job_frames import encode_frame, read_frame
 
 logger = logging.getLogger("quorepo.rpc.edge.imports.source")  # it runs as __main__
@@ -87,7 +88,7 @@ class _PackFile:
 
 def main() -> int:
     """Serves one request; returns the exit code. Standard output carries frames only."""
-    _die_with_parent(int(sys.argv[1]))
+    die_with_parent(int(sys.argv[1]))
     configure_logging("import", level=cast(LogLevel, sys.argv[2]))
     requests, answers = os.fdopen(os.dup(0), "rb"), os.fdopen(os.dup(1), "wb")
     os.dup2(2, 1)
@@ -276,13 +277,6 @@ def _limit_memory(bytes_max: int) -> None:
     wanted = bytes_max if hard == resource.RLIM_INFINITY else min(bytes_max, hard)
     resource.setrlimit(resource.RLIMIT_DATA, (wanted, hard))
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-
-
-def _die_with_parent(parent: int) -> None:
-    from quorepo.storage.process import PARENT_VARIABLE, die_with_parent
-
-    os.environ[PARENT_VARIABLE] = str(parent)
-    die_with_parent()
 
 
 if __name__ == "__main__":

@@ -92,6 +92,19 @@ def test_a_name_that_is_not_utf8_survives_a_pipe(run, client, endpoint, pushed):
     assert {ref.name for ref in client.refs.list(pushed, "refs/odd/")} == set(names[1:])
 
 
+def test_a_reader_that_leaves_does_not_turn_a_change_into_a_failure(endpoint, client, path):
+    reading, writing = os.pipe()
+    os.close(reading)
+    with open(writing, "wb") as pipe:
+        done = subprocess.run(
+            [sys.executable, "-m", "quorepo", "api", "CreateRepository", f'{{"path": "{path}"}}'],
+            env={**os.environ, "QUOREPO_TOKEN": TOKEN, "QUOREPO_ENDPOINT": endpoint},
+            stdout=pipe, stderr=subprocess.PIPE, check=False,
+        )  # fmt: skip
+    assert (done.returncode, done.stderr) == (0, b"")
+    assert client.repositories.get(path).path == path
+
+
 @pytest.mark.parametrize(
     ("arguments", "code", "words"),
     [

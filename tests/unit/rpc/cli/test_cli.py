@@ -4,6 +4,7 @@ failure."""
 from __future__ import annotations
 
 import json
+import socket
 import uuid
 from pathlib import Path
 
@@ -193,6 +194,16 @@ def test_nobody_there_is_certain(run: Run) -> None:
     assert result.exit_code == 3
     assert "no node serves at 127.0.0.1:1; nothing was changed" in result.stderr
     assert "--endpoint" in result.stderr
+
+
+@pytest.mark.parametrize("command", ["status", "node list", "cluster health"])
+def test_a_silent_machine_does_not_cost_a_probe_its_whole_timeout(run, monkeypatch, command):
+    monkeypatch.setattr("quorepo.rpc.client.synchronous.transport._SILENCE_S", 0.1)
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        endpoint = f"127.0.0.1:{silent.getsockname()[1]}"
+        result = run(*command.split(), "--endpoint", endpoint, "--timeout", "1h")
+    assert result.exit_code == 3
+    assert f"no node answers at {endpoint}" in result.stderr
 
 
 def test_wrong_usage_is_code_2(run: Run) -> None:
