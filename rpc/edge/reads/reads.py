@@ -1,7 +1,7 @@
-"""The read path: path -> repository -> one consistent picture of it, linearizable by default.
+"""The read path: path -> repository -> one consistent view of it, linearizable by default.
 
-Owns the read index before a read, the cache of pictures by revision and the peeled values of tags.
-Must not know HTTP, gRPC or how a picture is sent to a client.
+Owns the read index before a read, the cache of views by revision and the peeled values of tags.
+Must not know HTTP, gRPC or how a view is sent to a client.
 """
 
 from __future__ import annotations
@@ -44,11 +44,11 @@ READ_INDEX_TIMEOUT_S = 10.0  # how long a read waits for a leader before it give
 Consistency = Literal["linearizable", "local"]
 
 _PEELED_MAX = 262_144  # entries, about 100 bytes each
-_VIEW_COST_MAX = 1_000_000  # refs and packs of all cached pictures together
-_HELD_OPEN = 4  # times limits.open_packs_max: packs that cached pictures hold open together
+_VIEW_COST_MAX = 1_000_000  # refs and packs of all cached views together
+_HELD_OPEN = 4  # times limits.open_packs_max: packs that cached views hold open together
 _READER_THREADS = 4
 _APART_CACHE_BYTES_MAX = 8 * 1024 * 1024
-# What the event loop reads to renew a picture: mostly a fifth of a millisecond. Only after packs
+# What the event loop reads to renew a view: mostly a fifth of a millisecond. Only after packs
 # were replaced does it read all their rows.
 _RENEWED_AT_ONCE_MAX = 500  # refs, and revisions
 _PATCHED_AT_ONCE_MAX = 64  # changes of refs
@@ -94,7 +94,7 @@ class Reads:
         self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
         glances = {group: NonblockingReader(layouts[group]) for group in readers}
         self._nonblocking = NonblockingReads(glances, GROUP_DIRECTORY, changes)
-        # A reader thread calls this with every new picture.
+        # A reader thread calls this with every new view.
         self.on_new_view: Callable[[RepositoryView], None] = lambda view: None
         self._threads = ThreadPoolExecutor(_READER_THREADS, thread_name_prefix="reads")
 
@@ -125,7 +125,7 @@ class Reads:
         return self._readers[group]
 
     def are_open(self, view: RepositoryView, *, with_graph: bool) -> bool:
-        """Whether the packs of a picture, and the graph of its commits, can be read without
+        """Whether the packs of a view, and the graph of its commits, can be read without
         waiting. If not, a thread opens them for the next request.
 
         Raises DamagedPack.
@@ -264,7 +264,7 @@ class Reads:
             finding.exception()  # all who waited for it may have left
 
     def at_hand(self, path: str) -> RepositoryView | None:
-        """The picture that is remembered, if it is what this node's state shows now. After a small
+        """The view that is remembered, if it is what this node's state shows now. After a small
         change it is renewed here: a thread would take three times as long."""
         found = self._nonblocking.look(path)
         view = None if found is None else self._views.get(found.row.repository_id)

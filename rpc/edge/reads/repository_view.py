@@ -3,7 +3,7 @@
 Owns what is read of it at most once: its packs, its refs and their encodings. Must not know HTTP,
 gRPC, nor when a newer one takes its place (`reads.py`).
 
-A picture is read in one SQLite transaction that is closed before anything is streamed; it names
+A view is read in one SQLite transaction that is closed before anything is streamed; it names
 the packs that exist at its revision, so what lies in a folder decides nothing.
 """
 
@@ -54,7 +54,7 @@ class RepositoryView:
         before: RepositoryView | None = None,
         on_open: Callable[[RepositoryView], None] = lambda view: None,
     ) -> None:
-        """`before` is the picture that this picture replaces. `on_open` is called when this picture
+        """`before` is the view that this view replaces. `on_open` is called when this view
         opens packs, in the thread that needed them."""
         self.path = path.path
         self.group = path.group
@@ -81,7 +81,7 @@ class RepositoryView:
         self._packs: PackSet | None = None
         self._packs_healed_ns = 0  # before they were opened
         self._on_open = on_open
-        # Kept until this picture's packs are open, because most packs are the same.
+        # Kept until this view's packs are open, because most packs are the same.
         self._packs_before: PackSet | None = (
             None if before is None else before._packs or before._packs_before
         )
@@ -144,12 +144,12 @@ class RepositoryView:
 
     @property
     def held_packs(self) -> int:
-        """How many packs this picture holds open: its own, or those of an earlier picture."""
+        """How many packs this view holds open: its own, or those of an earlier view."""
         held = self._packs or self._packs_before
         return 0 if held is None else len(held.packs)
 
     def holds_any(self, packs: Set[PackFile]) -> bool:
-        """Whether this picture holds any of these packs open."""
+        """Whether this view holds any of these packs open."""
         held = self._packs or self._packs_before
         return held is not None and held.holds_any(packs)
 
@@ -165,7 +165,7 @@ class RepositoryView:
             self.let_packs_close()
 
     def describe(self) -> PackSetDescription:
-        """How this picture is named to a worker process."""
+        """How this view is named to a worker process."""
         return describe(self.layout, self.repository_id, self._digests, self.object_format)
 
     def refs_view(self) -> RefsView:
@@ -219,13 +219,13 @@ class RepositoryView:
             return self.stored.table
 
     def encoded(self, key: str, encode: Callable[[RefsView], bytes]) -> bytes:
-        """`encode(git_view)`, remembered under `key` for the life of this picture."""
+        """`encode(git_view)`, remembered under `key` for the life of this view."""
         if key not in self._encoded:
             self._encoded[key] = encode(self.git_view())
         return self._encoded[key]
 
     def has_encoded(self, key: str) -> bool:
-        """Whether `encoded` of this key is remembered: then nothing of this picture is slow."""
+        """Whether `encoded` of this key is remembered: then nothing of this view is slow."""
         return key in self._encoded
 
     def resolve(self, name: bytes) -> bytes | None:
