@@ -5,8 +5,8 @@ BIN := $(VENV)/bin
 PROTOS := $(shell find protos -name '*.proto' | sort)
 # However a run ends, by Ctrl-C too, the nodes and workers that it started end with it.
 WHOLE = $(BIN)/python tests/support/leave_nothing.py
-# One file for each core. Tests of whole clusters mostly wait, so runs with many of them take four files at a time.
-WORKERS := 2
+# Files at a time. Three keep two cores busy while one test waits; tests of whole clusters wait more, and get four.
+WORKERS := 3
 PYTEST = $(WHOLE) $(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 # Where `make promtool` puts it.
 export PATH := $(PATH):$(CURDIR)/build/prometheus/usr/bin

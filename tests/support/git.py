@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import atexit
 import contextlib
+import functools
 import os
 import shlex
+import shutil
 import subprocess
 import sys
-from collections.abc import Mapping
+import tempfile
+from collections.abc import Callable, Mapping
 from pathlib import Path
 
 ENVIRONMENT = {
@@ -69,6 +73,7 @@ class WorkTree:
 
     def __init__(self, path: Path, branch: str = "main", object_format: str = "sha1") -> None:
         self.path = path
+        self._kind = branch, object_format
         options = f"--initial-branch={branch}", f"--object-format={object_format}"
         git("init", "--quiet", *options, str(path))
 
@@ -93,12 +98,26 @@ class WorkTree:
         self.git("commit", "--quiet", "--allow-empty", f"--message={message}")
         return self.head()
 
+    def fill(self, build: Callable[[WorkTree], object]) -> None:
+        """Gives this new repository the history that `build` makes. `build` runs once for each
+        process, branch and object format; later tests get a copy."""
+        assert not any((self.path / ".git/refs/heads").iterdir()), "the repository is not new"
+        shutil.copytree(_built(build, *self._kind).name, self.path, dirs_exist_ok=True)
+
     def head(self) -> str:
         with contextlib.suppress(OSError):  # a branch in a file of its own needs no process
             branch = (self.path / ".git/HEAD").read_text().removeprefix("ref: ").strip()
             if not (oid := (self.path / ".git" / branch).read_text().strip()).startswith("ref:"):
                 return oid
         return self.git("rev-parse", "HEAD").stdout.strip()
+
+
+@functools.cache
+def _built(build: Callable[[WorkTree], object], *kind: str) -> tempfile.TemporaryDirectory[str]:
+    folder = tempfile.TemporaryDirectory()
+    atexit.register(folder.cleanup)
+    build(WorkTree(Path(folder.name), *kind))
+    return folder
 
 
 def refs_of(url: str) -> dict[str, str]:

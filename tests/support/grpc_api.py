@@ -113,11 +113,15 @@ class Api:
             raise Refused(error) from error
 
 
-def push_history(api: Api, work: WorkTree, path: str) -> None:
-    """Pushes two commits on main, an annotated tag, a folder and a large file."""
+def _history(work: WorkTree) -> None:
     work.commit("first", {"README": "hello\n", "src/a.txt": "a\n", "src/b.txt": "b\n"})
     work.git("tag", "--annotate", "--message=release", "v1")
     work.commit("second", {"src/sub/deep.txt": "deep\n", "large.bin": b"\0\1\2\3" * 1_000_000})
+
+
+def push_history(api: Api, work: WorkTree, path: str) -> None:
+    """Pushes two commits on main, an annotated tag, a folder and a large file."""
+    work.fill(_history)
     work.git("push", "--quiet", "--follow-tags", api.under_test.url(path), "main")
 
 

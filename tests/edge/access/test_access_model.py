@@ -2,6 +2,7 @@
 
 import dataclasses
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from support import access
@@ -130,6 +131,7 @@ class World:
         self.works(self.has(user, WRITE, path), user, api.call, api.refs.SetHead, request)
 
 
+@pytest.mark.thorough
 @settings(max_examples=12)
 @given(random=st.randoms(use_true_random=True))
 def test_the_edge_agrees_with_the_model(api, random):

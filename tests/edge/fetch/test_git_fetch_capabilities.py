@@ -30,19 +30,20 @@ class Trace:
         self.all_sent = " ".join(self.sent)
 
 
-@pytest.fixture
-def cloned(server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path) -> Path:
-    """A clone of 8 commits, to which others and a tag were pushed since."""
+def eleven_commits(work: WorkTree) -> None:
     text = [f"line {number}\n" for number in range(400)]
-    for number in range(8):
-        text[number * 7] = f"changed in {number}\n"
-        work.commit(f"change {number}", {"text.txt": "".join(text)})
-    work.git("push", "--quiet", server.url(path), "main")
-    target = clone(server.url(path), tmp_path / "clone")
-    for number in range(8, 11):
+    for number in range(11):
         text[number * 7] = f"changed in {number}\n"
         work.commit(f"change {number}", {"text.txt": "".join(text)})
     work.git("tag", "--annotate", "--message=note", "v1", "HEAD~1")
+
+
+@pytest.fixture
+def cloned(server: EdgeUnderTest, work: WorkTree, path: str, tmp_path: Path) -> Path:
+    """A clone of 8 commits, to which others and a tag were pushed since."""
+    work.fill(eleven_commits)
+    work.git("push", "--quiet", server.url(path), "main~3:refs/heads/main")
+    target = clone(server.url(path), tmp_path / "clone")
     work.git("push", "--quiet", server.url(path), "main", "v1")
     return target
 

@@ -31,17 +31,23 @@ def tree_of(path: Path) -> ast.Module:
     return ast.parse(path.read_text(encoding="utf-8"))
 
 
+@functools.cache
+def nodes_of(path: Path) -> list[ast.AST]:
+    return list(ast.walk(tree_of(path)))
+
+
 @pytest.fixture(scope="module", autouse=True)
 def _trees_are_kept_for_all_tests() -> Iterator[None]:
     """A million objects, of which the collector would look at all again and again."""
     gc.disable()
     yield
     tree_of.cache_clear()
+    nodes_of.cache_clear()
     gc.enable()
 
 
-def functions(tree: ast.Module) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
-    for node in ast.walk(tree):
+def functions(path: Path) -> Iterator[ast.FunctionDef | ast.AsyncFunctionDef]:
+    for node in nodes_of(path):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             yield node
 
@@ -58,7 +64,7 @@ def test_functions_are_short() -> None:
     long = {
         f"{name_of(path)}:{function.lineno} {function.name}": lines
         for path in python_files(*PRODUCT)
-        for function in functions(tree_of(path))
+        for function in functions(path)
         if (lines := body_lines(function)) > FUNCTION_LINES_MAX
     }
     assert long == {}
@@ -75,7 +81,7 @@ def test_every_module_says_what_it_owns() -> None:
 
 def imports_and_names(path: Path) -> set[str]:
     names: set[str] = set()
-    for node in ast.walk(tree_of(path)):
+    for node in nodes_of(path):
         if isinstance(node, ast.Import):
             names.update(alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom) and node.module:
@@ -109,10 +115,11 @@ def test_nobody_sleeps_instead_of_waiting_for_a_condition(folder: str) -> None:
     """A pause between two looks at a condition is fine, a pause that hopes is not."""
     wrong = []
     for path in python_files(folder):
-        tree = tree_of(path)
-        loops = (node for node in ast.walk(tree) if isinstance(node, ast.While))
+        if "sleep" not in path.read_text(encoding="utf-8"):
+            continue
+        loops = (node for node in nodes_of(path) if isinstance(node, ast.While))
         polls = {id(node) for loop in loops for node in ast.walk(loop)}
-        sleeps = (node for node in ast.walk(tree) if is_sleep(node) and id(node) not in polls)
+        sleeps = (node for node in nodes_of(path) if is_sleep(node) and id(node) not in polls)
         wrong += [f"{name_of(path)}:{getattr(node, 'lineno', 0)}" for node in sleeps]
     assert wrong == []
 
@@ -125,7 +132,7 @@ def test_no_broad_handler_swallows_an_error_silently() -> None:
     wrong = [
         f"{name_of(path)}:{node.lineno}"
         for path in python_files(*PRODUCT)
-        for node in ast.walk(tree_of(path))
+        for node in nodes_of(path)
         if isinstance(node, ast.ExceptHandler) and is_broad(node.type)
         if node.type is None or all(isinstance(statement, ast.Pass) for statement in node.body)
     ]

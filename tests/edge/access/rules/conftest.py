@@ -48,15 +48,19 @@ def writer(api, user):
         yield client
 
 
-@pytest.fixture
-def app(api, team, work):
-    """Has `main` and `other`, each one commit after the tag `v1`."""
+def two_branches(work):
     work.commit("first")
     work.git("tag", "v1")
     work.git("switch", "--quiet", "--create", "other")
     work.commit("other", {"other": "other"})
     work.git("switch", "--quiet", "main")
     work.commit("second")
+
+
+@pytest.fixture
+def app(api, team, work):
+    """Has `main` and `other`, each one commit after the tag `v1`."""
+    work.fill(two_branches)
     work.git("push", api.under_test.url(f"{team}app"), "main", "other", "v1")
     return f"{team}app"
 

@@ -381,6 +381,7 @@ async def test_own_replica_id_from_outside_is_refused(lab: Lab) -> None:
         assert "copied" in (await call.details() or "")
 
 
+@pytest.mark.thorough
 async def test_three_nodes_survive_chaos_with_order_kept(lab: Lab) -> None:
     """Threads send all the time while links are cut at random and one node restarts."""
     rng = random.Random(4711)

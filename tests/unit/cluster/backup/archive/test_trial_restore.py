@@ -30,6 +30,7 @@ def test_the_scope_chooses_the_repositories(site):
         site.verify(Scope(path="d"))
 
 
+@pytest.mark.thorough
 def test_a_flipped_byte_in_any_object_fails_and_is_named(site, root):
     site.work()
     site.archive.note_purge("f" * 32)
@@ -44,6 +45,7 @@ def test_a_flipped_byte_in_any_object_fails_and_is_named(site, root):
             path.write_bytes(sound)
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("harm", [flip_byte, os.unlink])
 @pytest.mark.parametrize("seed", range(2))
 def test_a_base_heals_the_present_and_lost_moments_are_still_told(site, harm, seed):

@@ -122,6 +122,7 @@ class Killed(BaseException):
     pass
 
 
+@pytest.mark.thorough
 @pytest.mark.parametrize("fault", [Killed(), OSError(errno.ENOSPC, "full")], ids=["kill", "full"])
 def test_an_upload_that_ends_at_any_failpoint_is_completed(node, root, fault):
     passed = []
