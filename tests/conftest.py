@@ -84,6 +84,8 @@ def pytest_ignore_collect(collection_path, config):
 
 def part_of(item):
     usual, mark = rule_of(item.path)
+    if usual == "rest" and item.get_closest_marker("thorough"):  # though its file is `first`
+        return usual
     if not item.get_closest_marker(mark):
         return usual
     assert mentions(item.path, mark), f"no part would run {item.nodeid}: write `mark.{mark}` there"

@@ -149,6 +149,7 @@ def test_wrong_token_is_refused(cluster: Demo, work: WorkTree, path: str) -> Non
     assert "Authentication failed" in process.stderr
 
 
+@pytest.mark.thorough
 def test_large_history_survives_the_round_trip(
     cluster: Demo, work: WorkTree, path: str, tmp_path: Path
 ) -> None:
