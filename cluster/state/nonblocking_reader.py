@@ -53,18 +53,23 @@ class NonblockingReader:
         self._layout = layout
         self._wrong_disk = f"{layout.data_dir}/{FILE_NAME}"
         self._connection: sqlite3.Connection | None = None
+        self._is_closed = False
         self._generation = self._opened = 0
         self._named = (0, 0)  # the CURRENT that was read last: inode, time
 
     def close(self) -> None:
-        """Closes the file; a later question opens it again."""
+        """Closes the file for good: a request that outlives its edge must not open it again."""
+        self._is_closed = True
+        self._disconnect()
+
+    def _disconnect(self) -> None:
         if self._connection is not None:
             self._connection.close()
             self._connection = None
 
     def moment(self) -> Moment | None:
         """The state's current moment; None: cannot say. Reads at equal moments are equal."""
-        if os.access(self._wrong_disk, os.F_OK):
+        if self._is_closed or os.access(self._wrong_disk, os.F_OK):
             return None
         try:
             # CURRENT is never written in place, so the same file has the same content.
@@ -80,7 +85,7 @@ class NonblockingReader:
             assert self._connection is not None
             (version,) = self._connection.execute("PRAGMA data_version").fetchone()
         except (sqlite3.Error, OSError, QuorepoError, FatalError):
-            self.close()
+            self._disconnect()
             return None
         return self._opened, version
 
@@ -120,7 +125,7 @@ class NonblockingReader:
             try:
                 return result_in(self._connection, request_id, scope)
             except sqlite3.Error:
-                self.close()
+                self._disconnect()
         raise TooMuchWork
 
     def changed(
@@ -157,7 +162,7 @@ class NonblockingReader:
         try:
             return function(self._connection)
         except sqlite3.Error:
-            self.close()
+            self._disconnect()
             return None
 
     def _read_together(self, function: Callable[[sqlite3.Connection], _Row | None]) -> _Row | None:
@@ -170,7 +175,7 @@ class NonblockingReader:
         return self.read(in_transaction)
 
     def _open(self, generation: int) -> None:
-        self.close()
+        self._disconnect()
         path = state_path(self._layout, generation)
         connection = connect_reader(path, busy_timeout_s=0)
         try:

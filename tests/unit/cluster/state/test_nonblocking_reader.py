@@ -55,6 +55,12 @@ def test_no_state_yet_cannot_be_said(glance: NonblockingReader) -> None:
     assert glance.repository(REPOSITORY) is None
 
 
+def test_a_closed_reader_opens_no_file_again(writer, glance):
+    assert glance.moment() is not None
+    glance.close()
+    assert glance.moment() is None
+
+
 def test_the_moment_stays_while_nothing_changes_and_every_commit_ends_it(
     writer: Writer, glance: NonblockingReader, reader: StateReader
 ) -> None:
