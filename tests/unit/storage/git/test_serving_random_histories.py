@@ -410,3 +410,57 @@ def test_a_clone_without_files_is_all_but_them_and_shows_nothing_hidden(
         sent = oids_of(pack, repository.out_folder)
         assert int.from_bytes(pack[8:12], "big") == len(sent)
         assert without_blobs(repository, wants) <= sent <= without_blobs(repository, tips)
+
+
+def pack_of(stored: StoredRepository, lines: list[str], *options: str) -> bytes:
+    """What `git pack-objects` makes of these objects or revisions."""
+    return subprocess.run(
+        ["git", "pack-objects", "--stdout", "-q", *options], input="\n".join(lines).encode(),
+        cwd=stored.source, env=ENVIRONMENT, capture_output=True, check=True,
+    ).stdout  # fmt: skip
+
+
+def line_of_commits(count: int) -> list[Change]:
+    return [Change((n - 1,) if n else (), 1_700_000_000 + n, (("a", n),)) for n in range(count)]
+
+
+def test_a_part_of_a_pack_gets_new_deltas_and_no_object_is_sent_twice() -> None:
+    with stored(line_of_commits(5), []) as (repository, commits):
+        source = repository.source
+        git("repack", "-adfq", "--window=0", cwd=source)
+        # A commit outside that pack, whose tree and file are in it.
+        revert = git("commit-tree", "-m", "x", "-p", "b4", "b2^{tree}", cwd=source).stdout.strip()
+        git("branch", "revert", revert, cwd=source)
+        git("repack", "-dq", cwd=source)
+        repository.refresh()
+        with tables_of_changes(repository):
+            whole, thin = (
+                split(repository.answer(0, ask([f"want {revert} {more}"], commits[:1])))[1]
+                for more in ("ofs-delta", "ofs-delta thin-pack")
+            )
+        had = closure(repository, commits[:1])
+        lacking = closure(repository, [revert]) - had
+        assert int.from_bytes(thin[8:12], "big") == len(lacking)
+        assert len(thin) < len(whole)
+        client = repository.out_folder / "client"
+        git("init", "--quiet", "--bare", str(client))
+        for pack in (pack_of(repository, sorted(had)), thin):
+            git("index-pack", "--strict", "--stdin", "--fix-thin", cwd=client, stdin=pack)
+        git("rev-list", "--objects", revert, cwd=client)
+
+
+def test_a_base_that_lies_behind_its_delta_is_sent_before_it() -> None:
+    """As in a thin pack that was completed."""
+    with stored(line_of_commits(3), []) as (repository, commits):
+        source, folder = repository.source, repository.source / "objects/pack"
+        base = git("rev-parse", "b0:a", cwd=source).stdout.strip()
+        rest = pack_of(repository, sorted(closure(repository, commits[:1]) - {base}))
+        thin = pack_of(repository, ["b2", "^b0", ""], "--revs", "--thin", "--no-reuse-delta")
+        former = list(folder.iterdir())
+        for pack in (rest, thin):
+            git("index-pack", "--stdin", "--fix-thin", cwd=source, stdin=pack)
+        for file in former:
+            file.unlink()
+        repository.refresh()
+        pack = split(repository.answer(0, ask([f"want {commits[1]} ofs-delta"], [])))[1]
+        assert oids_of(pack, repository.out_folder) == closure(repository, commits[1:2])
