@@ -56,7 +56,7 @@ class Directory:
         self._clock = clock
         self._auth = auth
         layout = reads.layout(GROUP_DIRECTORY)
-        self._glance = NonblockingReader(layout)
+        self._nonblocking = NonblockingReader(layout)
         self._reader = StateReader(layout, busy_timeout_s=_BUSY_TIMEOUT_S)
         self._changes = reads.changes
         self._number: int | None = None
@@ -74,7 +74,7 @@ class Directory:
 
     def close(self) -> None:
         """Closes the state file."""
-        self._glance.close()
+        self._nonblocking.close()
         self._reader.close()
 
     def remembered(self, function: Callable[[*_Arguments], _T], *arguments: *_Arguments) -> _T:
@@ -212,7 +212,7 @@ class Directory:
 
     def _look(self) -> None:
         number = None if self._changes is None else self._changes.number
-        moment = self._glance.moment()
+        moment = self._nonblocking.moment()
         if moment is None or moment != self._moment:
             self._remembered, self._remembered_bytes = {}, 0
         self._moment, self._number = moment, None if moment is None else number
@@ -237,7 +237,7 @@ class Directory:
         return self._read(lambda connection: lookup(connection, *arguments))
 
     def _read(self, function: Callable[[Connection], list[_T]]) -> list[_T]:
-        rows = None if self._moment is None else self._glance.read(function)
+        rows = None if self._moment is None else self._nonblocking.read(function)
         return self._reader.read(function) if rows is None else rows
 
 

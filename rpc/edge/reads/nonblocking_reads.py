@@ -46,47 +46,47 @@ class NonblockingReads:
 
     def __init__(
         self,
-        glances: Mapping[int, NonblockingReader],
+        readers: Mapping[int, NonblockingReader],
         directory: int,
         changes: Changes | None = None,
     ) -> None:
-        """`glances` by group id; `directory` is the group that has the paths. `changes`: where the
+        """`readers` by group id; `directory` is the group that has the paths. `changes`: where the
         core counts; None: the states are asked every time."""
-        self._glances = glances
+        self._readers = readers
         self._changes = changes
         self._directory = directory
         self._remembered: dict[str, _Known] = {}
 
     def close(self) -> None:
         """Closes the state files."""
-        for glance in self._glances.values():
-            glance.close()
+        for reader in self._readers.values():
+            reader.close()
 
     def result(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
         """The kept answer to a request. Raises TooMuchWork: ask a reader."""
-        return self._glances[group].result(request_id, scope)
+        return self._readers[group].result(request_id, scope)
 
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int
     ) -> dict[bytes, bytes | None] | None:
         """See `NonblockingReader.changed`."""
-        return self._glances[group].changed(repository_id, counter, request_id, limit)
+        return self._readers[group].changed(repository_id, counter, request_id, limit)
 
     def lost_races(
         self, group: int, repository_id: str, ref: bytes, age_ms: int, limit: int
     ) -> list[bytes]:
         """See `NonblockingReader.lost_races`."""
-        return self._glances[group].lost_races(repository_id, ref, age_ms, limit)
+        return self._readers[group].lost_races(repository_id, ref, age_ms, limit)
 
     def snapshot(self, group: int, known: KnownPacks, refs_max: int) -> RepositorySnapshot | None:
         """The whole repository, if its refs are within the limit. None as for `look`."""
-        return self._glances[group].snapshot(known.repository.repository_id, refs_max, known)
+        return self._readers[group].snapshot(known.repository.repository_id, refs_max, known)
 
     def changes_since(
         self, group: int, known: KnownPacks, changes_max: int
     ) -> RepositoryChanges | None:
         """See `NonblockingReader.changes_since`."""
-        return self._glances[group].changes_since(known, changes_max)
+        return self._readers[group].changes_since(known, changes_max)
 
     def look(self, path: str) -> Found | None:
         """What a normalized path names in this node's state as it is now. None: nothing, or it
@@ -96,22 +96,22 @@ class NonblockingReads:
         number = None if self._changes is None else self._changes.number
         if known is not None and number is not None and number == known.number:
             return known.found
-        now = self._glances[self._directory].moment()
+        now = self._readers[self._directory].moment()
         if now is None:
             return None
-        directory = self._glances[self._directory]
+        directory = self._readers[self._directory]
         is_same = known is not None and known.directory == now
         row = known.found.path if known is not None and is_same else directory.path(path)
-        glance = None if row is None else self._glances.get(row.group)
+        reader = None if row is None else self._readers.get(row.group)
         # Take the moment before the row, so that the row can only be newer.
-        group_now = None if glance is None else glance.moment()
-        if row is None or glance is None or group_now is None:
+        group_now = None if reader is None else reader.moment()
+        if row is None or reader is None or group_now is None:
             self._remembered.pop(path, None)
             return None
         if known is not None and known.group == group_now and known.found.path == row:
             found = known.found
         else:
-            repository = glance.repository(row.repository_id)
+            repository = reader.repository(row.repository_id)
             if repository is None or repository.deleted:
                 self._remembered.pop(path, None)
                 return None

@@ -92,8 +92,8 @@ class Reads:
         held_open_max = _HELD_OPEN * pack_cache.open_packs_max
         self._views = ViewCache(_VIEW_COST_MAX, held_open_max)
         self._finding: dict[str, asyncio.Task[RepositoryView | None]] = {}  # by path
-        glances = {group: NonblockingReader(layouts[group]) for group in readers}
-        self._nonblocking = NonblockingReads(glances, GROUP_DIRECTORY, changes)
+        nonblocking = {group: NonblockingReader(layouts[group]) for group in readers}
+        self._nonblocking = NonblockingReads(nonblocking, GROUP_DIRECTORY, changes)
         # A reader thread calls this with every new view.
         self.on_new_view: Callable[[RepositoryView], None] = lambda view: None
         self._threads = ThreadPoolExecutor(_READER_THREADS, thread_name_prefix="reads")
