@@ -60,11 +60,6 @@ class ObjectFormat(enum.Enum):
         """The raw id of no object."""
         return bytes(self.hash_bytes)
 
-    @property
-    def zero_hex(self) -> bytes:
-        """The id of no object as the protocol writes it."""
-        return b"0" * self.hex_bytes
-
     def new_hash(self, data: bytes = b"") -> Hash:
         """A fresh hash object of this format, fed with `data`."""
         return hashlib.sha1(data) if self.hash_bytes == 20 else hashlib.sha256(data)  # noqa: S324

@@ -84,9 +84,6 @@ class GroupLayout:
         self.retired_pack_folder = self.retired / "packs"
         self.repositories = self.state_dir / "repositories"
 
-    def __repr__(self) -> str:
-        return f"GroupLayout({str(self.data_dir)!r}, {self.group})"
-
     def repository(self, repository_id: str) -> Path:
         """The bare repository of that id."""
         if not repository_id.isalnum() or not repository_id.isascii():

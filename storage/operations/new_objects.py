@@ -11,7 +11,6 @@ from quorepo.storage.errors import NotFound
 from quorepo.storage.git.pack_entries import deflate, encode_header
 from quorepo.storage.git.tree_modes import KIND_OF
 from quorepo.storage.history.history_source import History
-from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import COMMIT, TAG, TREE, TYPE_NAMES
 from quorepo.storage.packs.read_budget import charge, is_limited
@@ -34,10 +33,6 @@ class NewObjects:
     def __init__(self, packs: PackSet) -> None:
         self._packs = packs
         self._new: dict[bytes, tuple[int, bytes]] = {}
-
-    @property
-    def object_format(self) -> ObjectFormat:
-        return self._packs.object_format
 
     @property
     def packs(self) -> PackSet:

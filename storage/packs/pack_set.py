@@ -107,9 +107,6 @@ class PackSet:
         # What was found last: mostly its type, its size and its content are asked in turn.
         self._last: tuple[bytes, tuple[PackFile, int]] | None = None
 
-    def __repr__(self) -> str:
-        return f"PackSet({len(self.packs)} packs, {self.object_format.value})"
-
     def __contains__(self, oid: bytes) -> bool:
         return self.locate(oid) is not None
 

@@ -173,9 +173,6 @@ class PackFile:
         self._reverse: tuple[array[int], array[int]] | None = None
         self.is_open = False  # open_packs.py's
 
-    def __repr__(self) -> str:
-        return f"PackFile({str(self.path)!r})"
-
     @property
     def object_count(self) -> int:
         """Objects in the pack."""

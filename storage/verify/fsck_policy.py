@@ -130,15 +130,6 @@ class FsckPolicy:
             self.overrides[message_id] = cast(Severity, severity)
         self._severities: dict[str, Severity] = {**_DEFAULTS, **self.overrides}
 
-    def __eq__(self, other: object) -> bool:
-        return isinstance(other, FsckPolicy) and other.overrides == self.overrides
-
-    def __hash__(self) -> int:
-        return hash(frozenset(self.overrides.items()))
-
-    def __repr__(self) -> str:
-        return f"FsckPolicy({self.overrides!r})"
-
     def severity(self, message_id: str) -> Severity:
         """What to do about a message with this id, spelled as git does."""
         return self._severities[message_id]
