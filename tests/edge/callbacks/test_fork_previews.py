@@ -1,7 +1,13 @@
 """A callback reads no more of a fork than the fork's users do."""
 
+import asyncio
+from unittest.mock import Mock
+
+import pytest
 from support.callbacks import YES
 
+from quorepo.rpc.edge.callbacks.previews import PreviewReader
+from quorepo.storage.errors import Unauthenticated
 from quorepo.types import RefUpdate
 
 MAIN = "refs/heads/main"
@@ -25,3 +31,12 @@ def test_a_preview_of_a_fork_shows_only_what_the_forks_refs_reached(
     admin.repositories.fork(app, f"{team}fork")
     admin.refs.update(f"{team}fork", [RefUpdate(MAIN, first, expected_oid=second)])
     assert seen == [[first, second, ""]] * 2
+
+
+def test_a_previews_token_is_not_renewed_after_the_answer():
+    reader = PreviewReader(Mock(repository_id="preview"), "callback")
+    (limit,) = asyncio.run(reader.renewed("another/path")).limits
+    assert limit.repository_ids == {"preview"}
+    reader.has_ended = True
+    with pytest.raises(Unauthenticated):
+        asyncio.run(reader.renewed())

@@ -493,3 +493,19 @@ def test_a_fetch_of_one_commit_needs_no_worker(
     for target in targets:
         assert git("rev-parse", "origin/main", cwd=target).stdout.strip() == work.head()
         git("fsck", "--full", "--strict", cwd=target)
+
+
+def test_a_trailer_is_computed_again_only_after_a_failure(tmp_path: Path) -> None:
+    async def scenario() -> None:
+        file = tmp_path / "pack"
+        answer = Answer(24, 1, ((file, 0, 4),), file, 4, SHA1, False)
+        answer.start_trailer()
+        with pytest.raises(Unavailable, match="is gone"):
+            await answer.trailer()
+        file.write_bytes(b"PACK")
+        for _ in range(2):
+            answer.start_trailer()
+            assert await answer.trailer() == SHA1.new_hash(b"PACK").digest()
+            file.unlink(missing_ok=True)
+
+    run(scenario())

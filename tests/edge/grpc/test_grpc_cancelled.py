@@ -6,6 +6,7 @@ import asyncio
 import hashlib
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -18,7 +19,9 @@ from support.grpc_api import Api, push_history, serving_api
 from support.raw_http import packet
 from support.waiting import eventually
 
+from quorepo.rpc.edge.fetch.fetch import _Fetch
 from quorepo.rpc.edge.grpc import interceptor
+from quorepo.storage.errors import Unavailable
 from quorepo.v1 import event_pb2, ref_pb2, transfer_pb2
 
 PATH = "team/cancelled"
@@ -121,3 +124,19 @@ def test_a_fetch_of_a_pack_ends_with_its_client(api: Api, work: WorkTree) -> Non
     call.cancel()
     in_flight = metrics.in_flight.labels("git-upload-pack")
     eventually(lambda: in_flight._value.get() == 0, timeout_s=60, what="the stream has ended")
+
+
+def test_a_failed_pack_fails_the_call_of_a_client_without_side_band(
+    api: Api, work: WorkTree, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A trailer would tell the client that the answer is whole."""
+    monkeypatch.setattr(_Fetch, "_pack_at_once", Mock(return_value=None))
+    monkeypatch.setattr(_Fetch, "_build", AsyncMock(side_effect=Unavailable("the worker died")))
+    body = packet(f"want {work.head()}".encode()) + b"0000" + packet(b"done")
+    kind, header = transfer_pb2.UploadPackRequest, transfer_pb2.TransferHeader(repository=PATH)
+    parts = [kind(header=header), kind(chunk=body), kind(sha256=hashlib.sha256(body).digest())]
+    method = next(method for method in STREAMS if method.name == "UploadPack")
+    call = stub_of(api, method)(iter(parts), timeout=120, metadata=METADATA)
+    with pytest.raises(grpc.RpcError, match="could not be completed"):
+        list(call)
+    assert call.code() == grpc.StatusCode.UNAVAILABLE

@@ -7,6 +7,7 @@ import hashlib
 import logging
 import uuid
 from collections.abc import AsyncIterator, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import grpc
@@ -14,6 +15,7 @@ import pytest
 from support.edge import TOKEN
 from support.git import WorkTree, git, refs_of
 from support.grpc_api import Api, Refused
+from support.upkeep import run_upkeep
 from support.waiting import eventually
 
 from quorepo.internal.v1 import log_pb2
@@ -431,3 +433,33 @@ def test_a_drained_node_takes_no_write_and_answers_reads(
         api.under_test.core.draining = False
         eventually(lambda: not slots.drained, timeout_s=60, what="the edge knows")
     commit(api, header(pushed), action("WRITE", "a", b"a"))
+
+
+def test_a_commit_that_a_prune_overtakes_is_refused_and_made_when_repeated(
+    api: Api, path: str, work: WorkTree
+) -> None:
+    """The commit was built on a blob that the prune drops, so its pack lacks that blob."""
+    url, core = api.under_test.url(path), api.under_test.core
+    work.commit("gone", {"gone": "again\n"})
+    work.git("push", "--quiet", url, "HEAD:refs/heads/main")
+    work.git("checkout", "--quiet", "--orphan", "other")
+    work.git("rm", "--quiet", "-rf", ".")
+    kept = work.commit("kept", {"kept": "kept\n"})
+    work.git("push", "--quiet", "--force", url, "HEAD:refs/heads/main")
+    work.git("push", "--quiet", url, "HEAD:refs/heads/second")
+    head, file = header(path, request_id=uuid.uuid4().hex), action("CREATE", "back", b"again\n")
+    hold = core.hold = asyncio.Event()
+    core.holding.clear()
+    with ThreadPoolExecutor(1) as pool:
+        first = pool.submit(refused, api, head, file)
+        try:
+            eventually(core.holding.is_set, what="the commit is about to be ordered")
+            core.hold = None
+            assert run_upkeep(api, path, "prune", grace_s=0.0).objects_dropped == 3
+        finally:
+            api.under_test.loop.call_soon_threadsafe(hold.set)
+        assert "UNAVAILABLE: objects were pruned meanwhile" in str(first.result())
+    assert refs_of(url)["refs/heads/main"] == kept
+    made = commit(api, head, file).commit_oid
+    git("clone", "--quiet", url, str(work.path / "clone"))
+    assert git("show", f"{made}:back", cwd=work.path / "clone").stdout == "again\n"

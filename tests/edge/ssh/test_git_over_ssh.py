@@ -7,12 +7,14 @@ import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from subprocess import PIPE
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.git import WorkTree, git
 from support.ssh import SshUnderTest, needs_openssh, running_ssh, ssh_command, with_key
 
-from quorepo.storage.errors import QuorepoError
+from quorepo.rpc.edge.fetch.fetch import _Fetch
+from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.pktline import DELIM, FLUSH, encode
 
 pytestmark = [needs_openssh, pytest.mark.thorough]
@@ -196,3 +198,24 @@ def test_a_refusal_ends_the_conversation(
         client.stdin.flush()
         told = client.stdout.read()
     assert b"ERR upload-pack: not our ref " + b"1" * 40 in told
+
+
+def test_a_failed_pack_ends_the_session_of_a_client_without_side_band(
+    ssh: SshUnderTest, work: WorkTree, path: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The client would take the text of an error for a part of the pack."""
+    head = work.commit("first")
+    work.git("push", "--quiet", ssh.server.url(path), "main")
+    build = AsyncMock(side_effect=Unavailable("the worker died"))
+    monkeypatch.setattr(_Fetch, "_pack_at_once", Mock(return_value=None))
+    monkeypatch.setattr(_Fetch, "_build", build)
+    command = [*ssh_command(ssh.keys["read"]), "-p", ssh.port, "git@127.0.0.1",
+               f"git-upload-pack '/{path}'"]  # fmt: skip
+    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE) as client:
+        assert client.stdin is not None
+        assert client.stdout is not None
+        client.stdin.write(encode(f"want {head}\n".encode()) + FLUSH + encode(b"done\n"))
+        client.stdin.flush()
+        told = client.stdout.read()
+    build.assert_awaited_once()
+    assert told.endswith(FLUSH), "nothing follows the refs"

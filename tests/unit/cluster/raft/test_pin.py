@@ -71,3 +71,8 @@ def test_engine_never_pickles(name: str, monkeypatch: pytest.MonkeyPatch) -> Non
 
     monkeypatch.setattr(pysyncobj.syncobj.pickle, name, refuse, raising=False)
     run_schedule(3, membership=True, seconds=2.0)
+
+
+def test_an_unsafe_method_of_pysyncobj_ends_the_process() -> None:
+    with pytest.raises(FatalError, match="never uses"):
+        object.__new__(engine.Engine).addNodeToCluster("n4")

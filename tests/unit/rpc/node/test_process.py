@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from quorepo.rpc.edge.request.failures import exit_at_once
 from quorepo.storage.errors import ConfigError, FatalError
 from quorepo.storage.process import PARENT_VARIABLE, run_process
 
@@ -66,3 +67,13 @@ def test_a_child_whose_parent_is_gone_before_it_asks_ends_at_once() -> None:
             check=True,
         )
         assert result.stdout == expected
+
+
+def test_a_fatal_error_in_an_edge_is_logged_and_gives_the_exit_code(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    codes: list[int] = []
+    monkeypatch.setattr("os._exit", codes.append)
+    exit_at_once(FatalError("the disk failed", exit_code=FatalError.EXIT_IO_ERROR))
+    assert codes == [FatalError.EXIT_IO_ERROR]
+    assert "the disk failed" in caplog.text

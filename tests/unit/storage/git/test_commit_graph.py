@@ -10,7 +10,7 @@ import pytest
 from support.git import git
 from support.git_http import StoredRepository
 
-from quorepo.storage.git import commit_graph
+from quorepo.storage.git import commit_graph, commit_reader
 from quorepo.storage.git.commit_graph import Commit, commit_graphs
 from quorepo.storage.git.commit_reader import CommitReader
 from quorepo.storage.git.walk import ancestors, commits_between
@@ -134,3 +134,15 @@ def test_files_of_packs_that_are_gone_are_removed(skewed: StoredRepository) -> N
     assert files(skewed) == kept
     left = [path for path in (old, former, unfinished, abandoned, foreign) if path.exists()]
     assert left == [unfinished, foreign]
+
+
+def test_a_full_cache_is_emptied_and_the_walk_stays_whole(
+    skewed: StoredRepository, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(commit_reader, "COMMITS_CACHED_MAX", 7)
+    cache, tips = commit_reader.CommitCache(), skewed.view().tips()
+    cache.tags[b"tag"] = tips[0]
+    reader = CommitReader(skewed.objects(), cache)
+    assert len(set(ancestors(reader, reader.roots(tips).commits))) == 300
+    assert max(len(cache), len(cache.kinds)) <= 7
+    assert not cache.tags

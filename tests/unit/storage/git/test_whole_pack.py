@@ -223,3 +223,15 @@ def test_reaches_all(source: Path, tmp_path: Path) -> None:
     assert reaches_all(reader, line[:2], [])
     assert not reaches_all(reader, [line[5]], [line[4], line[9]])
     assert not reaches_all(reader, [], [line[3]])
+
+
+def test_a_fetch_job_names_the_file_that_it_writes(source: Path, tmp_path: Path) -> None:
+    """The pool removes this file when it kills the job."""
+    repository = StoredRepository(source, tmp_path / "data")
+    tips, folder = repository.view().tips(), repository.out_folder
+    request = FetchRequest(2, tuple(tips), done=True)
+    negotiation = repository.run_job(Negotiate(request, tips, []))
+    job = BuildPack(request, negotiation, tips, [], folder / "answer.pack")
+    before = set(folder.iterdir())
+    repository.run_job(job)
+    assert set(folder.iterdir()) - before == set(job.abandoned_files())

@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 import pytest
+from support.jobs import run_job
+from support.repositories.merging import three_commits
+from support.repositories.packing import PackStore
 
 from quorepo.storage.git.commit_graph import Commit
 from quorepo.storage.history.ancestors import Ancestors
+from quorepo.storage.history.rule_jobs import FindForced, NewPack
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 LINE = [bytes([number]) * 20 for number in range(50)]
@@ -56,3 +60,12 @@ def test_another_thread_is_not_waited_for() -> None:
 
     assert ancestors.find(LINE[40], COMMITS.__getitem__, spend)
     assert set(answers) == {None}
+
+
+def test_rules_read_a_pack_that_another_push_took_out_of_quarantine(tmp_path):
+    store = PackStore(tmp_path / "data")
+    first, _, third = three_commits(store)
+    moved = store.digests.pop()
+    assert not store.quarantined()
+    job = FindForced([NewPack(moved)], [(first, third), (third, third)])
+    assert run_job(job, store.description()) == [True, False]

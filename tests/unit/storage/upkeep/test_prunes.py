@@ -259,3 +259,21 @@ def test_second_look_finds_what_a_walk_over_everything_finds(
         except CorruptPack:
             found = False
         assert found == expected
+
+
+def test_a_prune_names_every_file_that_it_has_under_way(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The pool removes these files when it kills the job."""
+    store = PackStore(tmp_path / "data")
+    first, _, _ = three_commits(store)
+    in_one_pack(store)
+    job, seen, sync = prune_job(store, [first], []), set(), os.fsync
+
+    def look(descriptor: int) -> None:
+        seen.update(job.upload.parent.glob("*.tmp"))
+        sync(descriptor)
+
+    monkeypatch.setattr(os, "fsync", look)
+    run_job(job, store.description())
+    assert seen == set(job.abandoned_files())

@@ -28,7 +28,7 @@ from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
 from quorepo.cluster.backup.archive.upkeep.archive_purge import purge
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.backup.archiver import led_group, needed_objects
-from quorepo.cluster.backup.archiver.archiver_node import OwnNode
+from quorepo.cluster.backup.archiver.archiver_node import CoreAway, OwnNode
 from quorepo.cluster.backup.archiver.archiver_tasks import Archiver
 from quorepo.cluster.backup.archiver.led_group import LedGroup, PacksLost
 from quorepo.cluster.backup.archiver.own_timeline import OwnTimeline
@@ -357,3 +357,19 @@ def test_a_purge_of_the_archive_alone_is_no_gap(node, archive, tmp_path, new_lea
     led = back_up(node.lead())
     assert purge(archive, REPOSITORY, tmp_path).copies
     assert not back_up(node.lead() if new_leader else led).progress().gap
+
+
+def test_the_archive_of_another_cluster_stays_refused_while_the_node_leads(node, root):
+    back_up(node.lead())
+    before = objects(root)
+    view = archiver_pb2.CoreBackup(cluster_id="other", groups={1: {"leading_term": 1}})
+    node.wait = lambda _: view
+    archiver = Archiver(BackupSection(url=root.as_uri()), node)
+    with pytest.raises(ArchiveUnusable):
+        archiver._upload(1)
+    with pytest.raises(CoreAway, match="still refused"):
+        archiver._keep_restorable(1)
+    assert objects(root) == before
+    view.groups[1].leading_term = 0
+    archiver._upload(1)
+    archiver._keep_restorable(1)

@@ -8,6 +8,7 @@ from quorepo.internal.v1 import core_pb2
 from quorepo.rpc.edge.members.membership_plan import (
     add_plan,
     drain_plan,
+    forget_plan,
     remove_plan,
     replace_plan,
     transfer_plan,
@@ -163,3 +164,12 @@ def test_what_leaves_no_failure_to_tolerate_is_warned_of() -> None:
     plan = remove_plan(picture("n1", "n2", "n3"), "n3")
     assert list(plan.warnings) == ["group 1 would tolerate no failure"]
     assert "n1 hands over what it leads" in list(remove_plan(picture("n1", "n2"), "n1").steps)
+
+
+@pytest.mark.parametrize(("serves", "refused"), [("", False), ("c", False), ("other", True)])
+def test_a_node_is_forgotten_unless_it_serves_another_cluster(serves: str, refused: bool) -> None:
+    found = core_pb2.IdentifyNodeResponse(cluster_id=serves)
+    plan = forget_plan(picture("n1", "n2"), "n3", found)
+    assert plan.groups[0].before == plan.groups[0].after
+    assert not plan.impossible
+    assert ["stop it first" in refusal for refusal in plan.refusals] == [True] * refused

@@ -2,9 +2,17 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import AsyncMock, Mock
+
 import pytest
 from support.load.one_order import explained, told
 from support.state.two_groups import run
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.request.origin import Origin
+from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
+from quorepo.storage.errors import AlreadyExists, Unavailable
 
 
 def check(seed: int) -> None:
@@ -35,3 +43,13 @@ def test_what_was_wrong_once(seed: int) -> None:
 def test_thousands_of_other_histories(first: int) -> None:
     for seed in range(first, first + 1000):
         check(seed)
+
+
+def test_a_rename_that_others_always_overtake_ends_and_may_be_repeated() -> None:
+    """The new path is taken at each proposal, and free again at each read."""
+    core = Mock(propose=AsyncMock(side_effect=AlreadyExists("taken")))
+    reservations = Reservations(core, AsyncMock(return_value=None), AsyncMock(return_value={1: 0}))
+    origin = Mock(Origin, command=log_pb2.Command)
+    origin.step.return_value = origin
+    with pytest.raises(Unavailable, match="'new' at the same time"):
+        asyncio.run(reservations.rename(Reservation("old", "id", 1), "new", 1, origin, 0.02))
