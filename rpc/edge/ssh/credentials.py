@@ -38,7 +38,13 @@ def host_key(host_key_file: Path | None, ca_key_file: Path | None) -> bytes:
         return _given(host_key_file)
     assert ca_key_file is not None, "the configuration asks for one of them"
     pem = read_private(ca_key_file, "ca_key_file")
-    key = serialization.load_pem_private_key(pem, password=None)
+    try:
+        key = serialization.load_pem_private_key(pem, password=None)
+    except (ValueError, TypeError, UnsupportedAlgorithm) as error:
+        raise ConfigError(
+            f"cluster.tls.ca_key_file {ca_key_file} is no private key in PEM, or is encrypted",
+            next_step="copy the CA's key from another node",
+        ) from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
         raise ConfigError(
             "no SSH host key can be derived from cluster.tls.ca_key_file, which is no EC key",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from pathlib import Path
 
 import pytest
@@ -98,6 +99,19 @@ def test_validate_tells_every_reason_and_has_an_exit_code(run: Run, config: Path
     absent = run("config", "validate", "--config", str(config.parent / "absent.toml"))
     assert absent.exit_code == 6
     assert "cannot read" in absent.stdout
+
+
+def test_the_key_that_ssh_derives_from_is_checked_once_it_exists(run: Run, config: Path) -> None:
+    key = config.parent / "later.key"
+    arguments = ("config", "validate", "--config", str(config), "--files")
+    ssh = {"QUOREPO_LISTEN__SSH": "127.0.0.1:7429", "QUOREPO_CLUSTER__TLS__CA_KEY_FILE": str(key)}
+    config.write_text(re.sub(r"(?m)^host_key_file.*", "", config.read_text()))
+    assert run(*arguments, **ssh).exit_code == 0
+    key.write_text("no key")
+    key.chmod(0o600)
+    result = run(*arguments, **ssh)
+    assert result.exit_code == 6, result.exception
+    assert "ca_key_file" in result.stdout
 
 
 def test_the_schema_knows_every_section(run: Run) -> None:
