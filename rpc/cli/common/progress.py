@@ -33,7 +33,7 @@ def progress(title: str, *, in_bytes: bool = False) -> Iterator[Advance]:
     from rich import progress as bars
 
     columns: list[bars.ProgressColumn] = [
-        bars.TextColumn("{task.description}"),
+        bars.TextColumn("{task.description}", markup=False),
         bars.BarColumn(),
         bars.DownloadColumn() if in_bytes else bars.MofNCompleteColumn(),
         bars.TimeRemainingColumn(),

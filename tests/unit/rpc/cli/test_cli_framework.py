@@ -13,6 +13,7 @@ import click
 import grpc
 import pytest
 import yaml
+from click.shell_completion import BashComplete
 from support.cli import TOKEN, Run, Stub, all_commands, runner, serving
 from support.peer_certificates import authority, now
 
@@ -21,6 +22,7 @@ from quorepo.rpc.cli.common.confirm import confirm, confirm_by_name
 from quorepo.rpc.cli.common.context_file import contexts_path
 from quorepo.rpc.cli.common.failures import EXIT_CODES, Failure
 from quorepo.rpc.cli.common.progress import progress
+from quorepo.rpc.cli.main import root
 
 # They run a node, print a script or speak git: no results to give a format to.
 SHELLS = ("bash", "zsh", "fish")
@@ -281,6 +283,16 @@ def test_a_no_is_a_refusal(monkeypatch: pytest.MonkeyPatch) -> None:
     confirm("Really?", yes=True, again="x")
 
 
+def test_the_table_of_contexts_marks_the_current_one(run: Run, token_file: Path) -> None:
+    assert "next: quorepo context add" in run("context", "list").stderr
+    add(run, "one", "127.0.0.1:1", token_file=token_file)
+    add(run, "two", "127.0.0.1:2", token_file=token_file)
+    run("context", "use", "two")
+    lines = run("context", "list").stdout.splitlines()
+    one, two = (line.split() for line in lines if "127.0.0.1" in line)
+    assert (one[:2], two[:3]) == (["one", "127.0.0.1:1"], ["*", "two", "127.0.0.1:2"])
+
+
 # ---- progress and completion
 
 
@@ -298,6 +310,17 @@ def test_progress_in_a_log_is_a_line_per_phase_and_at_its_end(
         "adding n4: packs: 100 of 100 (100 %)",
         "adding n4: log: 1",
     ]
+
+
+def test_progress_on_a_terminal_is_a_bar_whose_text_stays_text(monkeypatch) -> None:
+    terminal = io.StringIO()
+    terminal.isatty = lambda: True
+    monkeypatch.setattr(sys, "stderr", terminal)
+    monkeypatch.setenv("COLUMNS", "120")
+    with progress("export") as advance:
+        advance("copying [main]", 3, 7)
+    assert "export: copying [main]" in terminal.getvalue()
+    assert "3/7" in terminal.getvalue()
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])
@@ -335,6 +358,20 @@ def test_repositories_contexts_and_commands_are_completed(
     assert completed(stub, home, "context use p") == ["production"]
     stub.code = grpc.StatusCode.UNAVAILABLE
     assert completed(stub, home, "repo info team/") == []
+
+
+def test_methods_and_nodes_are_completed(stub: Stub, tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(tmp_path))
+
+    def offered(words: str) -> list[str]:
+        *before, last = f"--endpoint {stub.address} {words}".split(" ")
+        shell = BashComplete(root, {}, "quorepo", "_QUOREPO_COMPLETE")
+        return [item.value for item in shell.get_completions(before, last)]
+
+    assert offered("api createrepo") == ["CreateRepository", "CreateRepositoryFromBundle"]
+    assert offered("node wait ") == ["n1", "n2"]
+    assert offered("node wait n2") == ["n2"]
 
 
 # ---- documentation
