@@ -126,6 +126,30 @@ class Stub(repository_pb2_grpc.RepositoryServiceServicer, cluster_pb2_grpc.Clust
         self._admit(request, context)
         return cluster_pb2.MembershipChange(change_id=request.change_id, ended_ms=1)
 
+    def ListMembershipChanges(
+        self, request: cluster_pb2.ListMembershipChangesRequest, context: grpc.ServicerContext
+    ) -> cluster_pb2.ListMembershipChangesResponse:
+        self._admit(request, context)
+        step = cluster_pb2.ConfigurationChange(
+            group=1, actor="ada", description="n2 votes", voters=["n1", "n2"]
+        )
+        return cluster_pb2.ListMembershipChangesResponse(configurations=[step])
+
+    def PromoteNode(self, request: Any, context: grpc.ServicerContext) -> Any:
+        self._admit(request, context)
+        change = cluster_pb2.MembershipChange(node=request.node)
+        return cluster_pb2.MembershipResponse(change=None if request.dry_run else change)
+
+    DemoteNode = PromoteNode
+
+    def CancelMembershipChange(
+        self, request: cluster_pb2.CancelMembershipChangeRequest, context: grpc.ServicerContext
+    ) -> cluster_pb2.MembershipChange:
+        self._admit(request, context)
+        return cluster_pb2.MembershipChange(
+            change_id=request.change_id, state=cluster_pb2.MEMBERSHIP_CHANGE_STATE_CANCELLED
+        )
+
     def GetStatus(
         self, request: cluster_pb2.GetStatusRequest, context: grpc.ServicerContext
     ) -> cluster_pb2.GetStatusResponse:

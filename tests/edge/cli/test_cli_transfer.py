@@ -1,4 +1,4 @@
-"""`quorepo repo import|imports|cancel-import|bundle|unbundle|archive` against a real edge."""
+"""`quorepo repo import|imports|cancel-import|bundle|unbundle|archive` and `transfer` at an edge."""
 
 from __future__ import annotations
 
@@ -17,7 +17,8 @@ from support.grpc_api import Api, serving_api
 from support.http_backend import Backend, backend, bare_clone
 
 from quorepo import errors
-from quorepo.rpc.cli.common.failures import EXIT_UNKNOWN, Failure
+from quorepo.rpc.cli import transfer
+from quorepo.rpc.cli.common.failures import EXIT_FAILED, EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.repo import import_export as repo_transfer
 
 SECRET = "Basic c2VjcmV0OnNlY3JldA=="
@@ -127,3 +128,21 @@ def test_an_import_that_nobody_tells_of_any_more_is_not_called_undone() -> None:
         repo_transfer._wait(client, operation)
     assert told.value.exit_code == EXIT_UNKNOWN
     assert "--request-id the-id" in told.value.next_step
+
+
+@pytest.mark.parametrize(
+    ("service", "exit_code", "words"),
+    [
+        ("git-upload-pack", EXIT_FAILED, "nothing was changed"),
+        ("git-receive-pack", EXIT_UNKNOWN, "the push may have been done"),
+    ],
+)
+def test_a_transfer_that_git_breaks_off_says_what_is_known(
+    run, client, path, monkeypatch, service, exit_code, words
+) -> None:
+    client.repositories.create(path)
+    monkeypatch.setattr(transfer, "_read", iter([b"0032half a line", b""]).__next__)
+    result = run("transfer", "host", f"{service} '{path}'", GIT_PROTOCOL="version=2")
+    assert result.exit_code == exit_code, result.stderr
+    assert "git broke off inside a request" in result.stderr
+    assert words in result.stderr

@@ -12,9 +12,10 @@ import grpc
 import pytest
 from support.cli import TOKEN, Run, Stub, serving
 
+import quorepo
 from quorepo.rpc.cli import main as cli_main
 from quorepo.rpc.cli.common.client import api_client
-from quorepo.rpc.cli.common.failures import Failure
+from quorepo.rpc.cli.common.failures import EXIT_UNKNOWN, Failure
 from quorepo.rpc.cli.common.options import Settings
 from quorepo.rpc.cli.node.change_dialog import _wait, refuse_impossible
 from quorepo.storage.errors import (
@@ -265,3 +266,31 @@ def test_a_change_of_members_is_followed_at_the_first_node_that_serves(stub, mon
             assert _wait(settings, client, change).ended_ms
             client.cluster.status()
     assert (len(stub.requests), other.requests) == (2, [])
+
+
+def test_a_change_that_no_node_tells_of_any_more_is_said_to_go_on(stub, monkeypatch):
+    monkeypatch.setenv("QUOREPO_TOKEN", TOKEN)
+    change = cluster_pb2.MembershipChange(change_id="1" * 32, kind="add", node="n4")
+    stub.code = grpc.StatusCode.UNAVAILABLE
+    settings = Settings((stub.address,), None, None, "table", 0.05)
+    with api_client(settings) as client, pytest.raises(Failure) as caught:
+        _wait(settings, client, change)
+    assert caught.value.message.startswith(f"no node answers at {stub.address} any more")
+    assert caught.value.exit_code == EXIT_UNKNOWN
+
+
+def test_the_history_of_the_cluster_is_a_table(run):
+    row = run("cluster", "history").stdout.strip().splitlines()[-1]
+    assert row.split() == ["1970-01-01T00:00:00+00:00", "1", "ada", "n2", "votes", "n1,", "n2"]
+
+
+def test_the_client_promotes_demotes_and_cancels(stub):
+    with quorepo.Client(stub.address, token=TOKEN) as client:
+        assert client.cluster.promote_node("n2", dry_run=True).change is None
+        assert client.cluster.demote_node("n2", force="c1").change.node == "n2"
+        cancelled = client.cluster.cancel_change("1" * 32)
+    assert (cancelled.change_id, cancelled.state) == ("1" * 32, "cancelled")
+    promote, demote, _ = stub.requests
+    assert isinstance(promote, cluster_pb2.PromoteNodeRequest)
+    assert isinstance(demote, cluster_pb2.DemoteNodeRequest)
+    assert (promote.force, demote.force, demote.confirm_cluster) == (False, True, "c1")

@@ -1,8 +1,9 @@
-"""`quorepo status -W` on a terminal: a pseudo terminal, a real process, keys as somebody types."""
+"""`quorepo status -W` in a pipe, and as a real process on a pseudo terminal."""
 
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import pty
 import re
@@ -13,7 +14,11 @@ import time
 from pathlib import Path
 
 import grpc
+import pytest
+import yaml
 from support.cli import TOKEN, Stub
+
+from quorepo.rpc.cli import status
 
 
 class Screen:
@@ -97,3 +102,25 @@ def test_no_color_draws_without_colours(stub: Stub, tmp_path: Path) -> None:
     drawn.press(b"\x03")
     assert drawn.end() == 0
     assert not re.search(r"\x1b\[[0-9;]*3[0-7]m", drawn.text)
+
+
+@pytest.mark.parametrize("output", ["json", "yaml", "table"])
+def test_a_pipe_gets_one_document_for_each_answer(run, stub, monkeypatch, output) -> None:
+    ask_status, codes = status.ask_status, [None, grpc.StatusCode.INTERNAL, None]
+
+    def ask_until_ctrl_c(settings):
+        if not codes:
+            raise KeyboardInterrupt
+        stub.code = codes.pop()
+        return ask_status(settings)
+
+    once = run("status", "-o", output).stdout
+    monkeypatch.setattr(status, "ask_status", ask_until_ctrl_c)
+    result = run("status", "--watch", "--interval", "0.1", "-o", output)
+    assert (result.exit_code, result.stderr.count("quorepo: ")) == (0, 1)
+    if output == "json":
+        assert [json.loads(line) for line in result.stdout.splitlines()] == [json.loads(once)] * 2
+    elif output == "yaml":
+        assert list(yaml.safe_load_all(result.stdout)) == [yaml.safe_load(once)] * 2
+    else:
+        assert result.stdout == once * 2

@@ -179,3 +179,12 @@ def test_a_certificate_that_is_not_trusted_is_said_at_once(fault, tmp_path, endl
         options = ("--ca-file", str(tmp_path / "ca.pem"), f"--timeout={endless_s}")
         result = runner(tmp_path, stub.address)("status", *options)
     assert (result.exit_code, "CA file" in result.stderr, stub.requests) == (3, True, [])
+
+
+def test_the_client_tells_whether_any_node_serves() -> None:
+    with serving() as first, serving() as second:
+        first.serves(False)
+        for ready in (False, True):
+            second.serves(ready)
+            with quorepo.Client([first.address, second.address], token=TOKEN) as client:
+                assert client.serves() is ready
