@@ -159,6 +159,14 @@ def oids_of(pack: bytes, folder: Path) -> set[str]:
     return {oid.hex() for oid in index.iter_oids()}
 
 
+def pack_of(stored: StoredRepository, lines: list[str], *options: str) -> bytes:
+    """What `git pack-objects` makes of these objects or revisions."""
+    return subprocess.run(
+        ["git", "pack-objects", "--stdout", "-q", *options], input="\n".join(lines).encode(),
+        cwd=stored.source, env=ENVIRONMENT, capture_output=True, check=True,
+    ).stdout  # fmt: skip
+
+
 def closure(stored: StoredRepository, wants: list[str]) -> set[str]:
     listing = git(
         "rev-list", "--objects", "--no-object-names", "--stdin", cwd=stored.source,
@@ -201,10 +209,7 @@ def test_wants_and_haves(changes: list[Change], data: st.DataObject) -> None:
         thin = split(repository.answer(0, ask(wanted, haves)))[1]
         client = repository.out_folder / "client"
         git("init", "--quiet", "--bare", str(client))
-        packed = subprocess.run(
-            ["git", "pack-objects", "--stdout", "-q"], input="\n".join(sorted(had)).encode(),
-            cwd=repository.source, env=ENVIRONMENT, capture_output=True, check=True,
-        ).stdout  # fmt: skip
+        packed = pack_of(repository, sorted(had))
         for pack in (packed, thin):
             subprocess.run(
                 ["git", "index-pack", "--strict", "--stdin", "--fix-thin"], input=pack,
@@ -238,10 +243,7 @@ def test_a_partial_clone_is_never_sent_a_delta_of_what_it_lacks(
         had, needed = (without_blobs(repository, tips) for tips in (haves, wants))
         client = repository.out_folder / "client"
         git("init", "--quiet", "--bare", str(client))
-        packed = subprocess.run(
-            ["git", "pack-objects", "--stdout", "-q"], input="\n".join(sorted(had)).encode(),
-            cwd=repository.source, env=ENVIRONMENT, capture_output=True, check=True,
-        ).stdout  # fmt: skip
+        packed = pack_of(repository, sorted(had))
         for pack in (packed, sent):
             subprocess.run(
                 ["git", "index-pack", "--stdin", "--fix-thin"], input=pack,
@@ -410,14 +412,6 @@ def test_a_clone_without_files_is_all_but_them_and_shows_nothing_hidden(
         sent = oids_of(pack, repository.out_folder)
         assert int.from_bytes(pack[8:12], "big") == len(sent)
         assert without_blobs(repository, wants) <= sent <= without_blobs(repository, tips)
-
-
-def pack_of(stored: StoredRepository, lines: list[str], *options: str) -> bytes:
-    """What `git pack-objects` makes of these objects or revisions."""
-    return subprocess.run(
-        ["git", "pack-objects", "--stdout", "-q", *options], input="\n".join(lines).encode(),
-        cwd=stored.source, env=ENVIRONMENT, capture_output=True, check=True,
-    ).stdout  # fmt: skip
 
 
 def line_of_commits(count: int) -> list[Change]:
