@@ -130,6 +130,8 @@ def test_a_failed_pack_fails_the_call_of_a_client_without_side_band(
     api: Api, work: WorkTree, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A trailer would tell the client that the answer is whole."""
+    work.commit("no cached answer has this commit")
+    work.git("push", "--quiet", api.under_test.url(PATH), "main")
     monkeypatch.setattr(_Fetch, "_pack_at_once", Mock(return_value=None))
     monkeypatch.setattr(_Fetch, "_build", AsyncMock(side_effect=Unavailable("the worker died")))
     body = packet(f"want {work.head()}".encode()) + b"0000" + packet(b"done")

@@ -82,7 +82,10 @@ def test_the_last_fork_costs_as_much_as_the_first_and_idle_nodes_stay_idle(
 
     idle_s = max(10, IDLE_S_MAX * min(1, count / 200_000))
     before = cpu_by_node(demo)
-    time.sleep(idle_s)  # the time that is measured
+    ends = time.monotonic() + idle_s
+    while (left_s := ends - time.monotonic()) > 0:
+        assert demo.process.poll() is None, demo.output()
+        time.sleep(min(1.0, left_s))
     idle = max(now - then for now, then in zip(cpu_by_node(demo), before, strict=True)) / idle_s
     print(
         f"\nms of CPU on three nodes: first forks {first_ms:.1f}, last forks {last_ms:.1f}, "
