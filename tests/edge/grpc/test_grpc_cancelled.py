@@ -99,6 +99,7 @@ def test_a_call_whose_client_leaves_while_it_waits_is_ended(
     async def never(groups: Any, timeout_s: float) -> Any:
         asked.append(timeout_s)
         await waits.wait()
+        raise Unavailable("the test is over")
 
     monkeypatch.setattr(api.under_test.core, "read_index", never)
     request = ref_pb2.GetRefRequest(repository=PATH, name=b"HEAD")
@@ -108,6 +109,7 @@ def test_a_call_whose_client_leaves_while_it_waits_is_ended(
     call.cancel()
     eventually(lambda: cancelled(api, "GetRef") == before + 1, timeout_s=60, what="it has ended")
     assert call.code() == grpc.StatusCode.CANCELLED
+    api.under_test.loop.call_soon_threadsafe(waits.set)  # later reads wait behind this round
 
 
 def test_a_fetch_of_a_pack_ends_with_its_client(api: Api, work: WorkTree) -> None:
