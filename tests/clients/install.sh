@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
 # Gets the clients that the tests drive beside the machine's own git: go-git and grpcurl through the Go module proxy,
-# JGit from Maven Central, an old and a new git from conda-forge. `make clients` calls it. A registry has bad moments
-# and is asked three times. What can't be had is named, and its tests are skipped for that reason; what is here and
-# can't be built is an error.
+# JGit from Maven Central, an old and a new git from conda-forge, git-lfs from there and from Debian. `make clients`
+# calls it. A registry has bad moments and is asked three times. What can't be had is named, and its tests are skipped
+# for that reason; what is here and can't be built is an error.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 target=$(cd "$here/../.." && pwd)/build/clients
@@ -57,8 +57,8 @@ jgit() {
     ready jgit
 }
 
-released_git() { # VERSION
-    local name=git-$1
+from_conda_forge() { # NAME
+    local name=$1
     if [ ! -f "$target/$name/.complete" ] || [ "$here/$name.txt" -nt "$target/$name/.complete" ]; then
         needs "$name" micromamba || return 0
         download "$name" micromamba create --yes --prefix "$target/$name" \
@@ -68,8 +68,30 @@ released_git() { # VERSION
     ready "$name"
 }
 
+# The package is unpacked, not installed: it would change the machine's git configuration. The revision stays open,
+# because Debian removes a package when it publishes a fix. The lists of packages are this script's own: a new machine
+# has none, and `make promtool` may hold the lock of the machine's lists.
+unpack_from_debian() ( # PACKAGE VERSION FOLDER
+    mkdir -p "$3/lists/partial" && cd "$3" &&
+        own=(--quiet=2 -o "Dir::State::Lists=$PWD/lists" -o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache=) &&
+        apt-get "${own[@]}" update && apt-get "${own[@]}" download "$1=$2-*" &&
+        dpkg-deb --extract "$1"_*.deb . && rm -r "$1"_*.deb lists && ln -sfn usr/bin bin
+)
+
+from_debian() { # PACKAGE VERSION
+    local name=$1-$2
+    if [ ! -f "$target/$name/.complete" ]; then
+        needs "$name" apt-get || return 0
+        download "$name" unpack_from_debian "$1" "$2" "$target/$name" || return 0
+        touch "$target/$name/.complete"
+    fi
+    ready "$name"
+}
+
+from_debian git-lfs 3.3.0
+from_conda_forge git-lfs-3.7.1
 program_in_go gogit .
 program_in_go grpcurl github.com/fullstorydev/grpcurl/cmd/grpcurl
 jgit
-released_git 2.12.2
-released_git 2.56.0
+from_conda_forge git-2.12.2
+from_conda_forge git-2.56.0
