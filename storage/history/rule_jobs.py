@@ -50,7 +50,7 @@ class FindForced(Job[list[bool]]):
     updates: Sequence[tuple[bytes, bytes]]
 
     def run(self, context: JobContext) -> list[bool]:
-        reader = _open(context.repository, self.packs)
+        reader = open_with_new(context.repository, self.packs)
         return [
             any(reader.objects.object_type(oid) != COMMIT for oid in (old, new))
             or not Ancestors(new, reader.get).find(old, reader.get, lambda: None)
@@ -68,7 +68,7 @@ class FindLargeFiles(Job[list[LargeFile | None]]):
     bytes_max: int
 
     def run(self, context: JobContext) -> list[LargeFile | None]:
-        reader = _open(context.repository, self.packs)
+        reader = open_with_new(context.repository, self.packs)
         roots = reader.roots(self.tips)
         commits = commits_between(reader, roots.commits, reader.roots(self.accepted).commits)
         search = _Search(reader, commits.boundary, self.bytes_max)
@@ -108,23 +108,34 @@ class _Search:
         return {file.oid for tree in trees for file in self._changed(tree, [], seen)}
 
     def _changed(self, root: bytes, bases: list[bytes], seen: set[bytes]) -> Iterator[LargeFile]:
-        pending = [(b"", root, bases)]
-        while pending:
-            folder, tree, bases = pending.pop()
-            if tree in seen or tree in bases:
-                continue
-            seen.add(tree)
-            changed, replaced = self._trees.compared(tree, bases)
-            for mode, name, oid in changed:
-                path = (folder + name)[-_PATH_BYTES_MAX:]
-                if KIND_OF[mode] == TREE:
-                    before = [base for kind, base in replaced.get(name, ()) if kind == TREE]
-                    pending.append((path + b"/", oid, before))
-                elif KIND_OF[mode] == BLOB and (file := self.in_blob(path, oid)):
-                    yield file
+        for path, oid in changed_blobs(self._trees, root, bases, seen):
+            if file := self.in_blob(path, oid):
+                yield file
 
 
-def _open(repository: PackSetDescription, new: Sequence[NewPack]) -> CommitReader:
+def changed_blobs(
+    trees: TreeEntries, root: bytes, bases: list[bytes], seen: set[bytes]
+) -> Iterator[tuple[bytes, bytes]]:
+    """(end of the path, id) of the blobs below `root` that no base has at that path. Skips the
+    folders in `seen`, and adds the others."""
+    pending = [(b"", root, bases)]
+    while pending:
+        folder, tree, bases = pending.pop()
+        if tree in seen or tree in bases:
+            continue
+        seen.add(tree)
+        changed, replaced = trees.compared(tree, bases)
+        for mode, name, oid in changed:
+            path = (folder + name)[-_PATH_BYTES_MAX:]
+            if KIND_OF[mode] == TREE:
+                before = [base for kind, base in replaced.get(name, ()) if kind == TREE]
+                pending.append((path + b"/", oid, before))
+            elif KIND_OF[mode] == BLOB:
+                yield path, oid
+
+
+def open_with_new(repository: PackSetDescription, new: Sequence[NewPack]) -> CommitReader:
+    """Reads the repository as if it had the new packs."""
     stored = repository.open()
     if not new:
         return CommitReader(stored)
