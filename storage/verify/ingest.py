@@ -51,6 +51,7 @@ from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.verify.resolve import PACK_HEADER_BYTES, PackResolver
 
 _READ_BYTES: Final = 1024 * 1024
+_BASES_IN_MEMORY_BYTES_MAX: Final = 4 * 1024 * 1024
 _HEADER: Final = struct.Struct(">4sLL")
 # About 400 bytes each. The graph of a larger push is derived later, in a worker of its own.
 _GRAPH_COMMITS_MAX: Final = 250_000
@@ -85,6 +86,7 @@ def ingest_pack(
     inline_bytes_max: int = 0,
     refused: dict[bytes, str] | None = None,
     usable: PackSet | None = None,
+    held: bytes = b"",
 ) -> IngestResult | None:
     """Verifies the pack in `upload` and moves it, complete and indexed, into the group's
     quarantine; or returns it, if it has no more than `inline_bytes_max` bytes with its index.
@@ -98,25 +100,45 @@ def ingest_pack(
 
     `usable` is the part of `existing` that the push may name without sending it; None: all of it.
 
+    `held` is the pack if it is in memory. The file `upload` is then made only if it is needed.
+
     Raises CorruptPack, LimitExceeded, StorageFull, and DamagedPack when a stored object that is
     needed cannot be read. Other OSErrors pass through.
     """
-    index_path = index_in_progress(upload)
+    ingest = _Ingest(existing, object_format, limits, fsck, progress or _no_progress, usable)
     try:
-        ingest = _Ingest(existing, object_format, limits, fsck, progress or _no_progress, usable)
-        with upload.open("r+b") as file:
-            count = ingest.verify(file, new_tips, refused)
-            if count == 0:
+        with contextlib.ExitStack() as stack:
+            file = io.BytesIO(held) if held else stack.enter_context(_taken_over(upload, "r+b"))
+
+            def on_disk(file: IO[bytes]) -> IO[bytes]:
+                if not isinstance(file, io.BytesIO):
+                    return file
+                written = stack.enter_context(_taken_over(upload, "x+b"))
+                written.write(file.getvalue())
+                return written
+
+            if ingest.verify(file, new_tips, refused) == 0:
                 return None
+            if ingest.base_bytes > _BASES_IN_MEMORY_BYTES_MAX:
+                file = on_disk(file)
             complete = ingest.complete(file)
-            small = ingest.inline(file, complete, inline_bytes_max)
-            return small or ingest.store(file, complete, upload, index_path, layout)
+            if small := ingest.inline(file, complete, inline_bytes_max):
+                return small
+            return ingest.store(on_disk(file), complete, upload, index_in_progress(upload), layout)
     except OSError as error:
         if error.errno in (errno.ENOSPC, errno.EDQUOT):
             raise StorageFull(f"no room for the pack: {error.strerror}") from error
         raise
+
+
+@contextlib.contextmanager
+def _taken_over(upload: Path, mode: str) -> Iterator[IO[bytes]]:
+    """Opens the upload. Afterwards neither the upload nor an unfinished index is left."""
+    try:
+        with upload.open(mode) as file:
+            yield file
     finally:
-        index_path.unlink(missing_ok=True)
+        index_in_progress(upload).unlink(missing_ok=True)
         upload.unlink(missing_ok=True)
 
 
@@ -176,6 +198,7 @@ class _Ingest:
         self._connectivity = Connectivity(usable, self._resolver.objects, self._resolver.types)
         self._fsck = Fsck(policy, object_format, self._connectivity.refer)
         self._commits: dict[bytes, Commit] | None = None  # None: the pack gets no graph here
+        self.base_bytes = 0  # of the stored objects that its deltas build on, inflated
 
     def verify(self, file: IO[bytes], tips: Sequence[Tip], refused: dict[bytes, str] | None) -> int:
         """All checks; changes nothing on disk. Returns how many objects the pack has."""
@@ -325,6 +348,7 @@ class _Ingest:
             raise CorruptPack(f"{self._format.value.upper()} COLLISION FOUND WITH {oid.hex()}")
 
     def _on_external_base(self, oid: bytes, type_num: int, content: bytes) -> None:
+        self.base_bytes += len(content)
         if type_num == TREE:
             self._fsck.trust_tree(oid, content)
 

@@ -1,17 +1,23 @@
-"""The worker job that verifies a pushed pack."""
+"""The worker jobs that verify pushed packs."""
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from msgspec import Struct
 
+from quorepo.storage.errors import QuorepoError
 from quorepo.storage.git.fork_reach import RefValues, Without, reached_in_worker
+from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.verify.connectivity import Tip
 from quorepo.storage.verify.fsck_policy import FsckPolicy
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress, ingest_pack
 from quorepo.storage.workers.jobs import Job, JobContext
+
+# A push that inflates to more gets a job of its own, so that the others do not wait for it.
+_SHARED_INFLATED_BYTES_MAX = 4 * 1024 * 1024
 
 
 class Ingested(Struct):
@@ -30,10 +36,15 @@ class Ingest(Job[Ingested]):
     fsck: Mapping[str, str] | None = None
     each_ref: bool = False  # refuse single refs instead of the whole pack
     fork: RefValues | None = None  # the push must send the commits and tags that these do not reach
+    held: bytes = b""  # the pack, if no file has it
 
     def run(self, context: JobContext) -> Ingested:
+        return self.against(context.repository.open(), context)
+
+    def against(self, existing: PackSet, context: JobContext) -> Ingested:
+        """Runs the job with the repository's packs, which are open already."""
         refused: dict[bytes, str] = {}
-        existing, usable = context.repository.open(), None
+        usable = None
         if self.fork is not None:
             usable = Without(existing, reached_in_worker(context, existing, self.fork))
         pack = ingest_pack(
@@ -48,8 +59,34 @@ class Ingest(Job[Ingested]):
             context.limits.inline_pack_bytes_max,
             refused if self.each_ref else None,
             usable,
+            self.held,
         )
         return Ingested(pack, list(refused.items()))
 
     def abandoned_files(self) -> list[Path]:
         return [self.upload, index_in_progress(self.upload)]
+
+
+class IngestSeveral(Job[list[Ingested | None]]):
+    """Verifies small packs one by one, each without the objects of the others.
+
+    A pack that is refused or expensive gets None. A job of its own then gives the verdict.
+    """
+
+    name = "ingest"
+    jobs: list[Ingest]
+
+    def run(self, context: JobContext) -> list[Ingested | None]:
+        inflated = min(context.limits.push_inflated_bytes_max, _SHARED_INFLATED_BYTES_MAX)
+        limits = dataclasses.replace(context.limits, push_inflated_bytes_max=inflated)
+        existing, context = context.repository.open(), JobContext(context.repository, limits)
+        results: list[Ingested | None] = []
+        for job in self.jobs:
+            try:
+                results.append(job.against(existing, context))
+            except QuorepoError:
+                results.append(None)
+        return results
+
+    def abandoned_files(self) -> list[Path]:
+        return [path for job in self.jobs for path in job.abandoned_files()]

@@ -7,7 +7,6 @@ is.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import errno
 import os
 import threading
@@ -189,8 +188,8 @@ class Upload:
 
     async def __aexit__(self, *exception: object) -> None:
         self._close()
-        with contextlib.suppress(FileNotFoundError):  # the worker took it
-            self.path.unlink()
+        if not self.held:
+            self.path.unlink(missing_ok=True)  # the worker may have taken it
 
     async def receive(self, incoming: Incoming, bytes_max: int, held_bytes_max: int = 0) -> None:
         """Writes the rest of `incoming` to the file, off the event loop. Up to `held_bytes_max`
@@ -214,6 +213,7 @@ class Upload:
                 await self._write(batch)
                 batch = bytearray()
         if not self.size_bytes and 0 < len(batch) <= held_bytes_max:
+            self._disk.check_new(len(batch))
             self.held = bytes(batch)
         elif batch or not self.size_bytes:
             await self._write(batch)

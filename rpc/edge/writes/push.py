@@ -431,14 +431,19 @@ class _Push:
         if self._expects_pack and any(change.new for change in changes):
             async with Upload(self._pushes.reads.layout(target.group), self._pushes.disk) as upload:
                 with self._pushes.metrics.phase("receive"):
-                    await upload.receive(self._incoming, self._pushes.limits.push_bytes_max)
-                await self._refuse_by_rules(target, upload.size_bytes)
+                    limits = self._pushes.limits
+                    await upload.receive(
+                        self._incoming, limits.push_bytes_max, limits.inline_pack_bytes_max
+                    )
+                await self._refuse_by_rules(target, upload.size_bytes or len(upload.held))
                 if not self._outcome.open():
                     return
                 async with alive:
                     refused: dict[bytes, str] | None = None if self._capabilities.atomic else {}
                     with self._pushes.metrics.phase("verify"):
-                        verified = await verification.verify_upload(target, upload.path, refused)
+                        verified = await verification.verify_upload(
+                            target, upload.path, refused, upload.held
+                        )
                     self._refuse(refused or {})
                     await self._commit(verified, verification, say)
         else:
@@ -469,8 +474,8 @@ class _Push:
             await self._pushes.tasks.finish(commit, f"push {self._path}")
         if series.is_begun and verified.target.view is None:
             await self._warn_of_names_alike()
-        if verified.packs:
-            # Prepares a view for the next reader, and the derived files of a large pack.
+        if beside_the_log(verified.packs):
+            # A new view starts the work on the derived files of a large pack.
             look = self._pushes.reads.find(self._path, consistency="local")
             self._pushes.tasks.spawn(look, f"look at {self._path}")
 

@@ -17,17 +17,22 @@ from quorepo.rpc.edge.reads.fork_walks import ForkWalks
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.writes.batching import Batches
 from quorepo.storage.disk.layout import new_repository_id
 from quorepo.storage.disk.links import CopyFailed, share
-from quorepo.storage.errors import Unavailable
+from quorepo.storage.errors import QuorepoError, Unavailable
 from quorepo.storage.git.fork_reach import Without
 from quorepo.storage.limits import StorageLimits
 from quorepo.storage.objectformat import ObjectFormat
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription, describe
 from quorepo.storage.verify.connectivity import check_tips
 from quorepo.storage.verify.ingest import IngestResult
-from quorepo.storage.verify.ingest_job import Ingest
+from quorepo.storage.verify.ingest_job import Ingest, Ingested, IngestSeveral
 from quorepo.storage.workers.worker_pool import WorkerPool
+
+_SHARED_PUSHES_MAX = 32  # in one job
+_SHARED_TIPS_MAX = 100  # of a push that shares a job
+_SHARED_TIMEOUT_S = 5.0  # after that each push gets a job of its own, with the full time
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -77,11 +82,54 @@ class Verifier:
     workers: WorkerPool
     limits: StorageLimits
 
+    def __post_init__(self) -> None:
+        self._batches: Batches[tuple[Ingest, RepositoryView], Ingested]
+        self._batches = Batches(_in_jobs, self._ingest_together)
+
     def begin(
         self, changes: Sequence[RefChange], on_progress: Callable[[str], None]
     ) -> Verification:
         """The verification of the objects that these changes need."""
         return Verification(self, changes, on_progress)
+
+    async def ingest(
+        self, job: Ingest, target: Target, on_progress: Callable[[str], None]
+    ) -> Ingested:
+        """Runs the job. Small uploads into one repository that wait together share a worker."""
+
+        async def alone() -> Ingested:
+            timeout_s = self.limits.worker_timeout_s
+            return await self.workers.run(job, self._describe(target), timeout_s, on_progress)
+
+        view = target.view
+        if view is None or not job.held or len(job.tips) > _SHARED_TIPS_MAX:
+            return await alone()
+        key = view.repository_id, view.row.incarnation, view.row.prune_epoch
+        return await self._batches.join(key, (job, view), alone)
+
+    async def _ingest_together(
+        self, waiting: Sequence[tuple[Ingest, RepositoryView]]
+    ) -> Sequence[Ingested | None]:
+        # Within one prune epoch the newest revision has all objects of the older ones.
+        newest = max((view for _, view in waiting), key=lambda view: view.row.counter)
+        timeout_s = min(self.limits.worker_timeout_s, _SHARED_TIMEOUT_S)
+        try:
+            job = IngestSeveral([job for job, _ in waiting])
+            return await self.workers.run(job, newest.describe(), timeout_s)
+        except QuorepoError:  # one pack may be the cause, and only its own job can tell
+            return [None] * len(waiting)
+
+    def _describe(self, target: Target) -> PackSetDescription:
+        if target.view is not None:
+            return target.view.describe()
+        # Nothing is read from a repository without packs: which id it will get does not matter.
+        layout = self.reads.layout(target.group)
+        return describe(layout, new_repository_id(), (), target.object_format)
+
+
+def _in_jobs(waiting: Sequence[object]) -> list[range]:
+    every = range(len(waiting))
+    return [every[start : start + _SHARED_PUSHES_MAX] for start in every[::_SHARED_PUSHES_MAX]]
 
 
 class Verification:
@@ -97,12 +145,16 @@ class Verification:
         self.warnings: Sequence[str] = ()  # of the object checks, for the client to see
 
     async def verify_upload(
-        self, target: Target, upload: Path, refused: dict[bytes, str] | None = None
+        self,
+        target: Target,
+        upload: Path,
+        refused: dict[bytes, str] | None = None,
+        held: bytes = b"",
     ) -> Verified:
         """Turns an upload into a verified, durable pack in quarantine. The upload is gone then.
 
         With `refused`, refs that can't be set are moved there with their reasons, unless no other
-        ref would remain.
+        ref would remain. `held` is the pack if it is in memory; `upload` is only a free name then.
 
         Raises:
             CorruptPack, LimitExceeded, StorageFull: in git's words; nothing is left behind.
@@ -112,12 +164,8 @@ class Verification:
         reads, view, fork = self._verifier.reads, target.view, None
         if view is not None and view.row.forked_from:
             fork = await reads.in_thread(lambda: reads.forks.values(view))
-        done = await self._verifier.workers.run(
-            Ingest(upload, self._tips, fsck, each_ref=refused is not None, fork=fork),
-            self._describe(target),
-            self._verifier.limits.worker_timeout_s,
-            self._on_progress,
-        )
+        job = Ingest(upload, self._tips, fsck, each_ref=refused is not None, fork=fork, held=held)
+        done = await self._verifier.ingest(job, target, self._on_progress)
         self._ingested = done.pack
         if refused is not None:
             refused.update(done.refused)
@@ -151,24 +199,15 @@ class Verification:
         staged, _index = layout.quarantine_paths(ingested.digest)
         upload = layout.new_upload()
         try:
-            if ingested.pack:
-                await asyncio.to_thread(upload.write_bytes, ingested.pack)
-            else:
+            if not ingested.pack:
                 await asyncio.to_thread(share, staged, upload, layout.copies, f"pack-{staged.name}")
-            return await self.verify_upload(target, upload)
+            return await self.verify_upload(target, upload, held=ingested.pack)
         except FileNotFoundError as error:  # the same pack, pushed elsewhere, took it along
             raise Unavailable("the pack is not staged any more", next_step="push again") from error
         except CopyFailed as error:
             raise Unavailable(str(error), next_step="push again") from error
         finally:
             upload.unlink(missing_ok=True)
-
-    def _describe(self, target: Target) -> PackSetDescription:
-        if target.view is not None:
-            return target.view.describe()
-        # Nothing is read from a repository without packs: which id it will get does not matter.
-        layout = self._verifier.reads.layout(target.group)
-        return describe(layout, new_repository_id(), (), target.object_format)
 
 
 def pack_addition(result: IngestResult) -> log_pb2.PackAddition:
