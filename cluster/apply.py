@@ -24,6 +24,7 @@ from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.fork_folders import Fork, make_forks
 from quorepo.storage.disk.inventory import repository_ids, repository_packs
 from quorepo.storage.disk.layout import (
     GroupLayout,
@@ -118,6 +119,12 @@ class DiskActions:
             del self._places[next(iter(self._places))]
         self._on_placed(digest)
 
+    def fork(self, forks: Sequence[Fork]) -> set[str]:
+        made = make_forks(self._layout, forks)
+        for digest in {digest for fork in made for digest in fork.digests}:
+            self._on_placed(digest)
+        return {fork.repository_id for fork in made}
+
     def _came_meanwhile(self, repository_id: str, digest: bytes) -> bool:
         """Looks again for a missing pack, after it was removed from `DurablePacks`. This finds a
         pack that was fetched in between; a later fetch adds the pack to `DurablePacks` itself.
@@ -191,9 +198,9 @@ class DiskActions:
                 self._ensured.clear()  # a forgotten repository costs one more sync
             self._ensured.add(repository_id)
 
-    def retire(self, repository_id: str) -> None:
-        self._ensured.discard(repository_id)
-        retire_repository(self._layout, repository_id)
+    def retire(self, *repository_ids: str) -> None:
+        self._ensured.difference_update(repository_ids)
+        retire_repository(self._layout, *repository_ids)
 
     def retire_packs(self, packs: Sequence[tuple[str, bytes]]) -> None:
         retire_packs(self._layout, packs)
@@ -210,8 +217,8 @@ class DiskActions:
         left = store.removed_among(repository_packs(self._layout))
         if left:  # first, or they would come back with their repository
             self.retire_packs(left)
-        for repository_id in store.deleted_among(repository_ids(self._layout)):
-            self.retire(repository_id)
+        if deleted := store.deleted_among(repository_ids(self._layout)):
+            self.retire(*deleted)
 
 
 class ApplyThread:

@@ -50,6 +50,7 @@ from quorepo.cluster.state.pack_table import has_pack, pack_holders
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import make_room
+from quorepo.storage.disk.fork_folders import Fork
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, fsync_file
 from quorepo.storage.errors import FatalError
 from quorepo.storage.failpoints import failpoint
@@ -61,7 +62,11 @@ T = TypeVar("T")
 
 
 class FileActions(Protocol):
-    """What apply does to files; both are idempotent, and repeated after a crash."""
+    """What apply does to files; all are idempotent, and repeated after a crash."""
+
+    def fork(self, forks: Sequence[Fork]) -> set[str]:
+        """Gives forks their packs, durably, before the commit. Returns the ids of the forks that
+        need no `promote`."""
 
     def promote(
         self,
@@ -80,11 +85,16 @@ class FileActions(Protocol):
         """Writes a pack that the entry holds into the repository, before the commit; durable with
         the next `sync`, up to which the journal keeps the entry."""
 
-    def retire(self, repository_id: str) -> None:
-        """Moves a deleted repository's files away, after the commit is durable."""
+    def retire(self, *repository_ids: str) -> None:
+        """Moves the files of deleted repositories away, after the commit is durable."""
 
     def retire_packs(self, packs: Sequence[tuple[str, bytes]]) -> None:
         """Moves removed packs (repository id, digest) away, after the commit is durable."""
+
+
+def _fork_of(effect: Applied) -> Fork:
+    repository_id, _, object_format = effect.promote[0]
+    return Fork(repository_id, effect.source, object_format, [one[1] for one in effect.promote])
 
 
 class StateStore:
@@ -191,8 +201,8 @@ class StateStore:
                     failpoint("state.apply.before_retire")
                     if packs:
                         files.retire_packs(packs)
-                    for repository_id in retired:
-                        files.retire(repository_id)
+                    if retired:
+                        files.retire(*retired)
                 for effect in effects:
                     if effect.differs:
                         self.on_difference(effect.differs)
@@ -202,8 +212,12 @@ class StateStore:
         with self._transaction():
             effects = apply_entries(self._connection, entries)
             position = load_position(self._connection)
+            forks = [_fork_of(effect) for effect in effects if effect.source and effect.promote]
+            forked = files.fork(forks) if forks else set()
             for effect in effects:
                 for repository_id, digest, object_format in effect.promote:
+                    if effect.source and repository_id in forked:
+                        continue
                     failpoint("state.apply.before_promote")
                     holders = self._holders(digest, effect.source, effects)
                     files.promote(repository_id, digest, object_format, holders)

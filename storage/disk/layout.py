@@ -26,7 +26,7 @@ import itertools
 import os
 import shutil
 import uuid
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from quorepo.storage.disk.links import share
@@ -38,9 +38,10 @@ DERIVED_PREFIX = "quorepo-"  # of files in objects/info
 # Derived files. A number in the name is that of the format: other formats are never read.
 ROOTS_KIND, COMMITS_KIND, CHANGES_KIND = DERIVED_KINDS = ("roots", "commits", "changes3")
 DIGEST_BYTES = 32  # packs are named by SHA-256, whatever the object format
-# The folders of a new repository.
-_FOLDERS = ("", "refs", "refs/heads", "refs/tags", "objects", "objects/pack", "objects/info")
-_SYNCED_IN_NEW = ("HEAD", "config", "refs/heads", "refs", "objects/pack", "objects", ".")
+# The folders of a new repository. Each takes a block, and git does without refs/heads.
+_FOLDERS = ("", "refs", "objects", "objects/pack", "objects/info")
+SYNCED_FOLDERS = ("objects/pack", "objects", ".")  # the others are empty, or hold derived files
+_SYNCED_IN_NEW = ("HEAD", "config", *SYNCED_FOLDERS)
 
 Sync = Callable[[Iterable[Path]], None]
 
@@ -219,16 +220,26 @@ def ensure_repositories(
 
 
 def _create_repositories(homes: Mapping[Path, ObjectFormat], sync: Sync = fsync_paths) -> None:
-    """Builds each under another name: a folder that has its final name is whole."""
     for home, object_format in homes.items():
-        building = home.with_suffix(".tmp")
-        if building.exists():
-            shutil.rmtree(building)
-        for folder in _FOLDERS:
-            os.mkdir(f"{building}/{folder}", 0o700)
+        building = begin_repository(home)
         _write(building / "HEAD", b"ref: refs/heads/main\n", 0o600, sync=False)
         _write(building / "config", _git_config(object_format), 0o600, sync=False)
     sync(home.with_suffix(".tmp") / name for home in homes for name in _SYNCED_IN_NEW)
+    finish_repositories(homes)
+
+
+def begin_repository(home: Path) -> Path:
+    """Makes the empty folders under another name: a folder that has its final name is whole."""
+    building = home.with_suffix(".tmp")
+    if building.exists():
+        shutil.rmtree(building)
+    for folder in _FOLDERS:
+        os.mkdir(f"{building}/{folder}", 0o700)
+    return building
+
+
+def finish_repositories(homes: Collection[Path]) -> None:
+    """Gives the folders their final names, durably. Their contents must be durable."""
     for home in homes:
         failpoint("layout.repository.before_rename")
         home.with_suffix(".tmp").rename(home)
@@ -278,7 +289,7 @@ def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> No
         for source, target in zip(sources, targets, strict=True):
             if not target.exists():
                 share(source, target, layout.copies)
-        _link_derived(layout, sources[0].parent, targets[0], digest)
+        link_derived(layout, sources[0].parent, targets[0], digest)
     failpoint("layout.promote.before_dir_fsync")
     for folder in (*folders, layout.quarantine):
         fsync_dir(folder)
@@ -299,19 +310,20 @@ def _move_pack(
         except FileNotFoundError:
             found = _link_from_elsewhere(layout, target, likely)
             likely = itertools.chain([found], likely)  # the index lies beside its pack
-            _link_derived(layout, found, target, digest)
+            link_derived(layout, found, target, digest)
     for kind in DERIVED_KINDS:
         if (staged := layout.quarantine_derived(digest, kind)).exists():
             with contextlib.suppress(OSError):  # a missing one is derived again
                 staged.replace(derived_path(targets[0], digest, kind))
 
 
-def retire_repository(layout: GroupLayout, repository_id: str) -> None:
-    """Moves the folder of a deleted repository into retired/. Gone already is fine."""
-    source = layout.repository(repository_id)
-    target = layout.retired / source.name
-    failpoint("layout.retire.before_rename")
-    if source.exists():
+def retire_repository(layout: GroupLayout, *repository_ids: str) -> None:
+    """Moves the folder of each deleted repository into retired/. Gone already is fine."""
+    for source in map(layout.repository, repository_ids):
+        target = layout.retired / source.name
+        failpoint("layout.retire.before_rename")
+        if not source.exists():
+            continue
         if target.exists():
             # Ids are never reused: both are of the same repository, and either may have packs that
             # the other lacks.
@@ -414,7 +426,7 @@ def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Pat
     )
 
 
-def _link_derived(layout: GroupLayout, folder: Path, target: Path, digest: bytes) -> None:
+def link_derived(layout: GroupLayout, folder: Path, target: Path, digest: bytes) -> None:
     """Derived files are never changed in place, so repositories that share a pack share them."""
     for kind in DERIVED_KINDS:
         if (known := derived_path(folder / target.name, digest, kind)).exists():

@@ -214,6 +214,9 @@ class RecordingFiles:
         self._error = error or OSError(5, "Input/output error")
         self._calls = 0
 
+    def fork(self, forks: object) -> set[str]:
+        return set()
+
     def promote(
         self,
         repository_id: str,
@@ -230,9 +233,9 @@ class RecordingFiles:
         self._count()
         self.stored.append((repository_id, pack, object_format))
 
-    def retire(self, repository_id: str) -> None:
+    def retire(self, *repository_ids: str) -> None:
         self._count()
-        self.retired.append(repository_id)
+        self.retired.extend(repository_ids)
 
     def retire_packs(self, packs: Sequence[tuple[str, bytes]]) -> None:
         self._count()

@@ -18,6 +18,9 @@ _START_MS = 1_700_000_000_000
 
 
 class _NoFiles:
+    def fork(self, *_: object) -> set[str]:
+        return set()
+
     def promote(self, *_: object) -> None: ...
     def store(self, *_: object) -> None: ...
     def retire(self, *_: object) -> None: ...

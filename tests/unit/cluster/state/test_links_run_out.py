@@ -127,6 +127,6 @@ def test_a_copy_that_does_not_fit_is_left_to_the_repair(replica, monkeypatch):
 
 def test_a_copy_goes_with_its_last_fork(replica):
     replica.fork(*FORKS[:6])
-    for name, removed in ((FORKS[4], 0), (FORKS[5], 3)):
+    for name, removed in ((FORKS[4], 0), (FORKS[5], 5)):  # with HEAD and config
         shutil.rmtree(replica.layout.repository(name))
         assert sweep_copies(replica.layout.copies) == removed
