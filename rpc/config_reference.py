@@ -62,7 +62,7 @@ _USUAL = {
     "cluster": "bootstrap bootstrap_expect bootstrap_secret_file join join_token_file rejoin_empty",
     "cluster.tls": "ca_file certificate_file key_file ca_key_file",
     "listen": "http grpc metrics peer raft ssh",
-    "advertise": "host http_url",
+    "advertise": "host http_url public_url",
     "auth": "tokens_file",
     "http.tls": "certificate_file key_file names",
     "grpc.tls": "certificate_file key_file",

@@ -29,6 +29,7 @@ class StorageLimits:
     push_bytes_max: int = _limit(
         2 * GIB, ge=1, description="Largest pack that a push may send, in bytes on the wire."
     )
+    lfs_file_bytes_max: int = _limit(50 * GIB, ge=1, description="Largest file of Git LFS.")
     inline_pack_bytes_max: int = _limit(
         128 * KIB,
         ge=0,

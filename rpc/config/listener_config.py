@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from urllib.parse import urlsplit
+
 from pydantic import Field, model_validator
 
 from quorepo.cluster.config_section import AbsolutePath, Section
@@ -133,6 +135,12 @@ class AdvertiseSection(Section):
     http_url: str = Field(
         "", description="URL base of git over HTTP; default `http(s)://` and listen.http."
     )
+    public_url: str = Field(
+        "",
+        description="The one URL base that users have, such as `https://example.com/git` of a load "
+        "balancer; the same on every node. The balancer must remove the sub-path from requests. "
+        "Links to LFS files and minted URLs begin with it.",
+    )
     grpc_address: str = Field("", description="HOST:PORT of gRPC; default listen.grpc.")
     metrics_url: str = Field(
         "", description="URL of the metrics; default: listen.metrics, path /metrics."
@@ -142,10 +150,14 @@ class AdvertiseSection(Section):
 
     @model_validator(mode="after")
     def _well_formed(self) -> AdvertiseSection:
-        for key in ("http_url", "metrics_url"):
+        for key in ("http_url", "public_url", "metrics_url"):
             value = getattr(self, key)
             if value and not value.startswith(("http://", "https://")):
                 raise ValueError(f"{key} must start with http:// or https://, got {value!r}")
+        url = self.public_url
+        if url and (set(url) & set("@?# ") or not url.isprintable() or not urlsplit(url).hostname):
+            # The message leaves the value out, which may hold a password.
+            raise ValueError("public_url needs a host, and takes no user, query or space")
         for key in ("grpc_address", "peer_address", "ssh_address"):
             value = getattr(self, key)
             if value and is_wildcard(split_address(value)[0]):
@@ -153,6 +165,11 @@ class AdvertiseSection(Section):
         if self.host:
             split_address(f"{self._bracketed(self.host)}:1")
         return self
+
+    @property
+    def base_url(self) -> str:
+        """The start of URLs that are given to users."""
+        return self.public_url or self.http_url
 
     @staticmethod
     def _bracketed(host: str) -> str:
@@ -177,6 +194,7 @@ class AdvertiseSection(Section):
         return AdvertiseSection(
             host=self.host,
             http_url=self.http_url.rstrip("/") or f"{http_scheme}://{self._of(listen.http)}",
+            public_url=self.public_url.rstrip("/"),
             grpc_address=self.grpc_address or self._of(listen.grpc),
             metrics_url=self.metrics_url
             or f"{metrics_scheme}://{self._of(listen.metrics)}/metrics",

@@ -43,6 +43,9 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                staged                reads, reservations, transactions, verifier
                new_repositories      access_changes, disk, push_slots, reads, repeats, reservations,
                                      room, staged, transactions, verifier
+    lfs        lfs_tokens            access_changes, directory, logins
+               lfs_files             access_changes, directory, disk, guard, lfs_uploads,
+                                     push_slots, pushes, reads, repositories, stale_reads
     imports    imports               disk, guard, new_repositories, reads, repeats,
                                      visible_repositories
     upkeep     pack_switch           core, disk, reads
@@ -132,8 +135,11 @@ from quorepo.rpc.edge.health.own_status import OwnStatus
 from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.go_import import GoImports
 from quorepo.rpc.edge.http.http_server import git_application, metrics_application
+from quorepo.rpc.edge.http.lfs_door import LfsDoor
 from quorepo.rpc.edge.http.smart_http import SmartHttp
 from quorepo.rpc.edge.imports.running import Imports
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.lfs.tokens import TransferTokens
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -201,6 +207,7 @@ class Edge:
         self._wire_access(config)
         self._wire_fetches(config)
         self._wire_writes(config)
+        self._wire_lfs(config)
         self._wire_upkeep(config)
         self._wire_health(config)
         self.wire_api(config)
@@ -321,6 +328,13 @@ class Edge:
             self.disk, self.guard, self.new_repositories, self.reads, self.repeats,
             self.visible_repositories, self.origins, self.clock, self.failures, self.metrics,
             config.imports, config.limits, config.node,
+        )
+
+    def _wire_lfs(self, config: NodeConfig) -> None:
+        self.lfs_tokens = TransferTokens(self.access_changes, self.directory, self.logins)
+        self.lfs_files = LfsFiles(
+            self.access_changes, self.directory, self.guard, self.push_slots, self.pushes,
+            self.reads, self.repositories, self.stale_reads, self.origins,
         )
 
     def _wire_upkeep(self, config: NodeConfig) -> None:
@@ -474,13 +488,24 @@ class Edge:
 
     def git_application(self) -> web.Application:
         """git over HTTP, /healthz and /readyz."""
-        go_imports = GoImports(self.directory, self.guard, self.logins, self.reads)
+        public_url = self.config.advertise.public_url
+        go_imports = GoImports(self.directory, self.guard, self.logins, self.reads, public_url)
         smart_http = SmartHttp(
             self.auditor, self.bundles, self.fetches, go_imports, self.guard, self.logins,
             self.pushes, self.readiness, self.refused_logins, self.stale_reads, self.metrics,
             self.config.limits,
         )
-        return git_application(smart_http, self.failures, self.metrics, self.config.limits)
+        routes = smart_http.routes(self._lfs_routes())
+        return git_application(routes, self.failures, self.metrics, self.config.limits)
+
+    def _lfs_routes(self) -> list[web.RouteDef]:
+        door = LfsDoor(
+            self.auditor, self.guard, self.logins, self.refused_logins, self.lfs_tokens,
+            self.metrics, self.config.limits,
+        )
+        return [
+            *(door.route(*each) for each in ()),
+        ]
 
     def metrics_application(self) -> web.Application:
         """GET /metrics."""

@@ -127,7 +127,7 @@ class _Guest:
     def __init__(self, guests: Guests, scope: str, credential: Credential, path: str) -> None:
         self._guests = guests
         self._scope = scope
-        self._credential = credential
+        self.credential = credential
         self._path = path
         self._verdict: Identity | QuorepoError = _unknown(credential)
         self._fresh_until = 0.0
@@ -152,7 +152,7 @@ class _Guest:
     async def renewed(self, path: str = "") -> Identity:
         if path and path != self._path:
             try:
-                return await self._guests.identify(self._credential, path)
+                return await self._guests.identify(self.credential, path)
             except Unauthenticated:  # the yes to an SSH login still opens what is public
                 if not is_public(self._guests.directory, self._guests.directory.place(path)):
                     raise
@@ -170,7 +170,7 @@ class _Guest:
             )
         found = callbacks_on(directory, (self._scope,))
         if not (found and found[0].authenticates):
-            raise _unknown(self._credential)
+            raise _unknown(self.credential)
         if self.is_over:
             # Several requests share the question, so it runs in the context of none.
             self._asking = contextvars.Context().run(
@@ -179,7 +179,7 @@ class _Guest:
         return found[0]
 
     async def _ask(self, callback: Callback) -> None:
-        question, kept_s = dataclasses.asdict(self._credential), callback.remember_s
+        question, kept_s = dataclasses.asdict(self.credential), callback.remember_s
         try:
             answer = await self._guests.sender.ask(callback, "login", self._path, question, _Login)
             self._verdict = self._judged(answer)
@@ -191,7 +191,7 @@ class _Guest:
 
     def _judged(self, answer: _Login) -> Identity | QuorepoError:
         if not answer.allow:
-            return _unknown(self._credential, answer.message or "")
+            return _unknown(self.credential, answer.message or "")
         given = answer.limit()
         if "repositories" not in answer.model_fields_set:
             given = given._replace(paths=frozenset({self._path}))
@@ -199,6 +199,11 @@ class _Guest:
         # No name of a user or an issuer has a slash, so this actor is never one of theirs.
         actor = f"{self._scope}:{answer.user}"
         return Identity(actor, limits=(most, given), is_replicated=True, voucher=self)
+
+
+def credential_of(identity: Identity) -> Credential | None:
+    """The credential that a guest presented; None for any other caller."""
+    return identity.voucher.credential if isinstance(identity.voucher, _Guest) else None
 
 
 def _unknown(credential: Credential, message: str = "") -> Unauthenticated:

@@ -117,6 +117,14 @@ class Logins:
                 raise
         return await self._guests.identify(Credential.of_key(key), "")
 
+    async def by_sealed(self, presented: Proof | Credential, path: str) -> Identity:
+        """The caller whose credential a transfer token holds. `path` is normalized."""
+        if isinstance(presented, Proof):
+            return await self._log_in((presented,), True)
+        if self._directory.is_due:
+            await self._directory.confirm()
+        return await self._guests.identify(presented, path)
+
     def _may_be_guest(self, proof: Proof) -> bool:
         """A callback must not let in an expired credential, or that of a disabled user."""
         directory = self._directory

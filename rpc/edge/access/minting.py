@@ -86,7 +86,7 @@ class Minter:
             exp = min(exp, maker.expires_ms // 1000)
         actor = f"{maker.user}:{name}" if name else maker.user
         claims = self._logins.as_maker(maker).model_copy(update={"sub": actor, "exp": exp})
-        minting = Minting(claims, key, options.write, self._advertise.http_url)
+        minting = Minting(claims, key, options.write, self._advertise.base_url)
         if len(minting.token(Place(place.path, new_repository_id())).token) > _TOKEN_CHARACTERS_MAX:
             raise InvalidArgument(
                 "the token would be too long for an HTTP header, since it holds all of its makers",

@@ -6,12 +6,15 @@ key, and names their maker in them. Must not know the time, or whether anything 
 
 from __future__ import annotations
 
+import base64
 import functools
+import hmac
 from collections.abc import Sequence
 from typing import Annotated, Any, Literal, TypeVar, get_args
 
 import jwt
 from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.fernet import Fernet
 from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from jwt.algorithms import OKPAlgorithm
@@ -165,6 +168,17 @@ def check_minted(token: bytes, keys: Sequence[bytes]) -> Minted:
 def sign(claims: Minted, key: bytes) -> str:
     """The token with these claims."""
     return jwt.encode(claims.model_dump(mode="json", exclude_defaults=True), key, _OWN_ALGORITHM)
+
+
+def derived_key(secret: bytes, purpose: bytes) -> bytes:
+    """A key for one purpose, from the cluster's key."""
+    return hmac.digest(secret, b"quorepo " + purpose, "sha256")
+
+
+@functools.lru_cache(maxsize=8)
+def cipher(secret: bytes, purpose: bytes) -> Fernet:
+    """Encrypts and signs, for tokens that hold a caller's own credential."""
+    return Fernet(base64.urlsafe_b64encode(derived_key(secret, purpose)))
 
 
 @functools.lru_cache(maxsize=1000)

@@ -8,17 +8,15 @@ it names no caller, and its key comes from the file of users. Must not know what
 from __future__ import annotations
 
 import asyncio
-import base64
 import hmac
 import logging
 from collections.abc import Mapping
 from typing import Any, cast
 
-from cryptography.fernet import Fernet
-
 from quorepo.cluster.state import access_lookups
 from quorepo.cluster.state.levels import SINCE
 from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.signed_tokens import cipher, derived_key
 from quorepo.rpc.edge.access.users_file import UsersFile
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld
@@ -34,6 +32,7 @@ log = logging.getLogger(__name__)
 
 NEXT_STEP = "clone without the bundle, or ask for a new URL (git's command bundle-uri)"
 _PURPOSE = b"bundle URLs"
+_HOLDERS = b"holders of bundle URLs"
 _NEW_KEY_S = 3.0  # how long a clone waits for the cluster's first key
 
 
@@ -75,9 +74,9 @@ class BundleUrls:
             log.info("no bundle is offered without a signing key", extra=fields(error=repr(error)))
             return None
         else:
-            key = _derived(secret, _PURPOSE)
+            key = derived_key(secret, _PURPOSE)
             if proof is not None:
-                sealed = _cipher(secret).encrypt(proof.kind.encode() + b" " + proof.value)
+                sealed = cipher(secret, _HOLDERS).encrypt(proof.kind.encode() + b" " + proof.value)
                 query["holder"] = sealed.decode()
         return {**query, "signature": _signature(key, repository_id, digest, query)}
 
@@ -90,7 +89,7 @@ class BundleUrls:
         """
         directory = self._directory
         secrets = directory.rows(access_lookups.signing_key)
-        keys = [_derived(secret, _PURPOSE) for secret in secrets]
+        keys = [derived_key(secret, _PURPOSE) for secret in secrets]
         if not keys and directory.level < SINCE["change_access"]:
             keys = [self._users_file.users.derived_key(_PURPOSE)]
         given, expires = query.get("signature", ""), query.get("expires", "")
@@ -109,18 +108,10 @@ class BundleUrls:
             return None
         if "holder" not in query:
             return ANONYMOUS
-        kind, _, value = _cipher(secrets[0]).decrypt(query["holder"]).partition(b" ")
+        kind, _, value = cipher(secrets[0], _HOLDERS).decrypt(query["holder"]).partition(b" ")
         return Identity("", "none", proof=Proof(cast(Any, kind.decode()), value))
 
 
 def _signature(key: bytes, repository_id: str, digest: str, query: Mapping[str, str]) -> str:
     parts = [repository_id, digest, *(query[n] for n in ("expires", "holder") if n in query)]
     return hmac.digest(key, "\n".join(parts).encode("utf-8", "replace"), "sha256").hex()
-
-
-def _cipher(secret: bytes) -> Fernet:
-    return Fernet(base64.urlsafe_b64encode(_derived(secret, b"holders of bundle URLs")))
-
-
-def _derived(secret: bytes, purpose: bytes) -> bytes:
-    return hmac.digest(secret, b"quorepo " + purpose, "sha256")

@@ -14,6 +14,7 @@ from aiohttp import web
 
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.http.base_urls import base_url
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.rights import ANONYMOUS, Place
@@ -32,7 +33,10 @@ def asks_for_go_import(request: web.Request) -> bool:
 class GoImports:
     """Answers the go command's question."""
 
-    def __init__(self, directory: Directory, guard: Guard, logins: Logins, reads: Reads) -> None:
+    def __init__(
+        self, directory: Directory, guard: Guard, logins: Logins, reads: Reads, public_url: str
+    ) -> None:
+        self._public_url = public_url
         self._directory = directory
         self._guard = guard
         self._logins = logins
@@ -42,10 +46,8 @@ class GoImports:
         """The page that names the repository's root and where it is cloned from."""
         parts = request.path.strip("/").removesuffix(".git").split("/")
         root = await self._longest_repository(request, parts) or "/".join(parts[:_PARTS])
-        # A proxy that ends TLS says so; the go command takes no repository over plain HTTP.
-        scheme = request.headers.get("X-Forwarded-Proto", request.scheme)
-        name = f"{request.host}/{root}"
-        content = html.escape(f"{name} git {'https' if scheme == 'https' else 'http'}://{name}.git")
+        url = f"{base_url(request, self._public_url)}/{root}"
+        content = html.escape(f"{url.partition('://')[2]} git {url}.git")
         page = f'<!DOCTYPE html>\n<meta name="go-import" content="{content}">\n'
         return web.Response(text=page, content_type="text/html")
 

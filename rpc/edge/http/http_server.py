@@ -26,7 +26,7 @@ from quorepo.rpc.edge.access.refused_logins import RefusedLogins
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.health.process_metrics import ProcessMetrics
 from quorepo.rpc.edge.health.readiness import Readiness
-from quorepo.rpc.edge.http.smart_http import RECORD, SmartHttp, error_response
+from quorepo.rpc.edge.http.smart_http import RECORD, error_response
 from quorepo.rpc.edge.listening import when_free
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.request.failures import Failures
@@ -63,7 +63,7 @@ _CLIENT_MISTAKES = _ClientMistakes()
 
 
 def git_application(
-    smart_http: SmartHttp, failures: Failures, metrics: EdgeMetrics, limits: StorageLimits
+    routes: list[web.RouteDef], failures: Failures, metrics: EdgeMetrics, limits: StorageLimits
 ) -> web.Application:
     """git over HTTP, /healthz and /readyz."""
 
@@ -95,7 +95,7 @@ def git_application(
             )
 
     application = web.Application(middlewares=[observe])
-    application.add_routes(smart_http.routes())
+    application.add_routes(routes)
     application.on_response_prepare.append(_session_end(limits))
     return application
 

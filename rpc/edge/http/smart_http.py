@@ -53,22 +53,22 @@ from quorepo.storage.names import normalize_path
 _ACTIONS: dict[str, Action] = {UPLOAD_PACK: "read", RECEIVE_PACK: "write"}
 
 # http-backend.c, hdr_nocache().
-_NO_CACHE = {
+NO_CACHE = {
     "Expires": "Fri, 01 Jan 1980 00:00:00 GMT",
     "Pragma": "no-cache",
     "Cache-Control": "no-cache, max-age=0, must-revalidate",
 }
-_PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path() judges it
+PATH = "{path:(?s:.+)}"  # of any depth, and with any character: normalize_path() judges it
 # A larger answer is written first and ended afterwards: only `write` waits for a slow client.
 _LAST_BYTES_MAX = 512 * 1024
-# What aiohttp inflates, and gzip by its old name (RFC 9110, 8.4.1.3), which `_Body` does.
+# What aiohttp inflates, and gzip by its old name (RFC 9110, 8.4.1.3), which `Body` does.
 _OLD_GZIP = "x-gzip"
 _ENCODINGS = ("identity", "gzip", "deflate", _OLD_GZIP)
 _INFLATED_BYTES_MAX = 256 * 1024  # at once
 _COMMANDS_BYTES_MAX = 16 * 1024 * 1024  # what may stand before a pack: 10,000 refs of 1 KiB
-_LFS_TYPE = "application/vnd.git-lfs+json"
+LFS_TYPE = "application/vnd.git-lfs+json"
 _BAD_REQUEST = 400
-_REALM = 'Basic realm="quorepo"'
+REALM = 'Basic realm="quorepo"'
 
 
 # The key of a request's record, for the code that logs requests. Before aiohttp 3.14 keys were
@@ -107,17 +107,18 @@ class SmartHttp:
         self._metrics = metrics
         self._limits = limits
 
-    def routes(self) -> list[web.RouteDef]:
-        """All routes; the last one catches what is no git request."""
+    def routes(self, others: list[web.RouteDef]) -> list[web.RouteDef]:
+        """git's routes, then `others`; the last route catches the rest."""
         return [
             web.get("/healthz", self.health),
             web.get("/readyz", self.ready),
-            web.get(f"/{_PATH}/info/refs", self.info_refs),
-            web.get(f"/{_PATH}/bundles/{{name}}", self.bundle),
+            web.get(f"/{PATH}/info/refs", self.info_refs),
+            web.get(f"/{PATH}/bundles/{{name}}", self.bundle),
             *(
-                web.post(f"/{_PATH}/{service}", handler, expect_handler=self._expect)
+                web.post(f"/{PATH}/{service}", handler, expect_handler=self._expect)
                 for service, handler in ((UPLOAD_PACK, self.fetch), (RECEIVE_PACK, self.push))
             ),
+            *others,
             web.route("*", "/{path:(?s:.*)}", self.other, expect_handler=self._expect),
         ]
 
@@ -131,8 +132,8 @@ class SmartHttp:
         service = await self._readiness.service()
         clones_only = request.query.get("service") == UPLOAD_PACK
         if service.clones if clones_only else service.pushes:
-            return web.Response(text="ready\n", headers=_NO_CACHE)
-        return _text(503, f"not ready: {service.why}", _NO_CACHE)
+            return web.Response(text="ready\n", headers=NO_CACHE)
+        return _text(503, f"not ready: {service.why}", NO_CACHE)
 
     async def other(self, request: web.Request) -> web.Response:
         """Everything that is not smart HTTP."""
@@ -140,8 +141,8 @@ class SmartHttp:
             return await self._go_imports.page(request)
         last = request.path.rpartition("/")[2]
         if "/info/lfs/" in request.path:  # git-lfs takes a 403 for missing rights, and shows this
-            message = "Git LFS is not served here: push the files themselves, or set lfs.url"
-            return web.json_response({"message": message}, status=501, content_type=_LFS_TYPE)
+            message = "this request is not part of the Git LFS API that is served here"
+            return web.json_response({"message": message}, status=501, content_type=LFS_TYPE)
         if "/objects/" in request.path or last in ("HEAD", "alternates", "packs"):
             return _text(403, "the dumb HTTP protocol is not served; use git 1.6.6 or newer")
         if request.method not in ("GET", "HEAD", "POST"):
@@ -168,7 +169,7 @@ class SmartHttp:
 
     async def _advertise(self, request: web.Request, service: str, path: str) -> web.Response:
         preamble = encode(b"# service=" + service.encode() + b"\n") + FLUSH
-        version, headers = _version(request), dict(_NO_CACHE)
+        version, headers = _version(request), dict(NO_CACHE)
         if service == UPLOAD_PACK:
             told = await self._fetches.advertise(path, version, preamble, may_be_old=True)
             if (age_ms := self._stale_reads.age_ms) is not None:
@@ -184,7 +185,7 @@ class SmartHttp:
     async def bundle(self, request: web.Request) -> web.StreamResponse:
         """GET bundles/<digest>.bundle: the signature in the URL is the credential."""
         path = normalize_path(request.match_info["path"])
-        name, response = request.match_info["name"], web.StreamResponse(headers=_NO_CACHE)
+        name, response = request.match_info["name"], web.StreamResponse(headers=NO_CACHE)
         try:
             with self._metrics.in_flight.labels("bundle").track_inprogress():
                 async with self._bundles.open(
@@ -257,7 +258,7 @@ class SmartHttp:
         self._refuse_large(request, service)
         metrics = self._metrics
         idle_s = self._limits.request_idle_s
-        body = _Body(request.content, is_old_gzip=encoding == _OLD_GZIP)
+        body = Body(request.content, is_old_gzip=encoding == _OLD_GZIP)
         received = metrics.bytes_received.labels(service).inc
         incoming = Incoming(body, idle_s, received, body.at_hand)
         reply = HttpReply(request, service, metrics.bytes_sent.labels(service).inc)
@@ -358,7 +359,7 @@ class HttpReply:
     def __init__(self, request: web.Request, service: str, on_bytes: Callable[[int], None]) -> None:
         self.request = request
         self._on_bytes = on_bytes
-        headers = {**_NO_CACHE, "Content-Type": f"application/x-{service}-result"}
+        headers = {**NO_CACHE, "Content-Type": f"application/x-{service}-result"}
         self._response = _Answer(headers=headers)
         self._left = 0  # of what was announced
 
@@ -415,23 +416,21 @@ def error_response(error: QuorepoError) -> web.Response:
     """An error before a POST was answered, as text that git shows."""
     headers = {}
     if error.http_status == 401:
-        headers["WWW-Authenticate"] = _REALM
+        headers["WWW-Authenticate"] = REALM
     if isinstance(error, Unavailable):
         headers["Retry-After"] = "1"
     return _text(error.http_status, str(error), headers)
 
 
 def _text(status: int, message: str, headers: dict[str, str] | None = None) -> web.Response:
-    return web.Response(
-        status=status, text=f"{message}\n", headers={**_NO_CACHE, **(headers or {})}
-    )
+    return web.Response(status=status, text=f"{message}\n", headers={**NO_CACHE, **(headers or {})})
 
 
 def _version(request: web.Request) -> int:
     return protocol_version(request.headers.get("Git-Protocol", ""))
 
 
-class _Body(AsyncIterator[bytes]):
+class Body(AsyncIterator[bytes]):
     """A request's body as it comes, inflated by aiohttp when it is gzip. The reader bounds the
     total."""
 

@@ -100,11 +100,11 @@ def test_an_unknown_encoding_is_named(strict: EdgeUnderTest, path: str) -> None:
     assert b"'x-secret' is not known" in answer.body
 
 
-def test_git_lfs_is_told_that_it_is_not_served(server: EdgeUnderTest, path: str) -> None:
+def test_git_lfs_is_told_what_is_not_served(server: EdgeUnderTest, path: str) -> None:
     """It took a 403 for missing rights."""
-    answer = request(server, "POST", f"/{path}.git/info/lfs/objects/batch", b"{}")
+    answer = request(server, "POST", f"/{path}.git/info/lfs/other", b"{}")
     assert answer.status == 501
-    assert json.loads(answer.body)["message"].startswith("Git LFS is not served here")
+    assert json.loads(answer.body)["message"].startswith("this request is not part of the Git")
 
 
 @pytest.mark.thorough

@@ -1,0 +1,131 @@
+"""What all requests below `PATH.git/info/lfs/` share: admission, JSON, and the form of errors.
+
+The protocol is that of git-lfs's docs/api. Must not know files or locks.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TypeVar
+
+import msgspec
+from aiohttp import web
+
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.refused_logins import RefusedLogins
+from quorepo.rpc.edge.audit.auditor import Auditor
+from quorepo.rpc.edge.http.smart_http import LFS_TYPE, NO_CACHE, PATH, REALM, RECORD, Body
+from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, TransferTokens
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.record import Change
+from quorepo.rpc.edge.request.rights import Identity
+from quorepo.rpc.edge.request.uploads import Incoming
+from quorepo.storage.errors import InvalidArgument, QuorepoError, Unauthenticated, Unavailable
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.names import normalize_path
+
+_T = TypeVar("_T")
+_Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
+
+_JSON_BYTES_MAX = 1024 * 1024  # 10,000 files of a batch
+_RETRY_AFTER_S = "2"
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class LfsDoor:
+    """Lives in the edge's event loop."""
+
+    auditor: Auditor
+    guard: Guard
+    logins: Logins
+    refused_logins: RefusedLogins
+    tokens: TransferTokens
+    metrics: EdgeMetrics
+    limits: StorageLimits
+
+    def route(self, method: str, below: str, handler: _Handler) -> web.RouteDef:
+        """The route of `PATH/info/lfs/` and `below`, with errors as git-lfs shows them."""
+
+        async def serve(request: web.Request) -> web.StreamResponse:
+            try:
+                return await handler(request)
+            except QuorepoError as error:
+                self.metrics.errors.labels(error.reason).inc()
+                if request.writer.output_size and request.transport is not None:
+                    request.transport.abort()  # a second answer would pass for a part of the file
+                return _error_answer(error)
+
+        return web.route(method, f"/{PATH}/info/lfs/{below}", serve)
+
+    @contextlib.asynccontextmanager
+    async def admitted(
+        self, request: web.Request, operation: Operation, action: str, *, is_change: bool = False
+    ) -> AsyncIterator[tuple[str, Identity]]:
+        """The visit of a caller that may read, or for an upload write; gives path and caller.
+
+        `action` names the request in the audit and the record.
+        Raises: what `Logins` and `Guard.authorize` raise, also in the middle of the block.
+        """
+        asked, client = request.match_info["path"], request.remote or ""
+        header = request.headers.get("Authorization", "")
+        change = None
+        if is_change:
+            change = Change(action, "http", client, request.headers.get("User-Agent", ""))
+            change.path, request[RECORD] = asked.removesuffix(".git"), change
+        with change or contextlib.nullcontext():
+            try:
+                identity = await self._caller(header, asked, operation)
+                if change is not None:
+                    change.identity = identity
+                with self.auditor.visit(identity, action, "http", client, change):
+                    path = normalize_path(asked)
+                    await self.guard.authorize("write" if operation == "upload" else "read", path)
+                    yield path, identity
+            except Unauthenticated:
+                if header:  # git-lfs begins by asking without a credential
+                    self.refused_logins.tell("http", client, asked, "wrong credential")
+                raise
+
+    async def _caller(self, header: str, asked: str, operation: Operation) -> Identity:
+        if header.startswith(SCHEME):
+            return await self.tokens.holder(header, normalize_path(asked), operation)
+        log_in = self.logins.by_header if operation == "upload" else self.logins.for_fetch
+        return await log_in(header, asked)
+
+    def incoming(self, request: web.Request, on_bytes: Callable[[int], None]) -> Incoming:
+        """A request's body, which must arrive at the pace of a push."""
+        body = Body(request.content)
+        incoming = Incoming(body, self.limits.request_idle_s, on_bytes, body.at_hand)
+        incoming.expect(self.limits.request_bytes_per_s_min)
+        return incoming
+
+    async def json_of(self, request: web.Request, kind: type[_T]) -> _T:
+        """The request's body as a struct of msgspec. Raises InvalidArgument, LimitExceeded."""
+        incoming = self.incoming(request, lambda _count: None)
+        body = await incoming.read_all(_JSON_BYTES_MAX, "the size of an LFS request")
+        try:
+            return msgspec.json.decode(body, type=kind)
+        except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
+            why = f"{str(error)[:200]!a}"
+            raise InvalidArgument(f"the body is not the JSON of this LFS request: {why}") from None
+
+
+def answer(body: object, status: int = 200) -> web.Response:
+    """An answer in JSON, of anything that msgspec encodes."""
+    encoded = msgspec.json.encode(body)
+    return web.Response(body=encoded, status=status, content_type=LFS_TYPE, headers=NO_CACHE)
+
+
+def _error_answer(error: QuorepoError) -> web.Response:
+    """git-lfs repeats a batch after 429, and gives up at once after 503."""
+    message = str(error).encode("utf-8", "backslashreplace").decode()
+    may_pass = isinstance(error, Unavailable)
+    response = answer({"message": message}, 429 if may_pass else error.http_status)
+    if may_pass:
+        response.headers["Retry-After"] = _RETRY_AFTER_S
+    if isinstance(error, Unauthenticated):
+        response.headers["WWW-Authenticate"] = response.headers["LFS-Authenticate"] = REALM
+    return response

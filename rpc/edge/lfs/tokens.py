@@ -1,0 +1,122 @@
+"""Transfer tokens: a caller's credential, sealed with the cluster's key for one repository and one
+operation.
+
+A token carries no right. Every node opens it and judges the credential inside, so the token ends
+with that credential and never allows more. Its own end counts only when a request begins, so a
+transfer of hours is not cut off. Its scheme is one that only the LFS door knows.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from typing import Literal, NamedTuple
+
+import msgspec
+from cryptography.fernet import InvalidToken
+
+from quorepo.cluster.state import access_lookups
+from quorepo.rpc.edge.access.access_changes import AccessChanges
+from quorepo.rpc.edge.access.grants import is_public
+from quorepo.rpc.edge.access.guests import Credential, credential_of
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.access.signed_tokens import cipher
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.rights import Identity, Place, Proof
+from quorepo.storage.errors import PermissionDenied, Unauthenticated, Unavailable
+
+Operation = Literal["download", "upload"]
+
+SCHEME = "Transfer "
+# git-lfs gets the links of 100 files at once, and asks again for a link only eight times.
+_LIFE_S = 24 * 3600
+_NEW_KEY_S = 3.0  # how long a caller waits for the cluster's first key
+_PURPOSE = b"LFS transfers"
+_NEXT_STEP = "run the command again"
+
+
+class Ticket(NamedTuple):
+    """The headers for git-lfs's requests, and how long they are good."""
+
+    header: dict[str, str]
+    expires_in_s: int
+
+
+class _Claims(msgspec.Struct, array_like=True, frozen=True):
+    path: str
+    repository_id: str  # empty: an upload may create the repository
+    operation: Operation
+    ends_s: int
+    proof: Proof | None
+    guest: Credential | None
+
+
+_DECODER = msgspec.msgpack.Decoder(_Claims)
+
+
+class TransferTokens:
+    """Seals and opens transfer tokens."""
+
+    def __init__(self, access_changes: AccessChanges, directory: Directory, logins: Logins) -> None:
+        self._access_changes = access_changes
+        self._directory = directory
+        self._logins = logins
+
+    async def header_for(self, identity: Identity, place: Place, operation: Operation) -> Ticket:
+        """The ticket of a caller whose right was checked. Raises Unavailable, MembersTooOld."""
+        proof, guest = identity.proof, credential_of(identity)
+        if proof is None and operation == "download" and is_public(self._directory, place):
+            return Ticket({}, _LIFE_S)
+        if proof is None and guest is None:
+            raise PermissionDenied(f"{identity.user!r} cannot transfer LFS files")
+        try:
+            async with asyncio.timeout(_NEW_KEY_S):
+                secret = await self._access_changes.signing_key()
+        except TimeoutError as error:
+            raise Unavailable("could not make a signing key", next_step="try again") from error
+        ends_s = self._directory.now_ms() // 1000 + _LIFE_S
+        claims = _Claims(place.path, place.repository_id, operation, ends_s, proof, guest)
+        token = cipher(secret, _PURPOSE).encrypt(msgspec.msgpack.encode(claims)).decode()
+        return Ticket({"Authorization": SCHEME + token}, _LIFE_S)
+
+    async def holder(self, header: str, path: str, operation: Operation) -> Identity:
+        """The caller behind a header of `SCHEME`.
+
+        Raises: PermissionDenied for another repository or operation, and what `Logins` raises.
+        """
+        directory = self._directory
+        claims = self._opened(header)
+        if claims is None or not self._names(claims, path):
+            await directory.confirm()  # another node may have made the key or the repository
+            claims = self._opened(header)
+        if claims is None:
+            raise Unauthenticated(
+                "this transfer token is of another cluster, or the signing key was replaced",
+                next_step=_NEXT_STEP,
+            )
+        if claims.ends_s * 1000 <= directory.now_ms():
+            raise Unauthenticated("the transfer token has expired", next_step=_NEXT_STEP)
+        if not self._names(claims, path) or claims.operation != operation:
+            raise PermissionDenied(
+                "this transfer token is for another repository or operation", next_step=_NEXT_STEP
+            )
+        presented = claims.proof or claims.guest
+        assert presented is not None
+        return await self._logins.by_sealed(presented, path)
+
+    def rest_of(self, header: str) -> Ticket:
+        """The ticket of a caller that came with a token: that token, so that none renews itself."""
+        claims = self._opened(header)
+        left_s = 0 if claims is None else claims.ends_s - self._directory.now_ms() // 1000
+        return Ticket({"Authorization": header}, max(1, left_s))  # 0 would mean for ever
+
+    def _opened(self, header: str) -> _Claims | None:
+        token = header.removeprefix(SCHEME).encode("ascii", "replace")
+        for secret in self._directory.rows(access_lookups.signing_key):
+            with contextlib.suppress(InvalidToken):
+                return _DECODER.decode(cipher(secret, _PURPOSE).decrypt(token))
+        return None
+
+    def _names(self, claims: _Claims, path: str) -> bool:
+        now = self._directory.place(path).repository_id
+        return claims.path == path and claims.repository_id in ("", now)
