@@ -13,9 +13,10 @@ from quorepo.cluster.packs.durable_packs import DurablePacks, PackLost
 from quorepo.cluster.packs.replacements import Replacement, ReplacementChecks, replacement_of
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.interface import PackNeed
-from quorepo.cluster.state.commands import decode_command
+from quorepo.cluster.state.commands import command_scope, decode_command
 from quorepo.cluster.state.levels import LEVEL, level_of
 from quorepo.cluster.state.pack_table import PackPlace
+from quorepo.cluster.state.shared_entries import pushed_packs
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 from quorepo.storage.logs import Work, fields, work_for
@@ -35,20 +36,17 @@ class UncheckedReplacement(PackNeed):
 def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
     """The packs that a command adds and does not bring along."""
     match command.WhichOneof("kind"):
-        case "transaction":
-            repository_id = command.transaction.repository_id
-            packs = command.transaction.packs_added
+        case "transaction" | "shared_entry":
+            packs: Sequence[log_pb2.PackAddition] = pushed_packs(command)
         case "replace_packs":
-            repository_id = command.replace_packs.repository_id
             packs = command.replace_packs.added
         case "prune":
-            repository_id = command.prune.repository_id
             packs = command.prune.added
         case _:
             return []
     return [
         PackNeed(
-            repository_id=repository_id,
+            repository_id=command_scope(command),
             digest=pack.digest,
             index_digest=pack.index_digest,
             pack_bytes=pack.pack_bytes,
@@ -62,11 +60,7 @@ def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
 
 def packs_inside(command: log_pb2.Command) -> list[log_pb2.PackAddition]:
     """The packs whose bytes are in the command."""
-    return [
-        pack
-        for pack in command.transaction.packs_added
-        if pack.encoding == log_pb2.PACK_ENCODING_INLINE
-    ]
+    return [pack for pack in pushed_packs(command) if pack.encoding == log_pb2.PACK_ENCODING_INLINE]
 
 
 def pack_header(group: int, need: PackNeed | PackPlace) -> peer_pb2.PackHeader:

@@ -23,6 +23,7 @@ from pathlib import Path
 from quorepo.cluster.packs.gate import packs_inside
 from quorepo.cluster.raft.entries import is_command, payload_of
 from quorepo.cluster.raft.journal import Journal
+from quorepo.cluster.state.commands import command_scope
 from quorepo.cluster.state.database import fatal_from_os
 from quorepo.cluster.state.machine_packs import pack_problem
 from quorepo.cluster.state.pack_table import has_pack
@@ -102,7 +103,7 @@ def _packs_of(data: bytes) -> Iterator[tuple[str, log_pb2.PackAddition]]:
     if len(data) >= _ENTRY_BYTES_MIN and is_command(data):
         command = log_pb2.Command.FromString(payload_of(data))
         for pack in packs_inside(command):
-            yield command.transaction.repository_id, pack
+            yield command_scope(command), pack
 
 
 def _restore(

@@ -14,6 +14,7 @@ from typing import Literal
 
 from google.protobuf.message import DecodeError
 
+from quorepo.cluster.state.shared_entries import commands_in, sharing_problem
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError, InvalidArgument
 
@@ -52,6 +53,7 @@ CommandKind = Literal[
     "begin_timeline",
     "purge_repository",
     "cut_history",
+    "shared_entry",
 ]
 _EVERY_GROUP_KINDS = ("begin_timeline", "cut_history")
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
@@ -101,6 +103,8 @@ def command_scope(command: log_pb2.Command) -> str:
             return command.delete_repository.repository_id
         case "transaction":
             return command.transaction.repository_id
+        case "shared_entry":
+            return command.shared_entry.repository_id
         case "replace_packs":
             return command.replace_packs.repository_id
         case "prune":
@@ -136,9 +140,18 @@ def malformed(command: log_pb2.Command, group: int) -> str | None:
         return None
     if (group == DIRECTORY_GROUP) != (kind in _DIRECTORY_KINDS):
         return f"{kind} does not belong to group {group}"
+    if kind == "shared_entry" and (problem := _members_problem(command)):
+        return problem
     if kind not in _DIRECTORY_KINDS:
         return _repository_id_problem(command_scope(command))
     return None
+
+
+def _members_problem(command: log_pb2.Command) -> str | None:
+    for member in commands_in(command):
+        if member.version != command.version or len(member.request_id) != REQUEST_ID_BYTES:
+            return "a member of a shared entry has another version, or no valid request id"
+    return sharing_problem(command.shared_entry)
 
 
 def _repository_id_problem(repository_id: str) -> str | None:

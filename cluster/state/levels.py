@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from quorepo.internal.v1 import log_pb2
 
 LEVEL_MIN = 1  # of a new cluster, until all its members have registered
-LEVEL = 7  # of this program
+LEVEL = 8  # of this program
 
 # The level that each kind of command needs. A member with a lower level exits on such an entry.
 # The kinds of levels 1 to 4 are not listed, because every release knows them. Nor are the fields
@@ -23,6 +23,7 @@ SINCE: Mapping[str, int] = {
     "begin_timeline": 6,
     "purge_repository": 6,
     "cut_history": 6,
+    "shared_entry": 8,
 }
 
 _MARK = "+level."
@@ -30,7 +31,9 @@ _MARK = "+level."
 
 def level_of(command: log_pb2.Command) -> int:
     """The level that the cluster must have reached before `command` may be proposed."""
-    return max(command.level, SINCE.get(command.WhichOneof("kind") or "", LEVEL_MIN))
+    kind = command.WhichOneof("kind") or ""
+    members = (member.command.level for member in command.shared_entry.members)
+    return max(command.level, SINCE.get(kind, LEVEL_MIN), *members)
 
 
 def registered_version(version: str, level: int) -> str:

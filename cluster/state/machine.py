@@ -23,6 +23,8 @@ REVERIFY again, because prune epochs never come back.
 
 A kept answer names its asker from level 7 on. Another actor gets it only for the same request.
 
+The members of a shared entry pass through all of this one by one; the entry itself keeps no answer.
+
 Log time is max(previous, the entry's): retention and expiry use nothing else.
 """
 
@@ -47,7 +49,6 @@ from quorepo.cluster.state import (
     machine_repositories,
     machine_settings,
     machine_timelines,
-    machine_transactions,
 )
 from quorepo.cluster.state.commands import (
     FIRST_SEEN_AHEAD_MS_MAX,
@@ -62,11 +63,13 @@ from quorepo.cluster.state.commands import (
 )
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.machine_batch import Batch
+from quorepo.cluster.state.machine_packs import pack_problem
+from quorepo.cluster.state.machine_transactions import NO_PACKS, SharedPacks, transact
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import FatalError
 
-# Old answers dropped per entry: bounded work, and more than one entry can add.
-_FORGOTTEN_PER_ENTRY_MAX = 8
+# Old answers dropped per request of an entry: bounded work, and more than the entry can add.
+_FORGOTTEN_PER_REQUEST_MAX = 8
 
 _NOTHING = Applied()
 _NOT_KEPT = (
@@ -171,7 +174,7 @@ def _advance(
     )
     applied = _NOTHING
     if entry.kind == "command":
-        applied = _apply_command(connection, batch, position, entry.data)
+        applied = _apply_command(connection, batch, position, decode_command(entry.data))
     elif entry.kind == "configuration":
         _check_configuration(entry)
         batch.settle()
@@ -191,7 +194,8 @@ def _advance(
         )
     elif entry.kind != "noop":
         raise FatalError(f"entry {entry.index} in group {entry.group} is of kind {entry.kind!r}")
-    batch.forget(position.log_time_ms - REQUEST_WINDOW_MS, _FORGOTTEN_PER_ENTRY_MAX)
+    requests = 1 if applied.result is None else len(applied.result.shared_entry.results) or 1
+    batch.forget(position.log_time_ms - REQUEST_WINDOW_MS, requests * _FORGOTTEN_PER_REQUEST_MAX)
     return position, applied
 
 
@@ -205,12 +209,45 @@ def _check_configuration(entry: Entry) -> None:
 
 
 def _apply_command(
-    connection: sqlite3.Connection, batch: Batch, position: Position, data: bytes
+    connection: sqlite3.Connection, batch: Batch, position: Position, command: log_pb2.Command
 ) -> Applied:
-    command = decode_command(data)
     problem = malformed(command, position.group)
     if problem is not None:
         return Applied(result=rejection(log_pb2.REJECTION_REASON_INVALID, problem))
+    if command.HasField("shared_entry"):
+        return _apply_shared(connection, batch, position, command.shared_entry)
+    return _apply_once(connection, batch, position, command)
+
+
+def _apply_shared(
+    connection: sqlite3.Connection, batch: Batch, position: Position, shared: log_pb2.SharedEntry
+) -> Applied:
+    packs = SharedPacks(shared.packs_added, pack_problem(shared.packs_added, inline=True))
+    effects = []
+    for member in shared.members:
+        offered = packs if member.in_packs else NO_PACKS
+        applied = _apply_once(connection, batch, position, member.command, offered)
+        if member.in_packs and (applied.store or applied.promote):
+            packs = NO_PACKS  # the repository has them now
+        effects.append(applied)
+    result = log_pb2.Result()
+    result.shared_entry.results.extend(one.result for one in effects if one.result is not None)
+    return Applied(
+        result,
+        promote=tuple(pack for one in effects for pack in one.promote),
+        store=tuple(pack for one in effects for pack in one.store),
+        differs=max(one.differs for one in effects),
+    )
+
+
+def _apply_once(
+    connection: sqlite3.Connection,
+    batch: Batch,
+    position: Position,
+    command: log_pb2.Command,
+    shared: SharedPacks = NO_PACKS,
+) -> Applied:
+    """Applies one request, or gives the answer that was kept for it."""
     scope = command_scope(command)
     known = batch.result(command.request_id, scope)
     if known is not None:
@@ -231,10 +268,11 @@ def _apply_command(
         request_id=command.request_id,
     )
     kind = command_kind(command)
-    if kind != "transaction":
+    if kind == "transaction":
+        applied = transact(context, command.transaction, shared)
+    else:
         batch.defer(on=False)
-    applied = _dispatch(context, kind, command)
-    if kind != "transaction":
+        applied = _dispatch(context, kind, command)
         batch.defer(on=True)
     assert applied.result is not None
     if applied.result.rejection.reason not in _NOT_KEPT:
@@ -253,8 +291,8 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_repositories.create(context, command.create_repository)
         case "delete_repository":
             return machine_repositories.delete(context, command.delete_repository)
-        case "transaction":
-            return machine_transactions.transact(context, command.transaction)
+        case "transaction" | "shared_entry":
+            raise AssertionError(f"{kind} is applied by the caller")
         case "replace_packs":
             return machine_packs.replace_packs(context, command.replace_packs)
         case "prune":

@@ -20,6 +20,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
@@ -34,13 +35,23 @@ _ANSWER_BYTES_MAX = 64 * 1024
 _PREFERRED_HEADS = (b"refs/heads/main", b"refs/heads/master")
 
 
-def transact(context: Context, command: log_pb2.Transaction) -> Applied:
+class SharedPacks(NamedTuple):
+    """The packs of a shared entry that hold a transaction's objects, and are not added yet."""
+
+    packs: Sequence[log_pb2.PackAddition]
+    problem: str | None  # their `pack_problem`, found once for all members
+
+
+NO_PACKS = SharedPacks((), None)
+
+
+def transact(context: Context, command: log_pb2.Transaction, shared: SharedPacks) -> Applied:
     """Applies one push. See the module's docstring for what is refused, and in which order."""
     repository_id = command.repository_id
     existing = context.batch.repository(repository_id)
     if existing is None:
         existing = repositories.load(context.connection, repository_id)
-    applied = _transact(context, command, existing)
+    applied = _transact(context, command, existing, shared)
     if (
         existing is not None
         and command.verified_revision == existing.counter
@@ -51,7 +62,7 @@ def transact(context: Context, command: log_pb2.Transaction) -> Applied:
 
 
 def _transact(
-    context: Context, command: log_pb2.Transaction, existing: Repository | None
+    context: Context, command: log_pb2.Transaction, existing: Repository | None, shared: SharedPacks
 ) -> Applied:
     repository_id = command.repository_id
     if existing is None and not command.create_if_missing:
@@ -65,19 +76,22 @@ def _transact(
     )
     if repository.read_only:
         return repositories.read_only(repository_id)
-    if refused := _refuse(command, repository):
+    if refused := _refuse(command, repository, shared):
         return Applied(refused)
     results, changes = evaluate(
         context.connection, repository_id, command.ref_updates, atomic=command.atomic
     )
-    if existing is None and not any(change.new_oid for change in changes):
+    sets_a_ref = any(change.new_oid for change in changes)
+    if existing is None and not sets_a_ref:
         # Only deletes of refs that do not exist: nothing to create a repository for.
         return _result(log_pb2.Revision(), results, created=False)
     if not changes:
         return _result(repositories.revision_of(repository), results, created=False)
     if existing is None:
         repositories.insert(context.connection, repository)
-    repository = _change(context, repository, changes, command.packs_added)
+    # The prune epoch of a transaction that only deletes was not compared.
+    packs = [*command.packs_added, *(shared.packs if sets_a_ref else ())]
+    repository = _change(context, repository, changes, packs)
     applied = _result(repositories.revision_of(repository), results, created=existing is None)
     assert applied.result is not None
     applied.result.transaction.answer = command.answer
@@ -85,8 +99,8 @@ def _transact(
     assert object_format is not None
     # Packs that the repository has already too: that costs nothing, and a replica whose quarantine
     # still holds a copy gets rid of it.
-    inline = [p for p in command.packs_added if p.encoding == log_pb2.PACK_ENCODING_INLINE]
-    files = [p for p in command.packs_added if p.encoding != log_pb2.PACK_ENCODING_INLINE]
+    inline = [p for p in packs if p.encoding == log_pb2.PACK_ENCODING_INLINE]
+    files = [p for p in packs if p.encoding != log_pb2.PACK_ENCODING_INLINE]
     return Applied(
         applied.result,
         promote=tuple((repository_id, pack.digest, object_format) for pack in files),
@@ -104,7 +118,9 @@ def _result(
 # ---- refusals of the whole transaction
 
 
-def _refuse(command: log_pb2.Transaction, repository: Repository) -> log_pb2.Result | None:
+def _refuse(
+    command: log_pb2.Transaction, repository: Repository, shared: SharedPacks
+) -> log_pb2.Result | None:
     names_object = any(update.new_oid for update in command.ref_updates)
     if names_object and command.prune_epoch != repository.prune_epoch:
         return rejection(
@@ -122,7 +138,7 @@ def _refuse(command: log_pb2.Transaction, repository: Repository) -> log_pb2.Res
         return rejection(log_pb2.REJECTION_REASON_OBJECT_FORMAT, problem)
     problem = _ref_problem(command.ref_updates) or pack_problem(command.packs_added, inline=True)
     if problem is None:
-        problem = repositories.head_problem(command.head)
+        problem = shared.problem or repositories.head_problem(command.head)
     if problem is None and len(command.answer) > _ANSWER_BYTES_MAX:
         problem = f"answer has {len(command.answer)} bytes, over {_ANSWER_BYTES_MAX}"
     if problem is not None:

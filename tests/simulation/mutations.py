@@ -347,7 +347,7 @@ MUTATIONS: dict[str, Change] = {
         _Commands, "note_applied", "if term == self._term_of(index):", "if True:"
     ),
     "request ids are not remembered": source(
-        machine, "_apply_command", "known = batch.result(command.request_id, scope)", "known = None"
+        machine, "_apply_once", "known = batch.result(command.request_id, scope)", "known = None"
     ),
     "one clock is enough": source(
         _Commands, "_append", "self._log_time.entry_time_ms()", "engine.clock_ms()"

@@ -107,7 +107,7 @@ class FakeCore:
                 await self._checks.check(group, body)
             except CorruptPack as error:
                 raise NeededAgain(str(error)) from error
-        is_transaction = command.WhichOneof("kind") == "transaction"
+        is_transaction = command.WhichOneof("kind") in ("transaction", "shared_entry")
         if is_transaction and self.results:
             return check_result(self.results.pop(0))
         if is_transaction and self.hold is not None:

@@ -284,6 +284,7 @@ class Command(_message.Message):
     BEGIN_TIMELINE_FIELD_NUMBER: _builtins.int
     PURGE_REPOSITORY_FIELD_NUMBER: _builtins.int
     CUT_HISTORY_FIELD_NUMBER: _builtins.int
+    SHARED_ENTRY_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """format of this message, now 1"""
     request_id: _builtins.bytes
@@ -352,12 +353,16 @@ class Command(_message.Message):
     def change_access(self) -> _access_pb2.ChangeAccess: ...
     @_builtins.property
     def begin_timeline(self) -> Global___BeginTimeline:
-        """level 6 (60 to 69)"""
+        """level 6 (60 to 62)"""
 
     @_builtins.property
     def purge_repository(self) -> Global___PurgeRepository: ...
     @_builtins.property
     def cut_history(self) -> Global___CutHistory: ...
+    @_builtins.property
+    def shared_entry(self) -> Global___SharedEntry:
+        """level 8"""
+
     def __init__(
         self,
         *,
@@ -393,12 +398,13 @@ class Command(_message.Message):
         begin_timeline: Global___BeginTimeline | None = ...,
         purge_repository: Global___PurgeRepository | None = ...,
         cut_history: Global___CutHistory | None = ...,
+        shared_entry: Global___SharedEntry | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -685,6 +691,65 @@ class Transaction(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Transaction: _TypeAlias = Transaction  # noqa: Y015
+
+@_typing.final
+class SharedEntry(_message.Message):
+    """Transactions of one repository that share a log entry. Apply handles each member as if it had an entry of its
+    own, with its own request id, actor and kept result. The enclosing command's request id is only for log lines.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    PACKS_ADDED_FIELD_NUMBER: _builtins.int
+    repository_id: _builtins.str
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___SharedMember]: ...
+    @_builtins.property
+    def packs_added(self) -> _containers.RepeatedCompositeFieldContainer[Global___PackAddition]:
+        """Added by the first member `in_packs` that sets a ref; not at all if none does."""
+
+    def __init__(
+        self,
+        *,
+        repository_id: _builtins.str = ...,
+        members: _abc.Iterable[Global___SharedMember] | None = ...,
+        packs_added: _abc.Iterable[Global___PackAddition] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "packs_added", b"packs_added", "repository_id", b"repository_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedEntry: _TypeAlias = SharedEntry  # noqa: Y015
+
+@_typing.final
+class SharedMember(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    COMMAND_FIELD_NUMBER: _builtins.int
+    IN_PACKS_FIELD_NUMBER: _builtins.int
+    in_packs: _builtins.bool
+    """Its objects are in the entry's packs, and it has no packs of its own. All such members name one prune epoch."""
+    @_builtins.property
+    def command(self) -> Global___Command:
+        """a Transaction"""
+
+    def __init__(
+        self,
+        *,
+        command: Global___Command | None = ...,
+        in_packs: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "in_packs", b"in_packs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedMember: _TypeAlias = SharedMember  # noqa: Y015
 
 @_typing.final
 class RefUpdate(_message.Message):
@@ -1296,6 +1361,7 @@ class Result(_message.Message):
     ACCESS_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     CUT_FIELD_NUMBER: _builtins.int
+    SHARED_ENTRY_FIELD_NUMBER: _builtins.int
     ASKER_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def rejection(self) -> Global___Rejection: ...
@@ -1318,6 +1384,8 @@ class Result(_message.Message):
     @_builtins.property
     def cut(self) -> Global___CutResult: ...
     @_builtins.property
+    def shared_entry(self) -> Global___SharedResult: ...
+    @_builtins.property
     def asker(self) -> Global___Asker:
         """if the command had a `request_digest`"""
 
@@ -1334,13 +1402,14 @@ class Result(_message.Message):
         access: _access_pb2.AccessResult | None = ...,
         done: Global___Done | None = ...,
         cut: Global___CutResult | None = ...,
+        shared_entry: Global___SharedResult | None = ...,
         asker: Global___Asker | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["rejection", "repository", "transaction", "path", "node", "membership", "level", "access", "done", "cut"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["rejection", "repository", "transaction", "path", "node", "membership", "level", "access", "done", "cut", "shared_entry"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -1384,6 +1453,30 @@ class Done(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Done: _TypeAlias = Done  # noqa: Y015
+
+@_typing.final
+class SharedResult(_message.Message):
+    """Never kept as a whole: each member's result is kept under that member's request id."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    RESULTS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___Result]:
+        """in the order of the members"""
+
+    def __init__(
+        self,
+        *,
+        results: _abc.Iterable[Global___Result] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["results", b"results"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SharedResult: _TypeAlias = SharedResult  # noqa: Y015
 
 @_typing.final
 class CutResult(_message.Message):

@@ -12,6 +12,7 @@ from quorepo.cluster.state.database import initialize
 from quorepo.cluster.state.effects import Applied
 from quorepo.cluster.state.export import export_lines
 from quorepo.cluster.state.machine import apply_entry
+from quorepo.cluster.state.shared_entries import share_entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import access_pb2, log_pb2
 from quorepo.storage.objectformat import ObjectFormat
@@ -177,12 +178,31 @@ class Log:
         version: int = 1,
     ) -> Entry:
         """A new request unless `request` repeats one; first seen now unless told otherwise."""
-        if request is None:
-            self._requests += 1
-            request = 1_000_000 + self._requests
         seen = self.now_ms if first_seen_ms is None else first_seen_ms
-        encoded = command(body, request, first_seen_ms=seen, version=version)
+        encoded = command(body, self._request(request), first_seen_ms=seen, version=version)
         return self._append("command", encoded.SerializeToString(), None)
+
+    def shared(
+        self,
+        *bodies: log_pb2.Transaction,
+        packs: Sequence[log_pb2.PackAddition] = (),
+        requests: Sequence[int] = (),
+    ) -> Entry:
+        """One entry for all; `packs` hold the objects of those that have no packs."""
+        members = [
+            (
+                command(body, self._request(request), first_seen_ms=self.now_ms),
+                bool(packs) and not body.packs_added,
+            )
+            for body, request in zip(bodies, requests or [None] * len(bodies), strict=True)
+        ]
+        return self.raw(share_entry(members, packs).SerializeToString())
+
+    def _request(self, given: int | None) -> int:
+        if given is not None:
+            return given
+        self._requests += 1
+        return 1_000_000 + self._requests
 
     def raw(self, data: bytes) -> Entry:
         return self._append("command", data, None)

@@ -20,6 +20,7 @@ MODULES = [
     FOLDER / "path_schema.py",
     FOLDER / "recovery_schema.py",
     FOLDER / "repository_row.py",
+    FOLDER / "shared_entries.py",
 ]
 IMPORTS = {
     "__future__",
@@ -46,9 +47,11 @@ QUOREPO_IMPORTS = {
     "quorepo.cluster.state.machine_packs",
     "quorepo.cluster.state.machine_refs",
     "quorepo.cluster.state.machine_repositories",
+    "quorepo.cluster.state.machine_transactions",
     "quorepo.cluster.state.path_schema",
     "quorepo.cluster.state.recovery_schema",
     "quorepo.cluster.state.repository_row",
+    "quorepo.cluster.state.shared_entries",
     "quorepo.internal.v1",
     "quorepo.storage.errors",
     "quorepo.storage.git.refnames",
