@@ -33,7 +33,8 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                verifier              fork_walks, fsck, reads, workers
                rule_checker          reads, workers
                gate                  callbacks, directory, previews, reads, rule_checker
-               transactions          core, gate, reads, reservations, room
+               entry_sharing         core, directory, room
+               transactions          core, entry_sharing, gate, reads, reservations, room
                pushes                access_changes, directory, disk, guard, push_slots, reads,
                                      repeats, room, rule_checker, transactions, verifier
                operations            fsck, push_slots, questions, reads, transactions, workers
@@ -162,6 +163,7 @@ from quorepo.rpc.edge.upkeep.derivation import Derivation
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryCuts
 from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
+from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
 from quorepo.rpc.edge.writes.new_repositories import NewRepositories
 from quorepo.rpc.edge.writes.push import Pushes
@@ -302,8 +304,9 @@ class Edge:
         self.gate = Gate(
             self.callbacks, self.directory, self.previews, self.reads, self.rule_checker
         )
+        self.entry_sharing = EntrySharing(self.core, self.directory, self.room)
         self.transactions = Transactions(
-            self.core, self.gate, self.reads, self.reservations, self.room
+            self.core, self.entry_sharing, self.gate, self.reads, self.reservations, self.room
         )
         self.pushes = Pushes(
             self.access_changes, self.directory, self.disk, self.guard, self.push_slots, self.reads,

@@ -17,11 +17,12 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
-from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify, check_result
+from quorepo.rpc.edge.core_client.rejections import RepositoryDeleted, Reverify
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import REFS_MAX, RefChange, current_change
+from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.push_checks import (
     ATOMIC_FAILURE,
     conflict_reason,
@@ -60,9 +61,16 @@ class Transactions:
     """Proposes ref changes until they have a certain result, or none can be had."""
 
     def __init__(
-        self, core: Core, gate: Gate, reads: Reads, reservations: Reservations, room: Room
+        self,
+        core: Core,
+        entry_sharing: EntrySharing,
+        gate: Gate,
+        reads: Reads,
+        reservations: Reservations,
+        room: Room,
     ) -> None:
         self._core = core
+        self._entry_sharing = entry_sharing
         self._gate = gate
         self._reads = reads
         self._reservations = reservations
@@ -222,7 +230,7 @@ class Transactions:
             verdict = await self._gate.judge(proposal)
             command = _command(proposal, verdict)
             command.transaction.MergeFrom(extras)
-            applied = check_result(await self._core.propose(place.group, command, timeout_s))
+            applied = await self._entry_sharing.propose(place.group, command, timeout_s)
             result = applied.transaction
             if not _missed_a_pin(changes, result):
                 break

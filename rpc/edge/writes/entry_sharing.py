@@ -1,0 +1,158 @@
+"""Small transactions of one repository that wait together share a log entry and a pack.
+
+Owns which transactions share, the joined pack, and what each caller is told when the shared entry
+fails. Every transaction here has passed the gate, so a refused push adds nothing to the pack. Must
+not know where a transaction comes from.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import hashlib
+import time
+from collections.abc import Sequence
+
+from quorepo.cluster.state.effects import object_format_of
+from quorepo.cluster.state.levels import SINCE
+from quorepo.cluster.state.shared_entries import share_entry
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.core_client.batches import beside_the_log
+from quorepo.rpc.edge.core_client.client import Core
+from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.reads.directory import Directory
+from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.writes.batching import PATIENCE_S, Batches
+from quorepo.rpc.edge.writes.ref_parts import Room
+from quorepo.storage.errors import OutcomeUnknown, QuorepoError, Unavailable
+from quorepo.storage.packs.joined_pack import JoinedPack
+
+# Reads and other pushes wait while an entry is stored and applied.
+_MEMBERS_MAX = 64
+_REFS_MAX = 32  # of one member
+_BYTES_MAX = 1024 * 1024
+_FRAMING_BYTES = 16  # around one member
+_TIMEOUT_S_MIN = 4 * PATIENCE_S  # a caller with less time does not wait for an earlier entry
+_RETRY_S_MIN = 0.1  # a shorter attempt would only turn a certain failure into an unknown outcome
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Waiting:
+    group: int
+    command: log_pb2.Command
+    deadline: float  # by `time.monotonic`
+
+    @property
+    def left_s(self) -> float:
+        return max(0.001, self.deadline - time.monotonic())
+
+
+class EntrySharing:
+    """Proposes transactions; lives in the edge's event loop."""
+
+    def __init__(self, core: Core, directory: Directory, room: Room) -> None:
+        self._core = core
+        self._directory = directory
+        self._bytes_max = min(_BYTES_MAX, room.bytes_max)
+        self._batches: Batches[_Waiting, log_pb2.Result | QuorepoError]
+        self._batches = Batches(self._in_entries, self._propose_together)
+
+    async def propose(
+        self, group: int, command: log_pb2.Command, timeout_s: float
+    ) -> log_pb2.Result:
+        """Returns the result of one transaction, and raises, as `Core.propose` does."""
+        transaction = command.transaction
+        if timeout_s < _TIMEOUT_S_MIN or not self._may_share(transaction):
+            return await self._core.propose(group, command, timeout_s)
+        if (change := current_change()) is not None:
+            change.is_proposed = True  # another task may send it
+        waiting = _Waiting(group, command, time.monotonic() + timeout_s)
+
+        async def alone() -> log_pb2.Result:
+            return await self._core.propose(group, command, waiting.left_s)
+
+        key = transaction.repository_id, transaction.prune_epoch
+        answer = await self._batches.join(key, waiting, alone)
+        if isinstance(answer, log_pb2.Result):
+            return check_result(answer)
+        # The entry had the earliest deadline of its members, and one of them may be the cause. So
+        # each goes on alone, under the same request id.
+        is_unknown = isinstance(answer, OutcomeUnknown)
+        if waiting.left_s >= _RETRY_S_MIN:
+            try:
+                return await alone()
+            except QuorepoError:
+                if not is_unknown:  # else this refusal does not speak for the shared entry
+                    raise
+        kind = OutcomeUnknown if is_unknown else Unavailable
+        raise kind(answer.message, next_step=answer.next_step)  # a copy: callers add to an error
+
+    def _may_share(self, transaction: log_pb2.Transaction) -> bool:
+        if (
+            transaction.create_if_missing
+            or len(transaction.ref_updates) > _REFS_MAX
+            or beside_the_log(transaction.packs_added)
+        ):
+            return False
+        with contextlib.suppress(Unavailable):  # a node without state knows no level
+            return self._directory.level >= SINCE["shared_entry"]
+        return False
+
+    def _in_entries(self, waiting: Sequence[_Waiting]) -> list[list[int]]:
+        """A joined pack is smaller than its parts together, so their sizes bound the entry."""
+        entries: list[list[int]] = []
+        room = 0
+        for position, one in enumerate(waiting):
+            size = one.command.ByteSize() + _FRAMING_BYTES
+            if size > room or len(entries[-1]) == _MEMBERS_MAX:
+                entries.append([])
+                room = self._bytes_max
+            entries[-1].append(position)
+            room -= size
+        return entries
+
+    async def _propose_together(
+        self, waiting: Sequence[_Waiting]
+    ) -> Sequence[log_pb2.Result | QuorepoError]:
+        command = _shared_entry([one.command for one in waiting])
+        timeout_s = min(one.left_s for one in waiting)
+        try:
+            result = await self._core.propose(waiting[0].group, command, timeout_s)
+        except QuorepoError as error:
+            return [error] * len(waiting)
+        return result.shared_entry.results
+
+
+def _shared_entry(commands: Sequence[log_pb2.Command]) -> log_pb2.Command:
+    """A member whose pack does not fit into the joined pack keeps its own."""
+    object_format = object_format_of(commands[0].transaction.object_format)
+    assert object_format is not None
+    joined = JoinedPack(object_format)
+    members = []
+    for command in commands:
+        packs = command.transaction.packs_added
+        is_joined = len(packs) == 1 and joined.add(
+            packs[0].pack, packs[0].index, packs[0].thin_bytes
+        )
+        members.append((command, is_joined))
+    entry = share_entry(members, [_addition(joined)] if joined.object_count else [])
+    for member in entry.shared_entry.members:
+        if member.in_packs:  # in the entry's copy: the caller may need its command again
+            member.command.transaction.ClearField("packs_added")
+    return entry
+
+
+def _addition(joined: JoinedPack) -> log_pb2.PackAddition:
+    pack, index = joined.write()
+    return log_pb2.PackAddition(
+        digest=hashlib.sha256(pack).digest(),
+        index_digest=hashlib.sha256(index).digest(),
+        pack_bytes=len(pack),
+        index_bytes=len(index),
+        object_count=joined.object_count,
+        thin_bytes=joined.thin_bytes,
+        thin_object_count=joined.thin_object_count,
+        encoding=log_pb2.PACK_ENCODING_INLINE,
+        pack=pack,
+        index=index,
+    )

@@ -1,0 +1,314 @@
+"""Small pushes that wait together share a worker's job, a log entry and a stored file."""
+
+import asyncio
+import hashlib
+import random
+import uuid
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.access import add_user
+from support.edge import edge_config, running_edge
+from support.git import WorkTree, clone, git, refs_of
+from support.levels import raise_level
+from support.raw_http import ZERO, blob_entry, blob_id, commands, pack, push
+from support.repositories.packing import PackWriter, copy, delta, insert, object_id, tag
+
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.errors import Unavailable
+from quorepo.storage.packs.packfile import BLOB, TAG
+from quorepo.storage.verify.ingest_job import IngestSeveral
+from quorepo.v1 import ref_pb2, transfer_pb2, transfer_pb2_grpc
+
+TEXT = random.Random(1).randbytes(2000).hex()
+
+
+@pytest.fixture(scope="module")
+def server(api):
+    raise_level(api.under_test)
+    return api.under_test
+
+
+def meet(monkeypatch, part, method, count):
+    """The next `count` calls of the method wait for each other."""
+    real, arrived, all_there = getattr(part, method), [], asyncio.Event()
+
+    async def waiting(*arguments):
+        arrived.append(arguments)
+        if len(arrived) == count:
+            all_there.set()
+        await all_there.wait()
+        return await real(*arguments)
+
+    monkeypatch.setattr(part, method, waiting)
+
+
+@pytest.fixture
+def together(monkeypatch):
+    """Runs the pushes so that all reach the workers at once, and `proposed` of them the log."""
+
+    def run(server, *pushes, proposed=None):
+        meet(monkeypatch, server.edge.verifier, "ingest", len(pushes))
+        meet(monkeypatch, server.edge.entry_sharing, "propose", proposed or len(pushes))
+        server.core.commands.clear()
+        with ThreadPoolExecutor(len(pushes)) as threads:
+            return list(threads.map(lambda one: one(), pushes))
+
+    return run
+
+
+def sending(server, path, name, oid, packed):
+    """A push of one new tag, which returns the last line of its report."""
+    body = commands(f"{ZERO} {oid} refs/tags/{name}") + packed
+    return lambda: push(server, path, body).report()[-1]
+
+
+def blob(server, path, name, content=None):
+    content = content or name.encode()
+    return sending(server, path, name, blob_id(content), pack(blob_entry(content)))
+
+
+@pytest.fixture
+def app(server, path):
+    assert blob(server, path, "first", TEXT.encode())() == "ok refs/tags/first"
+    return path
+
+
+def view_of(server, path):
+    return server.do(server.edge.reads.open(path))
+
+
+def members(server):
+    """How many transactions each entry had; 0: it was a plain transaction."""
+    return sorted(len(command.shared_entry.members) for command in server.core.commands)
+
+
+def is_stored(server, path, content):
+    return bytes.fromhex(blob_id(content)) in view_of(server, path).packs
+
+
+def check_files(server, path, tmp_path):
+    """git accepts each stored pack, and makes the same index for it."""
+    view = view_of(server, path)
+    for digest in view.pack_digests:
+        packed, index = view.layout.pack_paths(view.repository_id, digest)
+        made = tmp_path / f"{digest.hex()}.idx"
+        folder = view.layout.repository(view.repository_id)
+        git("index-pack", "--strict", "-o", str(made), str(packed), cwd=folder)
+        assert made.read_bytes() == index.read_bytes()
+
+
+@pytest.mark.parametrize("object_format", ["sha1", "sha256"])
+def test_pushes_share_a_job_an_entry_and_a_file(
+    api, server, path, together, tmp_path, monkeypatch, object_format
+):
+    work = WorkTree(tmp_path / "work", object_format=object_format)
+    work.commit("first", {"text": TEXT})
+    work.git("push", server.url(path), "main")
+    users, tips = [add_user(api, "write", path) for _ in range(3)], {}
+    for user in users:  # thin deltas on one base, and deltas by distance
+        work.git("switch", "--quiet", "--create", user.user, "main")
+        own = random.Random(user.user).randbytes(500).hex()
+        files = {"text": TEXT + user.user, "own": own, "alike": own + "more"}
+        tips[f"refs/heads/{user.user}"] = work.commit(user.user, files)
+    jobs, run = [], server.edge.workers.run
+    monkeypatch.setattr(server.edge.workers, "run", lambda *a: jobs.append(a[0]) or run(*a))
+    before = view_of(server, path)
+
+    def pushing(user):
+        return lambda: work.git("push", server.url(path, user.token), user.user)
+
+    together(server, *map(pushing, users))
+    assert [type(job) for job in jobs] == [IngestSeveral]
+    (entry,) = (command.shared_entry for command in server.core.commands)
+    assert {member.command.actor for member in entry.members} == {user.user for user in users}
+    assert len({member.command.request_id for member in entry.members}) == 3
+    after = view_of(server, path)
+    assert after.row.counter == before.row.counter + 3
+    (added,) = after.pack_rows[len(before.pack_rows) :]
+    assert (added.thin_object_count, added.object_count) == (15, 16)
+    assert tips.items() <= refs_of(server.url(path)).items()
+    check_files(server, path, tmp_path)
+    clone(server.url(path), tmp_path / "clone")
+
+
+def test_equal_objects_make_no_pack_that_git_refuses(server, app, together, tmp_path):
+    one, other = TEXT.encode(), TEXT.encode() + b"more"
+    assert blob(server, app, "second", other)() == "ok refs/tags/second"
+
+    def as_delta(name, content, base):
+        writer = PackWriter()
+        change = delta(len(base), len(content), copy(0, len(one)), insert(content[len(one) :]))
+        writer.ref_delta(object_id(BLOB, base), change)
+        return sending(server, app, name, blob_id(content), writer.finish())
+
+    pushes = [as_delta("a", one, other), as_delta("b", other, one)]  # a circle, if joined
+    pushes += [blob(server, app, name, b"equal") for name in "cd"]
+    assert together(server, *pushes) == [f"ok refs/tags/{name}" for name in "abcd"]
+    assert members(server) == [4]
+    check_files(server, app, tmp_path)
+    clone(server.url(app), tmp_path / "clone")
+
+
+def test_each_push_is_verified_without_the_objects_of_the_others(server, app, together):
+    """Whichever of the two comes first in the job, it has what the other one lacks."""
+
+    def needing(name, own, other):
+        writer, content = PackWriter(), tag(object_id(BLOB, other), b"blob", name.encode())
+        writer.whole(BLOB, own)
+        writer.whole(TAG, content)
+        return sending(server, app, name, object_id(TAG, content).hex(), writer.finish())
+
+    pushes = needing("a", b"x", b"y"), needing("b", b"y", b"x"), blob(server, app, "good")
+    assert together(server, *pushes, proposed=1) == [
+        "ng refs/tags/a unpacker error",
+        "ng refs/tags/b unpacker error",
+        "ok refs/tags/good",
+    ]
+    assert not is_stored(server, app, b"x")
+
+
+def test_a_damaged_or_expensive_pack_concerns_only_its_own_push(server, app, together):
+    damaged = sending(server, app, "bad", blob_id(b"bad"), pack(blob_entry(b"bad"))[:-1] + b"?")
+    expensive = blob(server, app, "large", bytes(5_000_000))
+    assert together(server, damaged, expensive, blob(server, app, "good"), proposed=2) == [
+        "ng refs/tags/bad unpacker error",
+        "ok refs/tags/large",
+        "ok refs/tags/good",
+    ]
+
+
+def test_a_worker_that_dies_in_a_shared_job_fails_no_push(server, app, together, monkeypatch):
+    pool, killed = server.edge.workers, []
+    run_on = pool._run_on
+
+    async def killing(worker, job, *arguments):
+        if isinstance(job, IngestSeveral):
+            killed.append(worker.kill())
+        return await run_on(worker, job, *arguments)
+
+    monkeypatch.setattr(pool, "_run_on", killing)
+    pushes = blob(server, app, "a"), blob(server, app, "b")
+    assert together(server, *pushes) == ["ok refs/tags/a", "ok refs/tags/b"]
+    assert killed
+
+
+def test_a_push_that_the_gate_refuses_leaves_no_object(server, client, app, together):
+    client.rules.set(app, "refs/tags/*", max_file_bytes=100)
+    pushes = blob(server, app, "a"), blob(server, app, "b"), blob(server, app, "c", bytes(101))
+    *good, refused = together(server, *pushes)
+    assert good == ["ok refs/tags/a", "ok refs/tags/b"]
+    assert "over 100" in refused
+    assert members(server) == [3]
+    assert not is_stored(server, app, bytes(101))
+
+
+def test_a_stale_push_harms_no_other(server, app, together):
+    rivals = blob(server, app, "same", b"one"), blob(server, app, "same", b"other")
+    good, *raced = together(server, blob(server, app, "good"), *rivals)
+    assert members(server) == [3]
+    assert good == "ok refs/tags/good"
+    lost, won = sorted(raced)
+    assert won == "ok refs/tags/same"
+    assert "stale info" in lost
+    winner = (b"one", b"other")[raced.index(won)]
+    assert refs_of(server.url(app))["refs/tags/same"] == blob_id(winner)
+
+
+def test_a_repeat_of_one_push_gets_its_first_answer(api, server, app, together):
+    body = commands(f"{ZERO} {blob_id(b'a')} refs/tags/a", capabilities="report-status")
+    body += pack(blob_entry(b"a"))
+    kind = transfer_pb2.ReceivePackRequest
+    requests = [
+        kind(header={"repository": app, "request_id": str(uuid.uuid4())}),
+        kind(chunk=body),
+        kind(sha256=hashlib.sha256(body).digest()),
+    ]
+
+    def repeated():
+        stub = transfer_pb2_grpc.TransferServiceStub(api.channel)
+        return api.stream(stub.ReceivePack, iter(requests))
+
+    _, first = together(server, blob(server, app, "b"), repeated)
+    assert members(server) == [2]
+    assert b"ok refs/tags/a" in first[0].chunk
+    revision = view_of(server, app).revision
+    assert repeated() == first
+    assert view_of(server, app).revision == revision
+
+
+def test_after_a_lost_answer_each_push_learns_its_own(server, app, together):
+    counter = view_of(server, app).row.counter
+    server.core.answers_lost = 1
+    pushes = blob(server, app, "a"), blob(server, app, "b")
+    assert together(server, *pushes) == ["ok refs/tags/a", "ok refs/tags/b"]
+    assert members(server) == [0, 0, 2]
+    assert view_of(server, app).row.counter == counter + 2
+
+
+@pytest.mark.parametrize("is_applied", [True, False])
+def test_a_later_refusal_is_certain_only_if_the_shared_entry_was_refused(
+    server, app, together, monkeypatch, is_applied
+):
+    propose = server.core.propose
+
+    async def failing(group, command, timeout_s):
+        if is_applied and command.HasField("shared_entry"):
+            server.core.answers_lost = 1
+            return await propose(group, command, timeout_s)
+        raise Unavailable("no leader")
+
+    monkeypatch.setattr(server.core, "propose", failing)
+    told = together(server, blob(server, app, "a"), blob(server, app, "b"))
+    refused = ["ng refs/tags/a no leader", "ng refs/tags/b no leader"]
+    assert told == (["unpack ok"] * 2 if is_applied else refused)
+
+
+def test_after_a_prune_each_push_is_verified_again(server, app, together):
+    again = log_pb2.Result(rejection={"reason": log_pb2.REJECTION_REASON_REVERIFY})
+    server.core.results.append(log_pb2.Result(shared_entry={"results": [again, again]}))
+    pushes = blob(server, app, "a"), blob(server, app, "b")
+    assert together(server, *pushes) == ["ok refs/tags/a", "ok refs/tags/b"]
+    assert is_stored(server, app, b"a")
+    assert is_stored(server, app, b"b")
+
+
+def test_two_repositories_never_share_a_file(server, app, together):
+    other = f"{app}-other"
+    blob(server, other, "first")()
+    pushes = [blob(server, app, name) for name in "ab"] + [blob(server, other, n) for n in "cd"]
+    together(server, *pushes)
+    assert members(server) == [2, 2]
+    for path, names in ((app, "ab"), (other, "cd")):
+        assert [name for name in "abcd" if is_stored(server, path, name.encode())] == [*names]
+
+
+def test_an_entry_stays_within_its_size(server, app, together, monkeypatch):
+    monkeypatch.setattr(server.edge.entry_sharing, "_bytes_max", 25_000)
+    together(server, *(blob(server, app, n, random.Random(n).randbytes(10_000)) for n in "abcde"))
+    assert members(server) == [0, 2, 2]
+
+
+def test_ref_updates_of_the_api_share_an_entry(api, server, app):
+    server.core.commands.clear()
+    create = {"new_oid": blob_id(TEXT.encode()), "expected_old_oid": ""}
+    updates = [{"name": b"refs/tags/%d" % number, **create} for number in range(70)]
+    requests = [{"repository": app, "updates": [update]} for update in updates]
+    items = api.call(
+        api.refs.BatchUpdateRefs, ref_pb2.BatchUpdateRefsRequest(requests=requests)
+    ).items
+    assert len({item.response.revision.counter for item in items}) == 70
+    assert members(server) == [6, 64]
+
+
+def test_a_lone_push_is_a_plain_transaction(server, app):
+    assert blob(server, app, "lone")() == "ok refs/tags/lone"
+    assert len(server.core.commands[-1].transaction.packs_added) == 1
+
+
+def test_no_entry_is_shared_before_all_members_know_such_entries(together, tmp_path):
+    with running_edge(edge_config(tmp_path / "data")) as old:
+        blob(old, "app", "first")()
+        pushes = blob(old, "app", "a"), blob(old, "app", "b")
+        assert together(old, *pushes) == ["ok refs/tags/a", "ok refs/tags/b"]
+        assert members(old) == [0, 0]
