@@ -101,7 +101,7 @@ def kept(connection: Connection, request_id: bytes) -> list[Kept]:
     history = "access_history" if has_access else "transactions"
     rows = connection.execute(
         f"SELECT actor, requests.scope, result FROM requests LEFT JOIN {history}"  # noqa: S608
-        " USING (log_index) WHERE requests.request_id = ?",
+        " USING (log_index, request_id) WHERE requests.request_id = ?",
         (request_id,),
     )
     return [

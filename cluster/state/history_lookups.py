@@ -1,33 +1,43 @@
-"""Queries of the history in the order of time, for the audit. They only read."""
+"""Queries of the history in the order of the log. They only read."""
 
 from __future__ import annotations
 
 import bisect
+import itertools
 from collections.abc import Callable, Iterator
 from sqlite3 import Connection, Row
-from typing import Literal
 
 from quorepo.cluster.state.access_schema import has_access_tables
+from quorepo.cluster.state.recovery_schema import HistoryTable, whole_entries
+from quorepo.cluster.state.rows import TransactionRow
+from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
 
 _INDEX_MAX = 2**48
 _ROWS_AT_ONCE = 500
 
 
+def transactions_after(connection: Connection, log_index: int, count: int) -> list[TransactionRow]:
+    """The `whole_entries` of all repositories' transactions."""
+    starts, found = timeline_starts(connection), []
+    rows = whole_entries(connection, "transactions", log_index + 1, count).fetchall()
+    for index, of_entry in itertools.groupby(rows, lambda row: row[3]):
+        entry, timeline = list(of_entry), timeline_of_entry(starts, index)
+        for place, (repository_id, counter, kind, _, *origin) in enumerate(entry):
+            values = (index, repository_id, timeline, counter, kind, *origin)
+            found.append(TransactionRow._make((*values, place, place == len(entry) - 1)))
+    return found
+
+
 def history_from(
-    connection: Connection,
-    table: Literal["transactions", "access_history", "purged"],
-    is_wanted: Callable[[int, int], bool],
-) -> Iterator[Row]:
-    """The rows from the first one for which `is_wanted(time_ms, log_index)` holds.
+    connection: Connection, table: HistoryTable, is_wanted: Callable[[int, int], bool]
+) -> Iterator[list[Row]]:
+    """The rows of each log entry, from the first for which `is_wanted(time_ms, log_index)` holds.
 
     Log time never goes back, so bisection over the log index needs no index on the time.
     """
 
     def rows(index: int, count: int) -> list[Row]:
-        cursor = connection.execute(
-            f"SELECT * FROM {table} WHERE log_index >= ? ORDER BY log_index LIMIT ?",  # noqa: S608
-            (index, count),
-        )
+        cursor = whole_entries(connection, table, index, count)
         return [Row(cursor, values) for values in cursor.fetchall()]
 
     def is_reached(index: int) -> bool:
@@ -35,7 +45,8 @@ def history_from(
 
     index = bisect.bisect(range(_INDEX_MAX), False, key=is_reached)
     while found := rows(index, _ROWS_AT_ONCE):
-        yield from found
+        for _, entry in itertools.groupby(found, lambda row: row["log_index"]):
+            yield list(entry)
         index = found[-1]["log_index"] + 1
 
 

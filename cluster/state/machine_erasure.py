@@ -8,12 +8,16 @@ from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.path_schema import has_path_tables
-from quorepo.cluster.state.recovery_schema import add_recovery_tables, retention_horizon_ms
+from quorepo.cluster.state.recovery_schema import (
+    add_recovery_tables,
+    retention_horizon_ms,
+    whole_entries,
+)
 from quorepo.internal.v1 import log_pb2
 
 # The answer to a repeated request reads the history. See the two windows in machine.py.
 HISTORY_KEPT_MS_MIN = 26 * 60 * 60 * 1000
-_ROWS_MAX = 2000  # for one entry; only the ref changes of its last transaction may exceed it
+_ROWS_MAX = 2000  # for one entry; only the rows of the last entry that it cuts may exceed it
 
 
 def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
@@ -99,11 +103,13 @@ def _delete_oldest(
 
 
 def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
-    execute, rows = context.connection.execute, 0
-    oldest = execute("SELECT * FROM transactions ORDER BY log_index LIMIT ?", (rows_max,))
+    """Takes whole log entries, because `history_cut` and the cursors name an entry."""
+    execute, rows, last_index = context.connection.execute, 0, 0
+    oldest = whole_entries(context.connection, "transactions", 0, rows_max)
     for repository_id, counter, kind, index, time_ms, actor, request_id in oldest.fetchall():
-        if time_ms >= before_ms or rows >= rows_max:
+        if time_ms >= before_ms or (rows >= rows_max and index != last_index):
             break
+        last_index = index
         for statement in (
             "DELETE FROM ref_changes WHERE repository_id = ? AND counter = ?",
             "DELETE FROM transactions WHERE repository_id = ? AND counter = ?",

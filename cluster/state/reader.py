@@ -19,6 +19,7 @@ from typing import TypeVar
 
 from quorepo.cluster.state.database import check_format, connect_reader, reader_error
 from quorepo.cluster.state.generations import current_generation, state_path
+from quorepo.cluster.state.history_lookups import transactions_after
 from quorepo.cluster.state.lookups import (
     LIVE,
     REPOSITORY_COLUMNS,
@@ -49,7 +50,6 @@ from quorepo.cluster.state.rows import (
     TransactionRow,
     repository_row,
 )
-from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
 from quorepo.cluster.wrong_disk import refuse_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -313,21 +313,12 @@ class StateReader:
     def transactions(self, after_index: int, limit: int) -> tuple[list[TransactionRow], int, int]:
         """All repositories' transactions behind a log index, in log order.
 
-        Returns: at most `limit` of them, and the log index and log time (Unix ms) up to which
-        there are no others: those of the last one, or of the state when it was the last.
+        Returns: `limit` of them and the rest of the last one's entry, and the log index and log
+        time (Unix ms) up to which there are no others: those of the last one, or of the state.
         """
         with self._reading() as (_, connection):
-            rows = connection.execute(
-                "SELECT log_index, repository_id, counter, kind, time_ms, actor, request_id"
-                " FROM transactions WHERE log_index > ? ORDER BY log_index LIMIT ?",
-                (after_index, limit),
-            ).fetchall()
-            starts = timeline_starts(connection)
-            found = [
-                TransactionRow(index, repository_id, timeline_of_entry(starts, index), *rest)
-                for index, repository_id, *rest in rows
-            ]
-            if len(found) == limit:
+            found = transactions_after(connection, after_index, limit)
+            if len(found) >= limit:
                 return found, found[-1].log_index, found[-1].time_ms
             index, time_ms = connection.execute(
                 "SELECT applied_index, log_time_ms FROM position"

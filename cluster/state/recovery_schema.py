@@ -6,12 +6,14 @@ A group's first command of level 6 adds them, so every replica migrates at the s
 from __future__ import annotations
 
 import sqlite3
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
 from quorepo.cluster.state.access_schema import add_access_tables, has_access_tables
 
 RECOVERY_FORMAT = 4
 FIRST_TIMELINE = 1
+
+HistoryTable = Literal["transactions", "access_history", "purged"]
 
 _STATEMENTS = (
     """CREATE TABLE timelines (            -- those after the first
@@ -107,6 +109,20 @@ def retention_horizon_ms(connection: sqlite3.Connection, now_ms: int, retention_
     if has_recovery_tables(connection) and connection.execute(query, (horizon_ms,)).fetchone():
         return 0
     return horizon_ms
+
+
+def whole_entries(
+    connection: sqlite3.Connection, table: HistoryTable, first_index: int, count: int
+) -> sqlite3.Cursor:
+    """`count` rows of the history in log order, and the other rows of the last one's log entry."""
+    order = "log_index, repository_id, counter" if table == "transactions" else "log_index"
+    return connection.execute(
+        f"SELECT * FROM {table} WHERE log_index BETWEEN ?1 AND coalesce("  # noqa: S608
+        f" (SELECT log_index FROM {table} WHERE log_index >= ?1"
+        "  ORDER BY log_index LIMIT 1 OFFSET ?2),"
+        f" (SELECT max(log_index) FROM {table})) ORDER BY {order}",
+        (first_index, count - 1),
+    )
 
 
 def group_cut(connection: sqlite3.Connection) -> tuple[int, int]:

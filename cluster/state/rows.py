@@ -86,6 +86,9 @@ class TransactionRow(NamedTuple):
     time_ms: int  # log time
     actor: str
     request_id: bytes
+    # Transactions of one repository can share a log entry.
+    place: int = 0  # how many of them come before this one
+    is_last: bool = True
 
 
 class PathRow(NamedTuple):

@@ -20,6 +20,7 @@ from quorepo.cluster.backup.archive.vault import side_by_side
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.commands import command_scope, decode_command
 from quorepo.cluster.state.machine_packs import pack_problem
+from quorepo.cluster.state.shared_entries import commands_in
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.failpoints import failpoint
 
@@ -108,9 +109,13 @@ def _move_packs(data: bytes, segment: archive_pb2.Segment) -> bytes:
     gives the same rows when it is applied."""
     command = decode_command(data)
     merge = command.replace_packs
-    packs = [*command.transaction.packs_added, *merge.added, *command.prune.added]
-    if not packs or pack_problem(packs, inline=command.HasField("transaction")):
-        return data  # apply must refuse it again
+    pushed = [one.transaction.packs_added for one in commands_in(command)]
+    lists = [(one, True) for one in (command.shared_entry.packs_added, *pushed)]
+    lists += [(merge.added, False), (command.prune.added, False)]
+    # Apply judges each list by itself, and must refuse a faulty list again.
+    packs = [pack for one, inline in lists if not pack_problem(one, inline=inline) for pack in one]
+    if not packs:
+        return data
     # Only a single result holds exactly the objects of its parts.
     parts = merge.removed if len(merge.added) == 1 else ()
     for pack in packs:

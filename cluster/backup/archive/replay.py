@@ -8,6 +8,7 @@ import contextlib
 import dataclasses
 import itertools
 import sqlite3
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
@@ -17,9 +18,11 @@ from quorepo.cluster.backup.archive.catalog import Catalog
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
 from quorepo.cluster.backup.archive.timelines import groups_of, read_timeline, timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.database import check_format, connect_writer, create_schema
 from quorepo.cluster.state.levels import LEVEL, cluster_level
 from quorepo.cluster.state.machine import Position, apply_entries, load_position
+from quorepo.cluster.state.shared_entries import share_entry
 from quorepo.internal.v1 import archive_pb2
 from quorepo.storage.errors import FatalError, NotFound
 
@@ -211,6 +214,28 @@ def _apply_log(rebuilt: Rebuilt, moment: Moment, hint: int) -> bool:
             if len(due) < len(entries):
                 return True
     return False
+
+
+def apply_members(rebuilt: Rebuilt, is_reached: Callable[[], bool]) -> None:
+    """Goes on inside the next entry, if transactions share it, until the state `is_reached`.
+
+    The state then belongs to no index of the log, so it serves only to read a repository.
+    """
+    log, index = rebuilt.log, rebuilt.position.applied_index + 1
+    with contextlib.closing(log.walk(index - 1)) as segments:
+        segment = next(segments, None)
+    if not isinstance(segment, archive_pb2.Segment):
+        raise ArchiveDamaged(f"{log.folder} lacks the entry {index}")
+    entry = log.entries(segment)[index - segment.first_index]
+    shared = decode_command(entry.data).shared_entry
+    with rebuilt.state:
+        rebuilt.state.execute("BEGIN")
+        for at, member in enumerate(shared.members, index):
+            if is_reached():
+                return
+            packs = shared.packs_added if member.in_packs else ()
+            data = share_entry([(member.command, member.in_packs)], packs).SerializeToString()
+            apply_entries(rebuilt.state, [dataclasses.replace(entry, index=at, data=data)])
 
 
 def _judge_end(rebuilt: Rebuilt, moment: Moment) -> None:

@@ -164,9 +164,10 @@ class _Mender:
 def _last_written_by_import(state: Connection) -> dict[str, _Import]:
     """The repositories whose newest change of refs is a part of an import, by id."""
     rows = state.execute(
-        "SELECT scope, result FROM requests AS r WHERE instr(result, ?) AND log_index ="
-        " (SELECT max(log_index) FROM transactions"
-        "  WHERE repository_id = r.scope AND kind IN ('create', 'update'))",
+        "SELECT scope, result FROM requests AS r WHERE instr(result, ?)"
+        " AND (log_index, request_id) = (SELECT log_index, request_id FROM transactions"
+        "  WHERE repository_id = r.scope AND kind IN ('create', 'update')"
+        "  ORDER BY counter DESC LIMIT 1)",
         (b'"filled": ',),
     )
     imports = {}

@@ -39,7 +39,7 @@ _OLD_FILES = (
     "directory-seen",
     "majority-seen",
 )
-_DATA_KINDS = ("reserve_path", "create_repository", "transaction")
+_DATA_KINDS = ("reserve_path", "create_repository", "transaction", "shared_entry")
 
 
 @dataclasses.dataclass(slots=True)

@@ -16,6 +16,7 @@ from quorepo.cluster.backup.archive.replay import (
     LATEST,
     Moment,
     Rebuilt,
+    apply_members,
     refuse_too_old,
     time_text,
     timeline_at,
@@ -130,6 +131,13 @@ def before_revision(latest: ArchivedState, path: str, revision: Revision) -> Arc
     group, repository_id, index, time_ms = found[0]
     timeline = _timeline_of(group, index)
     group = latest.at(Moment(index=index - 1), timeline).whole_group(group.log.group)
+
+    def is_reached() -> bool:
+        now = load(group.state, repository_id)
+        return (now.counter if now else 0) >= revision.counter - 1
+
+    if not is_reached():  # earlier changes share the revision's log entry
+        apply_members(group, is_reached)
     row = load(group.state, repository_id)
     if row is None or row.deleted_ms is not None:
         raise NotFound(

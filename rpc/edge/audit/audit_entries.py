@@ -40,6 +40,9 @@ class Key(NamedTuple):
     time_ms: int
     source: str = ""
     position: int = 0
+    # Where transactions share a log entry: minus the number of those that follow this one. So a key
+    # without this field, from an older release, means the whole log entry.
+    part: int = 0
 
 
 Step = tuple[Key, Entry | None]  # None: the entry there does not match

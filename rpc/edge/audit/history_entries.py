@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import heapq
 from collections.abc import Iterable, Iterator, Mapping
-from sqlite3 import Connection
+from sqlite3 import Connection, Row
 
 from msgspec.structs import replace
 
@@ -14,7 +14,7 @@ from quorepo.cluster.state.access_schema import has_access_tables
 from quorepo.cluster.state.history_lookups import former_paths, history_from, ref_changes
 from quorepo.cluster.state.lookups import repository_in
 from quorepo.cluster.state.reader import StateReader
-from quorepo.cluster.state.recovery_schema import has_recovery_tables
+from quorepo.cluster.state.recovery_schema import HistoryTable, has_recovery_tables
 from quorepo.rpc.config.git_settings import is_hidden
 from quorepo.rpc.edge.audit.audit_entries import Entry, Key, Query, Scan, Step, scan
 from quorepo.storage.logs import request_text
@@ -43,6 +43,15 @@ def scan_changes(
     ]
 
 
+def _keyed(
+    storage: Connection, table: HistoryTable, source: str, after: Key
+) -> Iterator[tuple[Key, Row]]:
+    for rows in history_from(storage, table, lambda ms, at: Key(ms, source, at) > after):
+        for part, row in enumerate(rows, 1 - len(rows)):
+            if (key := Key(row["time_ms"], source, row["log_index"], part)) > after:
+                yield key, row
+
+
 def _transactions(
     storage: Connection, directory: Connection, source: str, query: Query
 ) -> Iterator[Step]:
@@ -54,8 +63,8 @@ def _transactions(
             last = tombstone.deleted_path or ""
         return former_paths(directory, repository_id), last
 
-    for row in history_from(storage, "transactions", lambda ms, at: (ms, source, at) > query.after):
-        key, repository_id = Key(row["time_ms"], source, row["log_index"]), row["repository_id"]
+    for key, row in _keyed(storage, "transactions", source, query.after):
+        repository_id = row["repository_id"]
         former, last = paths(repository_id)
         path = next((path for until_ms, path in former if key.time_ms <= until_ms), last)
         if not (query.wants_user(row["actor"]) and query.wants_place(path, repository_id)):
@@ -81,13 +90,13 @@ def _transactions(
 def _purges(storage: Connection, source: str, query: Query) -> Iterator[Step]:
     if not has_recovery_tables(storage):
         return
-    for row in history_from(storage, "purged", lambda ms, at: (ms, source, at) > query.after):
+    for key, row in _keyed(storage, "purged", source, query.after):
         tombstone = repository_in(storage, row["repository_id"])
         assert tombstone is not None, "a tombstone stays for ever"
         path, repository_id = tombstone.deleted_path or "", tombstone.repository_id
         entry = Entry(user=row["actor"], action="purge", path=path, repository_id=repository_id)
         is_wanted = query.wants_user(entry.user) and query.wants_place(path, repository_id)
-        yield Key(row["time_ms"], source, row["log_index"]), entry if is_wanted else None
+        yield key, entry if is_wanted else None
 
 
 def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
@@ -96,7 +105,7 @@ def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
 
     if not has_access_tables(directory):
         return
-    for row in history_from(
+    for (row,) in history_from(
         directory, "access_history", lambda ms, at: key_of(ms, at, 1) > query.after
     ):
         whole = Entry(

@@ -112,7 +112,8 @@ class Page:
         )
 
     def _token(self, key: Key, silent: list[str]) -> str:
-        return self._tokens.token(msgspec.json.encode((key, silent)))
+        shortest = key if key.part else key[:3]  # nodes of older releases know three fields
+        return self._tokens.token(msgspec.json.encode((shortest, silent)))
 
     def _parsed(self, token: str) -> tuple[Key, list[str]]:
         try:

@@ -4,6 +4,8 @@ A cursor has a mark in each of two logs: the storage group has the transactions,
 has the renames. A mark names the timeline that wrote its log entry, because another timeline may
 have used the same index for another entry. Version 1 has no such field and means the first
 timeline. Versions 1 and 2 have no mark in the directory: every recorded rename comes after them.
+
+Transactions can share an entry. Each then has a range of positions, and the last ends at `WHOLE`.
 """
 
 from __future__ import annotations
@@ -15,12 +17,14 @@ from typing import NamedTuple
 from quorepo.cluster.state.lookups import applied_index_in
 from quorepo.cluster.state.path_lookups import last_rename_before, renames_cut
 from quorepo.cluster.state.recovery_schema import FIRST_TIMELINE, group_cut
+from quorepo.cluster.state.rows import TransactionRow
 from quorepo.cluster.state.timeline_lookups import timeline_of_entry, timeline_starts
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE
 from quorepo.storage.errors import InvalidArgument, Rejected
 from quorepo.v1.event_pb2 import WatchRequest
 
 WHOLE = 0xFFFF_FFFF  # all of the entry's events
+_POSITIONS = 2**20  # of a transaction in a shared entry: far more than it can have ref changes
 
 _FORMS = {
     1: struct.Struct(">BIQI"),  # version, group, log index, position
@@ -48,6 +52,12 @@ class Mark(NamedTuple):
     def done(self) -> int:
         """The last log index that needs no more reading."""
         return self.log_index if self.position == WHOLE else self.log_index - 1
+
+
+def positions_of(row: TransactionRow) -> range:
+    """The positions in a transaction. `stop` is the position after it."""
+    start = row.place * _POSITIONS
+    return range(start, WHOLE if row.is_last else start + _POSITIONS)
 
 
 class Cursor(NamedTuple):

@@ -29,7 +29,14 @@ from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.grpc.call_deadlines import time_left_s
 from quorepo.rpc.edge.grpc.conversions import timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
-from quorepo.rpc.edge.grpc.event_cursors import WHOLE, Cursor, Mark, check_kept, start_of
+from quorepo.rpc.edge.grpc.event_cursors import (
+    WHOLE,
+    Cursor,
+    Mark,
+    check_kept,
+    positions_of,
+    start_of,
+)
 from quorepo.rpc.edge.grpc.event_history import PAGE, creates, filled_with, in_order
 from quorepo.rpc.edge.grpc.event_paths import EventPaths, Paths, whereabouts
 from quorepo.rpc.edge.grpc.interceptor import caller
@@ -203,11 +210,15 @@ class _Stream:
         renames, self.directory_index = await reads.in_group(GROUP_DIRECTORY, self._renames)
         changes, reached = in_order(rows, reached, renames, mark)
         for change in changes:
+            group, end = GROUP_DIRECTORY, WHOLE
+            if isinstance(change, TransactionRow):
+                group, end = GROUP_STORAGE, positions_of(change).stop
+                if (change.log_index, end) <= (mark.log_index, mark.position):
+                    continue  # the watch resumed inside this shared entry
             if self._only in ("", change.repository_id):
                 async for response in self._tell(change):
                     yield response
-            group = GROUP_DIRECTORY if isinstance(change, PathChange) else GROUP_STORAGE
-            self._advance(group, change.log_index)
+            self._advance(group, change.log_index, end)
         self._advance(GROUP_STORAGE, max(mark.log_index, reached))
         self.has_more = len(changes) >= PAGE
 
@@ -283,7 +294,7 @@ class _Stream:
         if mark.log_index != change.log_index:
             yield self._message(_creation(event), 0)
         if refs:
-            async for response in self._parts(event, mark, page):
+            async for response in self._parts(event, mark, range(WHOLE), page):
                 yield response
 
     async def _transaction(
@@ -308,14 +319,18 @@ class _Stream:
         is_first = row.counter == 1 and mark.log_index != row.log_index
         if is_first and await reads.in_group(GROUP_STORAGE, partial(creates, row)):
             yield self._message(_creation(event), 0)
-        async for response in self._parts(event, mark, page):
+        async for response in self._parts(event, mark, positions_of(row), page):
             yield response
 
     async def _parts(
-        self, whole: event_pb2.Event, mark: Mark, page: Callable[[int], Awaitable[list[_RefChange]]]
+        self,
+        whole: event_pb2.Event,
+        mark: Mark,
+        positions: range,
+        page: Callable[[int], Awaitable[list[_RefChange]]],
     ) -> AsyncIterator[event_pb2.WatchResponse]:
         """The messages of an event, without the ref changes that were handled before `mark`."""
-        handled = mark.position if mark.log_index == whole.index else 0
+        handled = mark.position - positions.start if mark.log_index == whole.index else 0
         prefix, hidden, more = (
             self._request.ref_prefix,
             self._visible_refs.hidden_from(caller()),
@@ -333,7 +348,7 @@ class _Stream:
                         name=name, old_oid=(old or b"").hex(), new_oid=(new or b"").hex()
                     )
             if event.ref_changes or not changes:
-                yield self._message(event, handled if more else WHOLE)
+                yield self._message(event, positions.start + handled if more else positions.stop)
 
     async def _add_details(self, event: event_pb2.Event) -> None:
         """What is no change of a ref, from the repository as it is now."""

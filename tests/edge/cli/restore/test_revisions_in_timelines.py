@@ -1,13 +1,15 @@
-"""`before:REVISION` in an archive with two timelines."""
+"""`before:REVISION` in an archive with two timelines, or with shared entries."""
 
 from contextlib import ExitStack
 
 import pytest
+from support.backup.archived_cluster import ArchivedCluster
 from support.backup.archives import ArchivedGroup
 from support.state.state_log import REPOSITORY, update
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.chain import Chain
+from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.cli.restore.selection import Selection
@@ -36,3 +38,20 @@ def test_the_timeline_that_has_the_change_is_read(tmp_path, before, found):
     with ExitStack() as stack:
         (former,) = wanted.find(archive, tmp_path, stack)
     assert (former.row.incarnation, former.row.counter) == found
+
+
+def test_a_revision_inside_a_shared_entry_has_the_earlier_members_and_their_pack(tmp_path):
+    archive = Archive.open(str(tmp_path / "archive"), create=True)
+    with ExitStack() as stack:
+        site = ArchivedCluster(archive, tmp_path / "archive", tmp_path / "disk")
+        stack.callback(site.close)
+        site.push_together("app", b"stale", b"a", b"b", refused=[b"stale"])
+        site.base()
+        site.push_together("app", b"c", b"late", b"d", b"e", refused=[b"late"])
+        for counter, tags in enumerate(["a", "ab", "abc", "abcd"], 2):
+            wanted = Selection("app", None, is_below=False, at=Revision(1, counter), timeline=None)
+            (former,) = wanted.find(archive, tmp_path, stack)
+            assert list(former.refs()) == [f"refs/tags/{tag}".encode() for tag in tags]
+            fetched = fetch_packs(former.group.log, plan_packs(former.group), tmp_path)
+            assert [one.fault for one in fetched] == [""] * (1 + ("c" in tags))
+        assert not site.verify().findings

@@ -16,7 +16,7 @@ def purged(site, path):
 
 
 def test_the_packs_of_all_moments_and_timelines_go(site):
-    secrets = [b"secret %d" % number for number in range(5)]
+    secrets = [b"secret %d" % number for number in range(5)] + [b"together", b"stale"]
     site.push("app", b"stays")
     site.push("leak", secrets[0])
     site.push("leak", secrets[1], inline=False)
@@ -27,6 +27,7 @@ def test_the_packs_of_all_moments_and_timelines_go(site):
     site.next_timeline()
     site.base()
     site.push("leak", secrets[4])
+    site.push_together("leak", *secrets[5:], refused=[b"stale"])
     site.delete("leak", retention_ms=DAY_MS)
     assert all(map(site.holds, secrets))
     with (
