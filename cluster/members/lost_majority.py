@@ -28,6 +28,7 @@ from quorepo.cluster.raft.entries import (
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.reader import StateReader
 from quorepo.cluster.state.recovery_schema import current_timeline
+from quorepo.cluster.state.shared_entries import commands_in
 from quorepo.cluster.wrong_disk import read_wrong_disk
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
@@ -213,7 +214,7 @@ def _look_at(
         if not (is_configuration(data) and decode_configuration(data).actor.startswith(_ACTOR)):
             last_time_ms = max(last_time_ms, entry.time_ms)
         if entry.kind == "command":
-            pending.append(_pending(index, term, entry.time_ms, entry.data, directory))
+            pending += _pending(index, term, entry.time_ms, entry.data, directory)
         elif entry.kind == "configuration":
             pending.append(Pending(index, term, entry.time_ms, "change of the members"))
     configuration = _in_force(disk, identity, group)
@@ -240,11 +241,18 @@ def _entries(disk: NodeDisk, group: int, start: int) -> list[tuple[int, int, byt
 
 def _pending(
     index: int, term: int, time_ms: int, payload: bytes, directory: StateReader
-) -> Pending:
+) -> list[Pending]:
+    """Each transaction of a shared entry is named, because each has its own client."""
     try:
         command = log_pb2.Command.FromString(payload)
     except DecodeError:
-        return Pending(index, term, time_ms, "not readable")
+        return [Pending(index, term, time_ms, "not readable")]
+    return [_described(index, term, time_ms, one, directory) for one in commands_in(command)]
+
+
+def _described(
+    index: int, term: int, time_ms: int, command: log_pb2.Command, directory: StateReader
+) -> Pending:
     kind = command.WhichOneof("kind") or "nothing"
     repository_id = getattr(getattr(command, kind, None), "repository_id", "")
     refs = tuple(

@@ -190,7 +190,7 @@ class Event(_message.Message):
     group: _builtins.int
     """0 for a rename, and for a repository that got its path after it was filled"""
     index: _builtins.int
-    """of the entry in that group's log"""
+    """of the entry in that group's log; the events of several revisions can share it"""
     actor: _builtins.str
     request_id: _builtins.str
     """the client's id, or an id derived from it if a request takes several commands"""

@@ -179,8 +179,8 @@ def _group_lines(group: GroupLook, node: str) -> list[str]:
         f"group {group.group}: {len(group.voters)} voters ({', '.join(group.voters)}); "
         f"{', '.join(others) or 'nobody'} will be removed",
         f"  certain: everything up to entry {group.applied_index} is committed and stays",
-        f"  not certain: {len(group.pending)} later entries in the log; they stay, though the "
-        "clients may have been told that the outcome is unknown",
+        f"  not certain: {len({entry.index for entry in group.pending})} later entries in the log; "
+        "they stay, though the clients may have been told that the outcome is unknown",
     ]
     for entry in group.pending:
         refs = f" {' '.join(entry.refs)}" if entry.refs else ""

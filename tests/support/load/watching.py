@@ -27,6 +27,7 @@ class Change:
     """One ref change; an empty oid: created, or deleted."""
 
     index: int
+    counter: int  # of the revision, which tells the transactions of one log entry apart
     repository_id: str
     name: bytes
     old_oid: str
@@ -72,16 +73,18 @@ class Watcher(threading.Thread):
                     continue
                 self.streams += not last
                 event, before = message.event, last.get(message.event.group)
-                if before is not None and event.index < before.index + _is_last_part(before):
+                if before is not None and not _follows(event, before):
                     self.wrong.append(f"{node}: index {event.index} after {before.index}")
                 last[event.group] = event
                 self.events.append(message.event)
                 self.cursors.append(message.cursor)
 
-    def wait_for(self, index: int) -> None:
-        """Returns once it has seen the log entry `index`."""
+    def wait_for(self, index: int, counter: int = 0) -> None:
+        """Returns once it has seen the log entry `index`, up to the revision `counter`."""
         eventually(
-            lambda: any(e.group == _STORAGE and e.index >= index for e in self.events[::-1]),
+            lambda: any(
+                e.group == _STORAGE and _place(e) >= (index, counter) for e in self.events[::-1]
+            ),
             timeout_s=60,
             what=f"a watcher of {self._nodes} sees the log entry {index}",
         )
@@ -97,21 +100,21 @@ class Watcher(threading.Thread):
         seen: dict[Change, None] = {}
         for event in self.events:
             for change in event.ref_changes:
-                row = (event.index, event.repository_id, change.name)
+                row = (*_place(event), event.repository_id, change.name)
                 seen.setdefault(Change(*row, change.old_oid, change.new_oid))
         return list(seen)
 
     def refs(self) -> dict[str, dict[str, str]]:
         """The refs of each repository id, from nothing but the events: as a mirror keeps them."""
         refs: dict[str, dict[str, str]] = collections.defaultdict(dict)
-        seen: set[tuple[int, bytes]] = set()  # events may come again
+        seen: set[tuple[object, bytes]] = set()  # events may come again
         for event in self.events:
             mine = refs[event.repository_id]
             if event.source_repository_id and (event.index, b"") not in seen:
                 seen.add((event.index, b""))
                 mine.update(refs[event.source_repository_id])
             for change in event.ref_changes:
-                name, key = change.name.decode(), (event.index, change.name)
+                name, key = change.name.decode(), (_place(event), change.name)
                 if key in seen:
                     continue
                 seen.add(key)
@@ -121,9 +124,12 @@ class Watcher(threading.Thread):
         return refs
 
 
-def _is_last_part(event: event_pb2.Event) -> bool:
-    """Of its log entry. A push that creates a repository has two events."""
-    return not event.continued and event.kind != event.KIND_REPOSITORY_CREATED
+def _place(event: event_pb2.Event) -> tuple[int, int]:
+    return event.index, event.revision.counter
+
+
+def _follows(event: event_pb2.Event, before: event_pb2.Event) -> bool:
+    return _place(event) == _place(before) if before.continued else _place(event) > _place(before)
 
 
 def check_watchers(demo: Demo, watchers: Sequence[Watcher]) -> None:
@@ -131,7 +137,7 @@ def check_watchers(demo: Demo, watchers: Sequence[Watcher]) -> None:
     histories = {name: _history_of(demo, name) for name in demo.nodes}
     wanted = max(histories.values(), key=len)
     for watcher in watchers:
-        watcher.wait_for(wanted[-1].index)
+        watcher.wait_for(wanted[-1].index, wanted[-1].counter)
         watcher.finish()
         assert watcher.wrong == []
         assert watcher.changes() == wanted
@@ -156,6 +162,5 @@ def _history_of(demo: Demo, node: str) -> list[Change]:
 def _changes(reader: StateReader, rows: Iterable[TransactionRow]) -> Iterable[Change]:
     for row in rows:
         for _, name, old, new in reader.changes_of(row.repository_id, row.counter, -1, 10_000):
-            yield Change(
-                row.log_index, row.repository_id, name, (old or b"").hex(), (new or b"").hex()
-            )
+            oids = (old or b"").hex(), (new or b"").hex()
+            yield Change(row.log_index, row.counter, row.repository_id, name, *oids)
