@@ -98,7 +98,7 @@ CREATE TABLE transactions (
     PRIMARY KEY (repository_id, counter)
 ) STRICT, WITHOUT ROWID;
 
--- Watchers read transactions in log order. One entry makes at most one transaction.
+-- Watchers read transactions in log order. Those of a shared entry have one index.
 CREATE INDEX transactions_by_index ON transactions (log_index);
 
 -- What each revision did to refs; kept for audit and for reads at a point in time. HEAD appears here only

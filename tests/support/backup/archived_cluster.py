@@ -15,12 +15,10 @@ from quorepo.cluster.backup.archive.unpacking import fetch_packs, plan_packs
 from quorepo.cluster.backup.archive.upkeep.trial_report import record_report
 from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
 from quorepo.cluster.state.pack_table import live_additions
-from quorepo.cluster.state.shared_entries import share_entry
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.packs.packfile import BLOB
 from support.backup.archives import ArchivedGroup
 from support.repositories.packing import PackWriter, object_id
-from support.state import state_log
 from support.state.state_log import replacement, transaction
 
 DAY_MS = 86_400_000
@@ -78,16 +76,13 @@ class ArchivedCluster:
     def push_together(self, path, *contents, refused=()):
         """Tags a new blob for each content, in one entry with one pack."""
         self._reserve(path)
-        log, members = self.storage.log, []
+        members = []
         for content in contents:
             tag = log_pb2.RefUpdate(name=b"refs/tags/" + content, new_oid=object_id(BLOB, content))
-            tag.old_oid = tag.new_oid if content in refused else b""
-            body = transaction(tag, repository_id=id_of(path))
-            members.append(
-                (state_log.command(body, zlib.crc32(content), first_seen_ms=log.now_ms), True)
-            )
-        shared = share_entry(members, [self.pack(*contents, inline=True)])
-        self.storage.apply_entry(log.raw(shared.SerializeToString()))
+            tag.expected_old_oid = tag.new_oid if content in refused else b""
+            members.append(transaction(tag, repository_id=id_of(path)))
+        packs = [self.pack(*contents, inline=True)]
+        self.storage.apply_entry(self.storage.log.shared(*members, packs=packs))
         return self.flush()
 
     def merge(self, path):

@@ -8,7 +8,6 @@ from support.state.state_log import (
     REPOSITORY,
     Machine,
     RecordingFiles,
-    command,
     pack,
     pruning,
     replacement,
@@ -22,7 +21,6 @@ from quorepo.cluster.state import caller_lookups, machine_erasure
 from quorepo.cluster.state.generations import install
 from quorepo.cluster.state.machine import FIRST_SEEN_AHEAD_MS_MAX, REQUEST_WINDOW_MS, apply_entries
 from quorepo.cluster.state.recovery_schema import uses_access
-from quorepo.cluster.state.shared_entries import share_entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.internal.v1.access_pb2 import ChangeAccess
@@ -156,9 +154,8 @@ def test_a_cut_never_ends_inside_a_shared_entry(monkeypatch):
     monkeypatch.setattr(machine_erasure, "_ROWS_MAX", 1)
     with Machine(1) as machine:
         for numbers in ((1, 2, 3), (4, 5)):
-            pushes = {n: transaction(update(f"refs/tags/{n}", n)) for n in numbers}
-            shared = share_entry([(command(body, n), False) for n, body in pushes.items()])
-            machine.apply_entry(machine.log.raw(shared.SerializeToString()))
+            pushes = (transaction(update(f"refs/tags/{n}", n)) for n in numbers)
+            machine.apply_entry(machine.log.shared(*pushes))
         machine.log.now_ms += 30 * DAY_MS
         for left in (2, 0):
             assert cut(machine).more
