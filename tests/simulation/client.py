@@ -1,13 +1,15 @@
 """Clients: requests with ids, attempts at them on any node, until each has one answer.
 
 Owns: what is asked, and what the askers were told. An unknown outcome is asked again under the
-same request id, on any node; every answer to one request must be the same.
+same request id, on any node, alone or in an entry that it shares with other requests; every
+answer to one request must be the same.
 """
 
 from __future__ import annotations
 
 import dataclasses
 import functools
+from collections.abc import Sequence
 from concurrent.futures import Future
 from typing import TYPE_CHECKING
 
@@ -15,6 +17,7 @@ from support.state.state_log import REPOSITORY, command, oid, pack_table, transa
 
 from quorepo.cluster.packs.gate import pack_needs
 from quorepo.cluster.raft.interface import Outcome, Proposal
+from quorepo.cluster.state.shared_entries import share_entry
 from quorepo.internal.v1 import log_pb2
 from simulation.events import Violation
 from simulation.packs import ahead, make_pack
@@ -40,7 +43,7 @@ class Request:
     open: int = 0
     planned: int = 0  # attempts that will begin soon
     unknown: bool = False  # some attempt may have been applied
-    answer: bytes | None = None
+    answer: log_pb2.Result | None = None
     given_up: bool = False
 
     @property
@@ -79,28 +82,32 @@ class Clients:
 
     def request(self, node: Node) -> Request:
         """A new request, first seen by `node`, proposed there."""
+        request = self._new(node, self._rng.choice(self._cluster.setting.groups))
+        self.attempt(request, node)
+        return request
+
+    def _new(self, node: Node, group: int, repository_id: str = "") -> Request:
+        """With `repository_id`, it is a transaction of that repository."""
         number = len(self.requests) + 1
         rng, setting = self._rng, self._cluster.setting
-        group = rng.choice(setting.groups)
         body: log_pb2.ReservePath | log_pb2.Transaction | log_pb2.ReplacePacks
         if group == 0:
             path = f"p{rng.randint(0, 20)}"
             body = log_pb2.ReservePath(path=path, repository_id=f"{number:032}", group=1)
         else:
-            body = self._transaction(number)
+            body = self._transaction(number, repository_id or rng.choice(_REPOSITORIES))
             if setting.packs and rng.random() < 0.3:
                 body.packs_added.append(self._pack(number))
-            elif setting.packs and rng.random() < 0.05:
+            elif setting.packs and not repository_id and rng.random() < 0.05:
                 body = self._replacement(node, number) or body
         encoded = command(body, number, first_seen_ms=node.clock_ms())
         packs = tuple(need.digest for need in pack_needs(encoded))
         request = Request(encoded.request_id, group, encoded, packs)
         self.requests.append(request)
-        self._stage(request, node)
-        self.attempt(request, node)
+        self._stage(group, packs, node)
         return request
 
-    def _transaction(self, number: int) -> log_pb2.Transaction:
+    def _transaction(self, number: int, repository_id: str) -> log_pb2.Transaction:
         rng, setting = self._rng, self._cluster.setting
         kind = rng.random()
         if kind < 0.5:  # its own ref: a second application would be refused
@@ -109,7 +116,7 @@ class Clients:
             change = update(f"refs/heads/shared{rng.randint(0, 5)}", number, any_old=True)
         else:
             change = update(f"refs/heads/shared{rng.randint(0, 5)}", number, old=number - 1)
-        result = transaction(change, repository_id=rng.choice(_REPOSITORIES))
+        result = transaction(change, repository_id=repository_id)
         if setting.payload_bytes_max:
             result.push_options.append("x" * rng.randint(0, setting.payload_bytes_max))
         assert oid(number)
@@ -142,13 +149,14 @@ class Clients:
             added=[ahead(added)],
         )
 
-    def _stage(self, request: Request, node: Node) -> None:
+    def _stage(self, group: int, packs: Sequence[bytes], node: Node) -> None:
         """The packs go to the nodes before the entry does; some miss them, sometimes the leader."""
-        if not request.packs:
+        if not packs:
             return
         for other in self._cluster.nodes.values():
             if other is node or (other.life and self._rng.random() < 0.75):
-                self._give_packs(request, other)
+                for digest in packs:
+                    other.packs.stage(group, digest)
 
     def _give_packs(self, request: Request, node: Node) -> None:
         for digest in request.packs:
@@ -158,19 +166,59 @@ class Clients:
         """Proposes it on `node`."""
         assert node.host is not None
         rng, events = self._rng, self._cluster.events
-        request.attempts += 1
-        request.open += 1
         self.proposals += 1
-        # Makes attempts different in the log.
-        request.command.actor = f"client, attempt {request.attempts}"
-        payload = request.command.SerializeToString(deterministic=True)
         timeout_s = 2.0 if self.settling else rng.choice((0.02, 0.5, 2.0, 3.0))
-        attempt = Attempt(request, request.attempts, node, node.life, events.now + timeout_s)
-        self._cluster.rules.attempts[request.group, payload] = attempt
-        self._open[attempt] = None
+        members = [request, *self._company(request, node)]
+        rng.shuffle(members)
+        attempts = []
+        for member in members:
+            member.attempts += 1
+            member.open += 1
+            # Makes attempts different in the log.
+            member.command.actor = f"client, attempt {member.attempts}"
+            attempts.append(
+                Attempt(member, member.attempts, node, node.life, events.now + timeout_s)
+            )
+        proposed = self._shared(members, node) if len(members) > 1 else request.command
+        payload = proposed.SerializeToString(deterministic=True)
+        self._cluster.rules.attempts[request.group, payload] = attempts
+        self._open.update(dict.fromkeys(attempts))
         future = node.host.propose(request.group, payload, timeout_s)
-        future.add_done_callback(functools.partial(self._told, attempt, payload))
+        for attempt in attempts:
+            future.add_done_callback(functools.partial(self._told, attempt, payload))
         node.wake()
+
+    def _company(self, request: Request, node: Node) -> list[Request]:
+        """The requests that share the entry of this attempt: new ones, and repeats."""
+        rng, repository_id = self._rng, request.command.transaction.repository_id
+        if self.settling or not repository_id or rng.random() >= self._cluster.setting.share_odds:
+            return []
+        repeats = [
+            other
+            for other in self.requests[-6:]
+            if other is not request
+            and other.command.transaction.repository_id == repository_id
+            and rng.random() < 0.3
+        ]
+        for other in repeats:
+            self._give_packs(other, node)
+        new = [self._new(node, request.group, repository_id) for _ in range(rng.randint(1, 2))]
+        return repeats + new
+
+    def _shared(self, requests: Sequence[Request], node: Node) -> log_pb2.Command:
+        """In schedules with packs, one pack holds the objects of all that have no pack yet."""
+        self._cluster.count("shared entries")
+        with_packs = self._cluster.setting.packs
+        members = [
+            (one.command, with_packs and not one.command.transaction.packs_added)
+            for one in requests
+        ]
+        if not any(in_packs for _, in_packs in members):
+            return share_entry(members)
+        pack = self._pack(len(self.requests))
+        if pack.encoding == log_pb2.PACK_ENCODING_FILE:
+            self._stage(requests[0].group, [pack.digest], node)
+        return share_entry(members, [pack])
 
     # ---- being told
 
@@ -211,11 +259,11 @@ class Clients:
         entry = rules.committed.get(key)
         if entry is None or entry.data != payload or entry.term != verdict.term:
             raise Violation(f"verdicts: {attempt} was acknowledged as {verdict.index}: {entry}")
-        answer = verdict.result.SerializeToString(deterministic=True)
-        if rules.results.get(key) != answer:
+        if rules.results.get(key) != verdict.result.SerializeToString(deterministic=True):
             raise Violation(f"verdicts: {attempt} got another result than the state gave")
         rules.acknowledged[request.group] = max(rules.acknowledged[request.group], verdict.index)
-        if verdict.result.rejection.reason == log_pb2.REJECTION_REASON_REQUEST_EXPIRED:
+        answer = rules.answers[key][request.id]
+        if answer.rejection.reason == log_pb2.REJECTION_REASON_REQUEST_EXPIRED:
             request.given_up = True  # unknown for ever; only with clocks beyond the window
             return
         if request.answer not in (None, answer) and not rules.may_expire:
@@ -290,7 +338,7 @@ class Clients:
             if request.answer is not None:
                 if index is None:
                     raise Violation("durability: an acknowledged request is nowhere")
-                first = rules.results.get((request.group, index), request.answer)
+                first = rules.first_answer(request.group, request.id) or request.answer
                 if first != request.answer and not rules.may_expire:
                     raise Violation(f"exactly once: the answer is not the one of entry {index}")
             elif request.open:

@@ -349,6 +349,15 @@ MUTATIONS: dict[str, Change] = {
     "request ids are not remembered": source(
         machine, "_apply_once", "known = batch.result(command.request_id, scope)", "known = None"
     ),
+    "members of a shared entry get each other's results": source(
+        machine, "_apply_shared", "effects.append(applied)", "effects.insert(0, applied)"
+    ),
+    "the pack of a shared entry is not written": source(
+        machine, "_apply_shared", "for pack in one.store)", "for pack in ())"
+    ),
+    "a start does not write the pack of a shared entry again": source(
+        inline_packs, "_packs_of", "command_scope(command)", "command.transaction.repository_id"
+    ),
     "one clock is enough": source(
         _Commands, "_append", "self._log_time.entry_time_ms()", "engine.clock_ms()"
     ),

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any
 
 from quorepo.cluster.raft.configuration import voters_of
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state.shared_entries import commands_in, results_in
 from quorepo.internal.v1 import log_pb2
 from simulation.events import Violation
 
@@ -33,12 +34,13 @@ class Rules:
         self.broken: list[str] = []
         self.entries: dict[tuple[int, int, int], tuple[bytes, int]] = {}
         self.committed: dict[tuple[int, int], Entry] = {}
-        self.attempts: dict[tuple[int, bytes], Attempt] = {}
+        self.attempts: dict[tuple[int, bytes], list[Attempt]] = {}  # several: a shared entry
         self.commit_terms: dict[tuple[int, int], int] = {}  # of the leader that committed it
         self.committed_attempts: dict[tuple[int, bytes], int] = {}
         self.first_index: dict[tuple[int, bytes], int] = {}  # of each request id
-        self.request_of: dict[tuple[int, int], bytes] = {}
+        self.requests_of: dict[tuple[int, int], list[bytes]] = {}
         self.results: dict[tuple[int, int], bytes] = {}
+        self.answers: dict[tuple[int, int], dict[bytes, log_pb2.Result]] = {}  # by request id
         self.revisions: dict[tuple[int, str], int] = {}
         self.counted = dict.fromkeys(groups, 1)  # up to where revisions were counted
         self.digests: dict[tuple[int, int], bytes] = {}
@@ -123,16 +125,17 @@ class Rules:
         self.committed[key] = entry
         if entry.kind != "command":
             return
-        attempt = self.attempts.get((group, entry.data))
-        if attempt is None:
+        attempts = self.attempts.get((group, entry.data))
+        if attempts is None:
             raise Violation(f"invention: {entry} was never proposed")
         before = self.committed_attempts.setdefault((group, entry.data), index)
         if before != index:
-            raise Violation(f"exactly once: {attempt} is entry {before} and {index}")
-        if attempt.verdict == "not applied":
-            raise Violation(f"verdicts: {attempt} was refused and is committed as {index}")
-        self.first_index.setdefault((group, attempt.request.id), index)
-        self.request_of[key] = attempt.request.id
+            raise Violation(f"exactly once: {attempts[0]} is entry {before} and {index}")
+        for attempt in attempts:
+            if attempt.verdict == "not applied":
+                raise Violation(f"verdicts: {attempt} was refused and is committed as {index}")
+            self.first_index.setdefault((group, attempt.request.id), index)
+        self.requests_of[key] = [attempt.request.id for attempt in attempts]
 
     # ---- state
 
@@ -150,16 +153,27 @@ class Rules:
                     raise Violation(f"state: two replicas have different results of {index}")
                 continue
             self.results[group, index] = data
-            original = self.first_index[group, self.request_of[group, index]]
-            expired = result.rejection.reason == _EXPIRED
-            if expired and not self.may_expire:
-                raise Violation(f"clocks: entry {index} was refused as expired")
-            if expired:
-                continue
-            first_data = self.results.get((group, original), data)
-            if first_data != data and not self._expired(group, original):
-                raise Violation(f"exactly once: entry {index} repeats {original}, otherwise")
+            ids = self.requests_of[group, index]
+            self.answers[group, index] = dict(zip(ids, results_in(result), strict=True))
+            for request_id, answer in self.answers[group, index].items():
+                self._check_answer(group, index, request_id, answer)
         self._check_revisions(group)
+
+    def first_answer(self, group: int, request_id: bytes) -> log_pb2.Result | None:
+        """What the first entry with this request gave it, if any replica has told of that."""
+        return self.answers.get((group, self.first_index[group, request_id]), {}).get(request_id)
+
+    def _check_answer(
+        self, group: int, index: int, request_id: bytes, answer: log_pb2.Result
+    ) -> None:
+        if answer.rejection.reason == _EXPIRED:
+            if not self.may_expire:
+                raise Violation(f"clocks: entry {index} was refused as expired")
+            return
+        first = self.first_answer(group, request_id) or answer
+        if first != answer and first.rejection.reason != _EXPIRED:
+            original = self.first_index[group, request_id]
+            raise Violation(f"exactly once: entry {index} repeats {original}, otherwise")
 
     def _check_revisions(self, group: int) -> None:
         """In the order of the log. What a replica applied right before its end, and no other one
@@ -169,22 +183,18 @@ class Rules:
             index += 1
             if entry.kind != "command":
                 continue
-            data = self.results.get((group, index))
-            if data is None:
+            answers = self.answers.get((group, index))
+            if answers is None:
                 return
-            result = log_pb2.Result.FromString(data)
-            original = self.first_index[group, self.request_of[group, index]]
-            if original == index and result.rejection.reason != _EXPIRED:
-                self._note_revision(group, index, result)
+            for command in commands_in(log_pb2.Command.FromString(entry.data)):
+                if self.first_index[group, command.request_id] == index:
+                    self._note_revision(group, index, command, answers[command.request_id])
             self.counted[group] = index
 
-    def _expired(self, group: int, index: int) -> bool:
-        result = log_pb2.Result.FromString(self.results[group, index])
-        return result.rejection.reason == _EXPIRED
-
-    def _note_revision(self, group: int, index: int, result: log_pb2.Result) -> None:
+    def _note_revision(
+        self, group: int, index: int, command: log_pb2.Command, result: log_pb2.Result
+    ) -> None:
         """A repository's revision advances by one with every effective transaction."""
-        command = log_pb2.Command.FromString(self.committed[group, index].data)
         if result.WhichOneof("kind") == "repository":
             repository, revision = command.replace_packs.repository_id, result.repository.revision
             effective = True

@@ -66,6 +66,7 @@ class Setting:
     requests: int
     payload_bytes_max: int
     burst_max: int
+    share_odds: float  # that an attempt at a transaction shares its entry with others
 
     @classmethod
     def draw(cls, rng: random.Random) -> Setting:
@@ -116,4 +117,5 @@ class Setting:
             requests=rng.randint(140, 170),
             payload_bytes_max=rng.choice((0, 0, 300, 5000)),
             burst_max=rng.choice((1, 4, 20)),
+            share_odds=rng.choice((0.0, 0.2)),
         )
