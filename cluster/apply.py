@@ -34,6 +34,7 @@ from quorepo.storage.disk.layout import (
     retire_packs,
     retire_repository,
 )
+from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.disk.links import CopyFailed
 from quorepo.storage.disk.unsynced_packs import spare_file, store_pack, sync_packs
 from quorepo.storage.logs import fields
@@ -236,6 +237,7 @@ class ApplyThread:
         held: DurablePacks,
     ) -> None:
         self._stores = stores  # a group is paused while its store is exchanged
+        self._layouts = layouts
         self._held = held
         self._actions = {
             group: DiskActions(
@@ -275,6 +277,7 @@ class ApplyThread:
         store = self._stores[group]
         store.sync_files = self._actions[group].sync
         store.on_difference = functools.partial(self.on_difference, group)
+        store.on_lfs_files = functools.partial(self._look_for, group)
         self._actions[group].forget()
         self._actions[group].tidy(store)
         self.on_change()
@@ -305,6 +308,12 @@ class ApplyThread:
         self._held.discard(group, digest)
         self._lost = self._held.on_lost is not None
         return self._lost
+
+    def _look_for(self, group: int, oids: Sequence[bytes]) -> None:
+        """Reports the added LFS files that this disk has lost, or that no node had."""
+        for oid in oids:
+            if not self._layouts[group].lfs_path(oid).exists():
+                self._note_lost(group, lfs_name(oid))
 
     def resume(self, group: int) -> None:
         """Continues with the group's current store."""

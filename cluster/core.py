@@ -32,6 +32,7 @@ from quorepo.cluster.disk.disk_probe import DiskProbe
 from quorepo.cluster.disk.divergence import watch_divergence
 from quorepo.cluster.disk.identity import NodeIdentity
 from quorepo.cluster.disk.opening import NodeDisk, founding_configuration, open_disk
+from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.addresses import (
     announce_address,
     find_moved,
@@ -282,7 +283,8 @@ class _Core:
         stack.push_async_callback(gate.close)
         stack.push_async_callback(driver.close)
         stack.push_async_callback(upkeep.close)
-
+        self._service.lfs = LfsCopies(driver, packs, disk.layouts)
+        stack.push_async_callback(self._service.lfs.close)
         self._background.spawn(self._register(driver), "register")
         self._begin_work(handshake, upkeep, host, boot)
 

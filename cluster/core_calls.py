@@ -44,6 +44,8 @@ METHODS: Final = (
     ("ReadIndex", core_pb2.CoreReadIndexRequest, core_pb2.CoreReadIndexResponse),
     ("Propose", core_pb2.ProposeRequest, core_pb2.ProposeResponse),
     ("ProposeMany", core_pb2.ProposeManyRequest, core_pb2.ProposeManyResponse),
+    ("ReplicateLfsFiles", core_pb2.ReplicateLfsFilesRequest, core_pb2.ReplicateLfsResponse),
+    ("ReplicateLfsUpload", core_pb2.ReplicateLfsUploadRequest, core_pb2.ReplicateLfsResponse),
 )
 _NUMBERS: Final[dict[type, int]] = {asked: number for number, (_, asked, _) in enumerate(METHODS)}
 

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from concurrent.futures import Future
 from pathlib import Path
 from typing import Any, NoReturn
@@ -21,6 +21,7 @@ from quorepo.cluster.core_calls import (
     NO_MAJORITY_STEP,
     serve_calls,
 )
+from quorepo.cluster.lfs_copies import LfsCopies
 from quorepo.cluster.members.admission import Admission
 from quorepo.cluster.members.member_calls import MemberCalls
 from quorepo.cluster.packs.exchange import PackExchange
@@ -37,6 +38,7 @@ from quorepo.storage.errors import (
     InvalidArgument,
     QuorepoError,
     Rejected,
+    StorageFull,
     Unavailable,
 )
 from quorepo.storage.logs import Work, fields, work_for
@@ -51,6 +53,7 @@ _OUTCOMES = {
     Outcome.APPLIED: core_pb2.OUTCOME_APPLIED,
     Outcome.UNKNOWN: core_pb2.OUTCOME_UNKNOWN,
 }
+_ADD_LFS_FILES = log_pb2.Command(add_lfs_files=log_pb2.AddLfsFiles())
 _TRY_AGAIN = "try again"
 _UPGRADE = "install the newer quorepo on the nodes that quorepo node list shows with an older level"
 # The message and the next step for each reason of the engine (`raft.interface.Proposal`).
@@ -121,6 +124,7 @@ class CoreService(core_pb2_grpc.CoreServicer):
         self.is_disk_full: Callable[[], bool] = lambda: False
         self._reported = core_pb2.ReportAccessRequest()
         self.admission: Admission | None = None
+        self.lfs: LfsCopies | None = None
         self.feed: ArchiveFeed | None = None  # only with a backup.url
 
     def serve(
@@ -283,6 +287,33 @@ class CoreService(core_pb2_grpc.CoreServicer):
         await self._checks.check(request.group, body, ahead=True)
         left_s = max(1.0, timeout_s - (time.monotonic() - started))
         return await self._driver.replicate_replacement(request.group, need, command, left_s)
+
+    async def ReplicateLfsFiles(
+        self, request: core_pb2.ReplicateLfsFilesRequest, context: Context
+    ) -> core_pb2.ReplicateLfsResponse:
+        return await self._replicate_lfs(request.group, lambda lfs: lfs.replicate_files(request))
+
+    async def ReplicateLfsUpload(
+        self, request: core_pb2.ReplicateLfsUploadRequest, context: Context
+    ) -> core_pb2.ReplicateLfsResponse:
+        return await self._replicate_lfs(request.group, lambda lfs: lfs.replicate_upload(request))
+
+    async def _replicate_lfs(
+        self, group: int, work: Callable[[LfsCopies], Awaitable[None]]
+    ) -> core_pb2.ReplicateLfsResponse:
+        if self._driver is None or self.lfs is None or group not in self._stores:
+            refusal = _not_applied(self._not_serving(group), _TRY_AGAIN)
+            return core_pb2.ReplicateLfsResponse(refusal=refusal)
+        if too_old := self._driver.refusal_by_level(_ADD_LFS_FILES):
+            return core_pb2.ReplicateLfsResponse(refusal=_response(too_old))
+        try:
+            await work(self.lfs)
+        except QuorepoError as error:
+            return core_pb2.ReplicateLfsResponse(
+                refusal=_not_applied(error.message, error.next_step or _TRY_AGAIN),
+                no_room=isinstance(error, StorageFull),
+            )
+        return core_pb2.ReplicateLfsResponse()
 
     async def GetStatus(
         self, request: core_pb2.CoreStatusRequest, context: Context

@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import functools
 import logging
 import sys
 import time
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from typing import Any, Protocol
 
 from quorepo.cluster.client_request import asked_as
 from quorepo.cluster.packs.gate import pack_header, pack_needs, packs_inside
@@ -40,6 +41,8 @@ _DISK_FULL_RETRIED_S = 2.0
 # and two files, for half a minute or more if the replica hangs.
 _LEFT_COPIES_MAX = 8
 _NOT_RETRIED = frozenset({"too-large", "denied", "stopped"})
+
+Copy = Callable[[PeerAddress], Coroutine[Any, Any, None]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -194,12 +197,42 @@ class ProposalDriver:
         background, a few to each. Raises Unavailable when no majority took it in `timeout_s`
         seconds: nothing was changed.
         """
+        copy = functools.partial(self._stager.stage, header=pack_header(group, need))
+        return await self.replicate(group, copy, timeout_s)
+
+    async def replicate(
+        self,
+        group: int,
+        copy: Copy,
+        timeout_s: float,
+        holders: Iterable[str] = (),
+        what: str = "pack",
+    ) -> Sequence[str]:
+        """`replicate_pack` for anything that `copy` brings to a peer. The replicas in `holders`
+        have it already."""
         tasks: dict[str, asyncio.Task[object]] = {}
         try:
-            return await self._replicate(group, need, time.monotonic() + timeout_s, tasks)
+            deadline = time.monotonic() + timeout_s
+            held = {self._replica_id, *holders}
+            return await self._replicate(group, copy, deadline, tasks, held, what)
         finally:
             for replica, task in tasks.items():
                 self._leave(replica, task)
+
+    def other_voters(self, group: int) -> dict[str, PeerAddress]:
+        """The other replicas that count for a majority and store packs, by id."""
+        return {
+            replica.replica_id: PeerAddress(replica.node, replica.peer_address)
+            for replica in self._host.status(group).configuration.replicas
+            if replica.votes and replica.stores_packs and replica.replica_id != self._replica_id
+        }
+
+    def refusal_by_level(self, command: log_pb2.Command) -> Answer | None:
+        """The answer for a command that a member is known to be too old for; else None."""
+        held = None if self._levels is None else self._levels.held_back(command)
+        if held is None or held.passes:
+            return None
+        return Answer(Outcome.NOT_APPLIED, reason=held.reason, needs_level=True)
 
     def _leave(self, replica: str, copy: asyncio.Task[object]) -> None:
         """Lets a copy continue in the background, or cancels it if too many do. The replica then
@@ -212,10 +245,15 @@ class ProposalDriver:
             copy.add_done_callback(left.discard)
 
     async def _replicate(
-        self, group: int, need: PackNeed, deadline: float, tasks: dict[str, asyncio.Task[object]]
+        self,
+        group: int,
+        copy: Copy,
+        deadline: float,
+        tasks: dict[str, asyncio.Task[object]],
+        holders: set[str],
+        what: str,
     ) -> Sequence[str]:
         """`tasks`: the copies under way, by replica."""
-        holders = {self._replica_id}
         failures: dict[str, str] = {}
         while True:
             status = self._host.status(group)
@@ -223,8 +261,8 @@ class ProposalDriver:
                 names = {r.replica_id: r.node for r in status.configuration.replicas}
                 return sorted(names[h] for h in holders if h in names)
             if (left := deadline - time.monotonic()) <= 0:
-                raise Unavailable(_why_not_enough(status, holders, failures))
-            self._start_copies(status, need, group, holders, tasks)
+                raise Unavailable(_why_not_enough(status, holders, failures, what))
+            self._start_copies(status, copy, holders, tasks)
             pending = list(tasks.values())
             if pending:
                 await asyncio.wait(
@@ -285,17 +323,15 @@ class ProposalDriver:
     def _start_copies(
         self,
         status: GroupStatus,
-        need: PackNeed,
-        group: int,
+        copy: Copy,
         holders: set[str],
         tasks: dict[str, asyncio.Task[object]],
     ) -> None:
-        header = pack_header(group, need)
         for replica in status.configuration.replicas:
             wanted = replica.stores_packs and replica.replica_id not in holders
             if wanted and replica.replica_id not in tasks:
                 task: asyncio.Task[object] = asyncio.create_task(
-                    self._stager.stage(PeerAddress(replica.node, replica.peer_address), header)
+                    copy(PeerAddress(replica.node, replica.peer_address))
                 )
                 tasks[replica.replica_id] = task
                 self._background.add(task)
@@ -332,13 +368,15 @@ def _enough(status: GroupStatus, holders: set[str]) -> bool:
     return status.leader is not None and status.leader in holders and 2 * held > len(voters)
 
 
-def _why_not_enough(status: GroupStatus, holders: set[str], failures: dict[str, str]) -> str:
+def _why_not_enough(
+    status: GroupStatus, holders: set[str], failures: dict[str, str], what: str = "pack"
+) -> str:
     voters = [r for r in status.configuration.replicas if r.votes]
     held = sum(1 for voter in voters if voter.replica_id in holders)
     causes = "; ".join(f"{replica}: {text}" for replica, text in sorted(failures.items()))
     lead = "no leader is known" if status.leader is None else "the leader may lack it"
     return (
-        f"the pack is on {held} of {len(voters)} replicas and {lead}"
+        f"the {what} is on {held} of {len(voters)} replicas and {lead}"
         + (f" ({causes})" if causes else "")
         + "; nothing was changed"
     )

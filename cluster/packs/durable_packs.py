@@ -2,8 +2,9 @@
 
 A pack counts once both its files are fsynced under their digest, in quarantine or in any repository
 of the group (apply links it from there when the same bytes were pushed to two repositories), or
-once apply has written them from an entry that the journal keeps until they are fsynced. Must not
-touch the disk after the scan: it is asked on the Raft thread.
+once apply has written them from an entry that the journal keeps until they are fsynced. An LFS
+file counts under its `lfs_name`. Must not touch the disk after the scan: it is asked on the Raft
+thread.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from collections.abc import Callable, Mapping
 
 from quorepo.storage.disk.inventory import held_packs
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir
+from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
+from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.errors import Unavailable
 
 _COMING_MAX = 100_000  # far more than a log has ahead of apply
@@ -78,5 +81,9 @@ class DurablePacks:
         held = cls()
         for group, layout in layouts.items():
             fsync_dir(layout.quarantine)
-            held._digests[group] = held_packs(layout)
+            folders = lfs_folders(layout)
+            fsync_paths([*folders, layout.lfs] if folders else [])
+            held._digests[group] = held_packs(layout) | {
+                lfs_name(oid) for folder in folders for oid in lfs_oids_in(folder)
+            }
         return held

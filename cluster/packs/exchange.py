@@ -1,8 +1,8 @@
 """Packs between nodes: staging them ahead of a transaction, fetching the ones that are missing.
 
-A pack is held once both files are durable in quarantine under their digest. All file work runs on
-threads of its own, so that no fsync holds up the event loop. Must not know of Raft or of what is in
-a pack.
+A pack is held once both files are durable in quarantine under their digest. An LFS file travels as
+a pack without an index. All file work runs on threads of its own, so that no fsync holds up the
+event loop. Must not know of Raft or of what is in a pack.
 """
 
 from __future__ import annotations
@@ -12,10 +12,19 @@ import contextlib
 import dataclasses
 import errno
 import functools
+import hashlib
 import logging
 import random
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, TypeVar
 
@@ -30,10 +39,18 @@ from quorepo.cluster.packs.pack_files import (
     PackWriter,
     check_header,
     is_on_disk,
+    writer_for,
 )
 from quorepo.cluster.peer.clients import PeerAddress, PeerClients, from_rpc_error
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import (
+    LfsWriter,
+    check_content,
+    described,
+    lfs_name,
+    store_lfs_files,
+)
 from quorepo.storage.errors import (
     NO_ROOM,
     CorruptPack,
@@ -122,6 +139,50 @@ class PackExchange:
         """File work of others under the same rules: only a full disk is survived (StorageFull)."""
         return await self._files.write(function, *arguments)
 
+    async def read_file(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Reading for others. Raises Unavailable, DamagedPack."""
+        return await self._files.read(function, *arguments)
+
+    # ---- small LFS files, many in one call
+
+    async def keep_lfs_files(
+        self, request: peer_pb2.StageLfsFilesRequest, *, from_peer: bool = False
+    ) -> None:
+        """Stores the files durably. Checks those `from_peer`; this node's edge has checked its own.
+
+        Raises InvalidArgument, StorageFull, FatalError.
+        """
+        group, layout = request.group, self._layout(request.group)
+        contents = {file.oid: file.content for file in request.files}
+        size, action = sum(map(len, contents.values())), "stage_in" if from_peer else "keep"
+
+        def store() -> None:
+            for oid, content in contents.items() if from_peer else ():
+                check_content(oid, len(content), hashlib.sha256(content).digest(), len(content))
+            store_lfs_files(layout, contents)
+
+        with self._observe(action):
+            self._check_room(group, size)
+            # A fetch for the gate waits for these bytes. These bytes wait for no fetch.
+            keys = [(group, lfs_name(oid)) for oid in contents]
+            with self._announced([key for key in keys if key not in self._arrivals]):
+                await self._files.write(store)
+                for key in keys:
+                    self._held.add(*key)
+        self._metrics.pack_bytes.labels(action).inc(size)
+
+    async def stage_lfs_files(
+        self, peer: PeerAddress, request: peer_pb2.StageLfsFilesRequest
+    ) -> None:
+        """Copies the files to `peer`; durable there on return. Raises as `stage`."""
+        with self._observe("stage_out"):
+            stub: Any = self._clients.stub(peer)
+            try:
+                await stub.StageLfsFiles(request, timeout=self._limits.transfer_timeout_s)
+            except aio.AioRpcError as error:
+                raise from_rpc_error(peer, error) from error
+        self._metrics.pack_bytes.labels("stage_out").inc(request.ByteSize())
+
     # ---- this node's own packs
 
     async def adopt(self, header: peer_pb2.PackHeader) -> None:
@@ -158,24 +219,43 @@ class PackExchange:
         check_header(header, self._limits.pack_bytes_max)
         with self._observe("stage_out") as outcome:
             async with self._reading(header) as reader:
-                call: Any = self._clients.stub(peer).StagePack(timeout=self._timeout_s(header))
-                try:
-                    response = await self._send(call, header, reader)
-                except aio.AioRpcError as error:
-                    raise from_rpc_error(peer, error) from error
-                finally:
-                    call.cancel()
+                batches = self._batches(reader)
+                response = await self._stage(peer, header, batches, self._timeout_s(header))
             if response.already_held:
                 outcome.word = "already_held"
 
+    async def stream(
+        self, peer: PeerAddress, header: peer_pb2.PackHeader, batches: AsyncIterator[bytes]
+    ) -> None:
+        """`stage` for a file that still arrives on this node."""
+        growing = peer_pb2.PackHeader(growing=True)
+        growing.MergeFrom(header)
+        with self._observe("stage_out"):
+            await self._stage(peer, growing, batches, _PACED_TIMEOUT_S)
+
+    async def _stage(
+        self,
+        peer: PeerAddress,
+        header: peer_pb2.PackHeader,
+        batches: AsyncIterator[bytes],
+        timeout_s: float,
+    ) -> peer_pb2.StagePackResponse:
+        call: Any = self._clients.stub(peer).StagePack(timeout=timeout_s)
+        try:
+            return await self._send(call, header, batches)
+        except aio.AioRpcError as error:
+            raise from_rpc_error(peer, error) from error
+        finally:
+            call.cancel()
+
     async def _send(
-        self, call: Any, header: peer_pb2.PackHeader, reader: PackReader
+        self, call: Any, header: peer_pb2.PackHeader, batches: AsyncIterator[bytes]
     ) -> peer_pb2.StagePackResponse:
         response: peer_pb2.StagePackResponse
         enough = asyncio.ensure_future(call.initial_metadata())  # see `_drain`
         try:
             await call.write(peer_pb2.StagePackRequest(header=header))
-            async for chunk in self._chunks(reader):
+            async for chunk in self._chunks(batches):
                 if enough.done():
                     break
                 await call.write(peer_pb2.StagePackRequest(chunk=chunk))
@@ -205,7 +285,7 @@ class PackExchange:
             raise InvalidArgument(f"offset {request.offset} is behind the end")
         with self._observe("fetch_out"):
             async with self._reading(header, request.offset) as reader:
-                async for chunk in self._chunks(reader):
+                async for chunk in self._chunks(self._batches(reader)):
                     await write(peer_pb2.FetchPackResponse(chunk=chunk))
                     self._metrics.pack_bytes.labels("fetch_out").inc(len(chunk))
             for derived in await self._derived(header):
@@ -229,10 +309,14 @@ class PackExchange:
         finally:
             self._files.soon(reader.close)
 
-    async def _chunks(self, reader: PackReader) -> AsyncIterator[bytes]:
+    async def _batches(self, reader: PackReader) -> AsyncIterator[bytes]:
         """The rest of a pack and its index; a thread reads a batch at a time."""
-        size = self._limits.chunk_bytes
         while batch := await self._files.read(reader.read, self._limits.batch_bytes):
+            yield batch
+
+    async def _chunks(self, batches: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        size = self._limits.chunk_bytes
+        async for batch in batches:
             if self._pace is not None:
                 await self._pace(len(batch))
             for start in range(0, len(batch), size):
@@ -288,7 +372,8 @@ class PackExchange:
     ) -> bool:
         """Stores a staged pack durably; true when it was here before."""
         layout = self._layout(header.group)
-        async with self._arriving(header):
+        # No other arrival of the file waits for a client.
+        async with contextlib.nullcontext() if header.growing else self._arriving(header):
             if await self._has(layout, header):
                 return True
             async with self._incoming_pack(layout, header, "stage_in") as incoming:
@@ -390,7 +475,7 @@ class PackExchange:
                         "fetched pack is damaged", extra=fields(peer=peer.node, error=problem)
                     )
                     await incoming.restart()
-        told = f"pack {header.digest.hex()} could not be fetched: {problem}"
+        told = f"{described(header.digest)} could not be fetched: {problem}"
         nowhere = all(v in (*_LACKS_IT, grpc.StatusCode.UNAVAILABLE) for v in verdicts.values())
         if nowhere and peers and verdicts[peers[0]] in _LACKS_IT:
             raise PackLost(told)
@@ -418,12 +503,18 @@ class PackExchange:
         key = (header.group, header.digest)
         while (other := self._arrivals.get(key)) is not None:
             await asyncio.wait([other])
+        with self._announced([key]):
+            yield
+
+    @contextlib.contextmanager
+    def _announced(self, keys: Sequence[tuple[int, bytes]]) -> Iterator[None]:
         done = asyncio.get_running_loop().create_future()
-        self._arrivals[key] = done
+        self._arrivals.update(dict.fromkeys(keys, done))
         try:
             yield
         finally:
-            del self._arrivals[key]
+            for key in keys:
+                del self._arrivals[key]
             done.set_result(None)
 
     @contextlib.asynccontextmanager
@@ -434,11 +525,12 @@ class PackExchange:
         check_room = functools.partial(self._check_room, header.group)
         # What was promised room before has to fit as well, or both would end half way.
         check_room(size + sum(incoming.missing_bytes for incoming in self._coming))
-        writer = PackWriter(layout, header)
+        writer = writer_for(layout, header)
         incoming = _IncomingPack(
             writer, self._files.write, self._limits.batch_bytes, size, check_room
         )
-        self._coming.add(incoming)
+        if not header.growing:  # a slow client must not keep room from the pushes
+            self._coming.add(incoming)
         try:
             yield incoming
             self._held.add(header.group, header.digest)
@@ -492,7 +584,7 @@ class _IncomingPack:
 
     def __init__(
         self,
-        writer: PackWriter,
+        writer: PackWriter | LfsWriter,
         run: Callable[..., Awaitable[None]],
         batch_bytes: int,
         size_bytes: int,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import functools
 import logging
 from collections.abc import Callable, Sequence
@@ -18,6 +19,7 @@ from quorepo.cluster.state.levels import LEVEL, level_of
 from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.cluster.state.shared_entries import pushed_packs
 from quorepo.internal.v1 import log_pb2, peer_pb2
+from quorepo.storage.disk.lfs_files import lfs_name, lfs_oid
 from quorepo.storage.errors import FatalError, QuorepoError, Unavailable
 from quorepo.storage.logs import Work, fields, work_for
 
@@ -26,6 +28,7 @@ log = logging.getLogger(__name__)
 _RETRY_INTERVAL_S = 0.2
 # A wrong replacement stays wrong: the log waits for an operator, or for a leader that drops it.
 _REFUSED_INTERVAL_S = 30.0
+_LFS_FETCHES_MAX = 16  # at a time; the entries of one message may name thousands of files
 
 
 class UncheckedReplacement(PackNeed):
@@ -34,8 +37,11 @@ class UncheckedReplacement(PackNeed):
 
 
 def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
-    """The packs that a command adds and does not bring along."""
+    """The packs and LFS files that a command adds and does not bring along."""
     match command.WhichOneof("kind"):
+        case "add_lfs_files":
+            added = command.add_lfs_files
+            return [lfs_need(added.repository_id, file, asked_as(command)) for file in added.files]
         case "transaction" | "shared_entry":
             packs: Sequence[log_pb2.PackAddition] = pushed_packs(command)
         case "replace_packs":
@@ -56,6 +62,11 @@ def pack_needs(command: log_pb2.Command) -> list[PackNeed]:
         for pack in packs
         if pack.encoding != log_pb2.PACK_ENCODING_INLINE
     ]
+
+
+def lfs_need(repository_id: str, file: log_pb2.LfsFile, request_id: bytes = b"") -> PackNeed:
+    """An LFS file as a pack without an index."""
+    return PackNeed(repository_id, lfs_name(file.oid), b"", file.size, 0, request_id)
 
 
 def packs_inside(command: log_pb2.Command) -> list[log_pb2.PackAddition]:
@@ -110,6 +121,7 @@ class StagedPackGate:
         self._checks = checks
         self._level = level
         self._running: dict[bytes, asyncio.Task[None]] = {}
+        self._lfs_fetches = asyncio.Semaphore(_LFS_FETCHES_MAX)
         self._lost: set[tuple[int, bytes]] = set()  # packs that no node had when asked
 
     def missing(self, group: int, data: bytes) -> Sequence[PackNeed]:
@@ -159,7 +171,9 @@ class StagedPackGate:
     async def _fetch(self, group: int, need: PackNeed, from_replica: str) -> None:
         work_for(Work(need.request_id))
         try:
-            await self._fetcher.fetch(self._sources(group, from_replica), pack_header(group, need))
+            async with self._lfs_fetches if lfs_oid(need.digest) else contextlib.nullcontext():
+                sources = self._sources(group, from_replica)
+                await self._fetcher.fetch(sources, pack_header(group, need))
         except PackLost as error:
             log.error(
                 "no node has a pack that the log names",

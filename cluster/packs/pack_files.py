@@ -12,7 +12,7 @@ import itertools
 import os
 import threading
 import uuid
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from quorepo.cluster.state.pack_table import pack_holders
@@ -23,6 +23,7 @@ from quorepo.storage.disk.layout import (
     fsync_dir,
     pack_copies,
 )
+from quorepo.storage.disk.lfs_files import LfsWriter, described, is_lfs_file_there, lfs_oid
 from quorepo.storage.disk.syncing import fsync_together
 from quorepo.storage.errors import CorruptPack, InvalidArgument, NotFound, QuorepoError
 from quorepo.storage.failpoints import failpoint
@@ -31,12 +32,22 @@ _DIGEST_BYTES = 32
 
 
 def check_header(header: peer_pb2.PackHeader, pack_bytes_max: int) -> None:
-    """Raises InvalidArgument unless the header can be that of a pack."""
+    """Raises InvalidArgument unless the header can be that of a pack or of an LFS file."""
+    if lfs_oid(header.digest) is not None and not header.index_bytes:
+        return  # the edge has limited its size, and the file may be empty
     if len(header.digest) != _DIGEST_BYTES or len(header.index_digest) != _DIGEST_BYTES:
         raise InvalidArgument("a pack and its index are named by 32 bytes each")
     for what, size in (("pack", header.pack_bytes), ("index", header.index_bytes)):
         if not 0 < size <= pack_bytes_max:
             raise InvalidArgument(f"{what} of {size} bytes; 1 to {pack_bytes_max} are accepted")
+
+
+def writer_for(layout: GroupLayout, header: peer_pb2.PackHeader) -> PackWriter | LfsWriter:
+    """The writer for a pack or an LFS file that comes from another node."""
+    if (oid := lfs_oid(header.digest)) is None:
+        return PackWriter(layout, header)
+    temporary = layout.quarantine / f"stage-{uuid.uuid4().hex}-lfs.tmp"
+    return LfsWriter(layout, oid, header.pack_bytes, temporary)
 
 
 class PackWriter:
@@ -176,7 +187,7 @@ class PackReader:
         """Raises NotFound when this node lacks the pack, or has other sizes under its name."""
         with self._lock:
             if not self._closed:
-                for part in (0, 1):
+                for part in (0,) if lfs_oid(self._header.digest) else (0, 1):
                     self._descriptors.append(_open_part(self._layout, self._header, part))
 
     def read(self, size: int) -> bytes:
@@ -215,6 +226,8 @@ def is_on_disk(layout: GroupLayout, header: peer_pb2.PackHeader) -> bool:
     received again.
     """
     digest = header.digest
+    if (oid := lfs_oid(digest)) is not None:
+        return is_lfs_file_there(layout, oid, header.pack_bytes)
     places = [layout.quarantine_paths(digest), layout.retired_pack_paths(digest)]
     if header.repository_id:
         places.append(layout.pack_paths(header.repository_id, digest))
@@ -232,32 +245,33 @@ def _are_there(paths: tuple[Path, Path]) -> bool:
     return all(path.exists() for path in paths)
 
 
-def _open_part(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> int:
-    """Opens the pack (0) or the index (1); a promotion may be moving them, one after the other."""
-    candidates = [layout.quarantine_paths(header.digest)[part]]
+def _places(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> Iterator[Path]:
+    """Where the pack (0) or the index (1) may be; a promotion moves them one after the other."""
+    if (oid := lfs_oid(header.digest)) is not None:
+        yield layout.lfs_path(oid)
+        return
+    yield layout.quarantine_paths(header.digest)[part]
     if header.repository_id:
-        candidates.append(layout.pack_paths(header.repository_id, header.digest)[part])
-        candidates.append(layout.deleted_pack_paths(header.repository_id, header.digest)[part])
+        yield layout.pack_paths(header.repository_id, header.digest)[part]
+        yield layout.deleted_pack_paths(header.repository_id, header.digest)[part]
     # Removed since, but a replica that catches up by the log needs it first.
-    candidates.append(layout.retired_pack_paths(header.digest)[part])
-    copy = None
-    for path in candidates:
+    yield layout.retired_pack_paths(header.digest)[part]
+    yield from (paths[part] for paths in pack_copies(layout, header.digest))
+
+
+def _open_part(layout: GroupLayout, header: peer_pb2.PackHeader, part: int) -> int:
+    name = described(header.digest)
+    for path in _places(layout, header, part):
         with contextlib.suppress(FileNotFoundError):
             copy = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
             break
     else:
-        for paths in pack_copies(layout, header.digest):
-            with contextlib.suppress(FileNotFoundError):
-                copy = os.open(paths[part], os.O_RDONLY | os.O_CLOEXEC)
-                break
-    name = header.digest.hex()
-    if copy is None:
-        raise NotFound(f"pack {name} is not on this node")
+        raise NotFound(f"{name} is not on this node")
     size = (header.pack_bytes, header.index_bytes)[part]
     found = os.fstat(copy).st_size
     if found != size:
         os.close(copy)
-        raise NotFound(f"pack {name} has a file of {found} bytes here, {size} were expected")
+        raise NotFound(f"{name} has a file of {found} bytes here, {size} were expected")
     return copy
 
 

@@ -60,6 +60,10 @@ class PackHandler(Protocol):
         enough: Callable[[], Awaitable[object]],
     ) -> peer_pb2.StagePackResponse: ...
 
+    async def keep_lfs_files(
+        self, request: peer_pb2.StageLfsFilesRequest, *, from_peer: bool
+    ) -> None: ...
+
     async def serve_fetch(
         self,
         request: peer_pb2.FetchPackRequest,
@@ -248,6 +252,17 @@ class _PeerService(peer_pb2_grpc.PeerServicer):
             )
         except (QuorepoError, FatalError) as error:
             await _abort(context, error)
+
+    async def StageLfsFiles(
+        self, request: peer_pb2.StageLfsFilesRequest, context: Context
+    ) -> peer_pb2.StagePackResponse:
+        if self.packs is None:
+            await _not_formed(context)
+        try:
+            await self.packs.keep_lfs_files(request, from_peer=True)
+        except (QuorepoError, FatalError) as error:
+            await _abort(context, error)
+        return peer_pb2.StagePackResponse()
 
     async def FetchPack(  # type: ignore[override]
         self,

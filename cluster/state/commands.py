@@ -54,6 +54,7 @@ CommandKind = Literal[
     "purge_repository",
     "cut_history",
     "shared_entry",
+    "add_lfs_files",
 ]
 _EVERY_GROUP_KINDS = ("begin_timeline", "cut_history")
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
@@ -105,6 +106,8 @@ def command_scope(command: log_pb2.Command) -> str:
             return command.transaction.repository_id
         case "shared_entry":
             return command.shared_entry.repository_id
+        case "add_lfs_files":
+            return command.add_lfs_files.repository_id
         case "replace_packs":
             return command.replace_packs.repository_id
         case "prune":

@@ -28,7 +28,8 @@ class Applied:
     All must be idempotent: a crash makes them happen again. `store` is like `promote`, for packs
     whose bytes are in the entry. `source`: a repository that has all of `promote` already, so that
     no search is needed. `differs` names a repository that the proposer's node had with another
-    checksum at this revision: one of the two states is wrong.
+    checksum at this revision: one of the two states is wrong. `lfs_oids`: LFS files that the disk
+    must have from now on.
     """
 
     result: log_pb2.Result | None = None  # None for entries that are no command
@@ -38,6 +39,7 @@ class Applied:
     retire: tuple[str, ...] = ()
     retire_packs: tuple[tuple[str, bytes], ...] = ()
     differs: str = ""
+    lfs_oids: tuple[bytes, ...] = ()
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

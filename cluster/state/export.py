@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from quorepo.cluster.state.access_schema import has_access_tables
+from quorepo.cluster.state.lfs_schema import has_lfs_tables
 from quorepo.cluster.state.path_schema import has_path_tables
 from quorepo.cluster.state.recovery_schema import has_recovery_tables
 
@@ -115,6 +116,11 @@ _PATH_QUERIES = (
     ("renames_cut", "SELECT * FROM renames_cut"),
     ("old_paths", "SELECT * FROM old_paths ORDER BY path"),
 )
+_LFS_QUERIES = (
+    ("lfs_files", "SELECT * FROM lfs_files ORDER BY repository_id, oid"),
+    ("lfs_totals", "SELECT * FROM lfs_totals ORDER BY repository_id"),
+    ("removed_lfs_files", "SELECT * FROM removed_lfs_files ORDER BY repository_id, oid"),
+)
 
 
 def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
@@ -125,6 +131,7 @@ def export_lines(connection: sqlite3.Connection) -> Iterator[bytes]:
         *(_ACCESS_QUERIES if has_access_tables(connection) else ()),
         *(_RECOVERY_QUERIES if has_recovery_tables(connection) else ()),
         *(_PATH_QUERIES if has_path_tables(connection) else ()),
+        *(_LFS_QUERIES if has_lfs_tables(connection) else ()),
     ):
         for row in connection.execute(query):
             line = json.dumps([table, *row], default=_hex, separators=(",", ":"))

@@ -24,6 +24,7 @@ SINCE: Mapping[str, int] = {
     "purge_repository": 6,
     "cut_history": 6,
     "shared_entry": 8,
+    "add_lfs_files": 8,
 }
 
 _MARK = "+level."

@@ -44,6 +44,7 @@ from quorepo.cluster.state import (
     machine_erasure,
     machine_join,
     machine_level,
+    machine_lfs,
     machine_membership,
     machine_packs,
     machine_repositories,
@@ -293,6 +294,8 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             return machine_repositories.delete(context, command.delete_repository)
         case "transaction" | "shared_entry":
             raise AssertionError(f"{kind} is applied by the caller")
+        case "add_lfs_files":
+            return machine_lfs.add_files(context, command.add_lfs_files)
         case "replace_packs":
             return machine_packs.replace_packs(context, command.replace_packs)
         case "prune":

@@ -1,8 +1,8 @@
 """The machine's commands that make a repository from another repository, or from its tombstone.
 
-A fork begins with the refs, HEAD and packs that its source has at this index; the files are
-linked, so it costs no disk until either of the two rewrites its packs. Its history begins with it:
-what happened to the source before is not repeated. Both live in one group.
+A fork begins with the refs, HEAD, packs and LFS files that its source has at this index; the files
+are shared, so it costs no disk until either of the two rewrites its packs. Its history begins with
+it: what happened to the source before is not repeated. Both live in one group.
 
 A replica that applies either command has the packs: a replica that has the log up to here stored
 them, and a tombstone's files are kept while the deletion can be undone (pack_table.py).
@@ -15,6 +15,7 @@ from __future__ import annotations
 import dataclasses
 import sqlite3
 
+from quorepo.cluster.state import machine_lfs
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, next_checksum, object_format_of
@@ -93,6 +94,7 @@ def fork(context: Context, command: log_pb2.ForkRepository) -> Applied:
         " thin_object_count, 0, arrived_ms FROM packs WHERE repository_id = ?",
         (fork_id, source.repository_id),
     )
+    machine_lfs.copy_files(context, source.repository_id, fork_id)
     repositories.record_transaction(context, made, "fork")
     result = repositories.repository_result(made)
     result.repository.source_revision.CopyFrom(repositories.revision_of(source))

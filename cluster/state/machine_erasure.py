@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
+from quorepo.cluster.state import machine_lfs
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
@@ -37,6 +38,8 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
     connection.execute("DELETE FROM refs WHERE repository_id = ?", key)
     connection.execute("DELETE FROM ref_changes WHERE repository_id = ?", key)
     connection.execute("DELETE FROM packs WHERE repository_id = ?", key)
+    while machine_lfs.drop_some(context, command.repository_id):
+        pass
     # Their retention is over. The rows keep the files while a snapshot in transit may name them.
     connection.execute("UPDATE removed_packs SET removed_ms = 0 WHERE repository_id = ?", key)
     connection.execute(
@@ -61,6 +64,7 @@ def cut_history(context: Context, command: log_pb2.CutHistory) -> Applied:
         (_cut_path_changes, before_ms),
         (_cut_transactions, before_ms),
         (_cut_removed_packs, files_ms),
+        (machine_lfs.cut_removed_files, files_ms),
         (_empty_tombstones, files_ms),
     ):
         if rows < _ROWS_MAX:
@@ -155,6 +159,7 @@ def _empty_tombstones(context: Context, before_ms: int, rows_max: int) -> int:
                 f" (SELECT {key} FROM {table} WHERE repository_id = ?1 ORDER BY {key} LIMIT ?2)",
                 (repository_id, rows_max - rows),
             ).rowcount
+        rows += machine_lfs.drop_some(context, repository_id, rows_max - rows)
         if rows >= rows_max:
             break
         rows += execute(

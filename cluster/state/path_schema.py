@@ -1,7 +1,7 @@
 """The directory's tables for renames: state format 5. Pure, see machine.py.
 
 The entry that raises the cluster to level 7 adds them, so every replica records from the same index
-on. The storage groups never get them.
+on. In a storage group of a later format they stay empty.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def is_temporary(path: str) -> bool:
 
 
 def has_path_tables(connection: sqlite3.Connection) -> bool:
-    """Whether this state is a directory that has reached level 7."""
+    """Whether this state has them. A directory has them once it has reached level 7."""
     return bool(connection.execute("PRAGMA user_version").fetchone()[0] >= PATH_FORMAT)
 
 

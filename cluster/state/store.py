@@ -117,6 +117,8 @@ class StateStore:
         self.sync_files: Callable[[], None] = lambda: None
         # Told of a repository that is not as on the node that proposed a change of it.
         self.on_difference: Callable[[str], None] = lambda repository_id: None
+        # Told of the LFS files that a committed entry has added.
+        self.on_lfs_files: Callable[[Sequence[bytes]], None] = lambda oids: None
         self._position = load_position(connection)
 
     @classmethod
@@ -206,6 +208,8 @@ class StateStore:
                 for effect in effects:
                     if effect.differs:
                         self.on_difference(effect.differs)
+                    if effect.lfs_oids:
+                        self.on_lfs_files(effect.lfs_oids)
             return [effect.result for effect in effects]
 
     def _commit(self, entries: Sequence[Entry], files: FileActions) -> list[Applied]:

@@ -41,6 +41,7 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                repository_rules      callbacks, directory, guard, previews, reads, rule_checker,
                                      visible_refs, visible_repositories
                fork_room             core, reads
+               lfs_uploads           core, disk
                staged                reads, reservations, transactions, verifier
                new_repositories      access_changes, disk, push_slots, reads, repeats, reservations,
                                      room, staged, transactions, verifier
@@ -165,6 +166,7 @@ from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
+from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.new_repositories import NewRepositories
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.ref_parts import Room
@@ -319,6 +321,9 @@ class Edge:
             self.rule_checker, self.visible_refs, self.visible_repositories, self.metrics,
         )
         self.fork_room = ForkRoom(self.core, self.reads, config.node, config.storage)
+        self.lfs_uploads = LfsUploads(
+            self.core, self.disk, self.tasks, self.clock, config.node.data_dir
+        )
         self.staged = StagedRepositories(
             self.reads, self.reservations, self.transactions, self.verifier
         )

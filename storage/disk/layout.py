@@ -10,6 +10,7 @@
       quarantine/spare-<uuid>.tmp              empty, for the next small pack (unsynced_packs.py)
       retired/<id>.git/                        deleted repositories
       retired/packs/pack-<sha256>.pack, .idx   packs that consolidation or a prune removed
+      lfs/<two digits>/<sha256>                the files of Git LFS (lfs_files.py)
       copies/pack-<sha256>.pack, .idx          of files that have no free links (links.py)
       damaged/                                 what the disk made of packs (cluster/packs/scrub.py)
       damaged/suspects/<sha256>                packs that could not be read (unreadable_packs.py)
@@ -63,6 +64,7 @@ class GroupLayout:
         "damaged",
         "data_dir",
         "group",
+        "lfs",
         "quarantine",
         "repositories",
         "retired",
@@ -84,6 +86,7 @@ class GroupLayout:
         self.suspects = self.damaged / "suspects"
         self.retired_pack_folder = self.retired / "packs"
         self.repositories = self.state_dir / "repositories"
+        self.lfs = self.state_dir / "lfs"  # made with the first file
 
     def repository(self, repository_id: str) -> Path:
         """The bare repository of that id."""
@@ -126,6 +129,11 @@ class GroupLayout:
             self.quarantine_paths(digest),
             self.deleted_pack_paths(repository_id, digest),
         ]
+
+    def lfs_path(self, oid: bytes) -> Path:
+        """The LFS file with that SHA-256, for all repositories of the group."""
+        name = _checked_hex(oid)
+        return self.lfs / f"{name[:2]}/{name}"
 
     def new_upload(self) -> Path:
         """A fresh name for a pack that is about to come in; nothing is created."""

@@ -17,6 +17,7 @@ _THREADS_MAX = 8
 _OPEN_MAX = 128
 _threads = ThreadPoolExecutor(_THREADS_MAX, thread_name_prefix="fsync")
 _START_WRITING = 2  # SYNC_FILE_RANGE_WRITE
+_sync_file_range = getattr(ctypes.CDLL(None), "sync_file_range", None)
 
 
 def fsync_together(descriptors: Sequence[int]) -> None:
@@ -31,17 +32,21 @@ def fsync_together(descriptors: Sequence[int]) -> None:
         sync.result()
 
 
+def start_writing(descriptors: Sequence[int]) -> None:
+    """Lets the disk begin, so that a later sync waits less. Not every kernel has such a call."""
+    if _sync_file_range is not None:
+        start = ctypes.c_int64(0)
+        for descriptor in descriptors:
+            _sync_file_range(descriptor, start, start, _START_WRITING)  # fsync tells what failed
+
+
 def _fsync_many(descriptors: Sequence[int]) -> None:
     """Syncs files that come in large numbers, one after the other, at a sixth of the CPU.
 
     All are being written before the first is waited for, so the file system's journal is written
-    once or twice and not for each. Where the kernel has no such call that is left out.
+    once or twice and not for each.
     """
-    start_writing = getattr(ctypes.CDLL(None), "sync_file_range", None)
-    if start_writing is not None:
-        start = ctypes.c_int64(0)
-        for descriptor in descriptors:
-            start_writing(descriptor, start, start, _START_WRITING)  # fsync tells what failed
+    start_writing(descriptors)
     for descriptor in descriptors:
         os.fsync(descriptor)
 

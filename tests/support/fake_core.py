@@ -15,10 +15,11 @@ from quorepo.cluster.packs.replacements import ReplacementChecks, replacement_of
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import core_pb2, log_pb2
-from quorepo.rpc.edge.core_client.client import Position
+from quorepo.rpc.edge.core_client.client import LfsRequest, Position
 from quorepo.rpc.edge.core_client.rejections import NeededAgain, check_result
 from quorepo.storage.disk.inventory import held_packs
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import store_lfs_files
 from quorepo.storage.errors import CorruptPack, OutcomeUnknown, Rejected, Unavailable
 from quorepo.storage.limits import StorageLimits
 
@@ -189,6 +190,13 @@ class FakeCore:
                 raise Rejected(f"{error}; nothing was changed") from error
         self.replicated.append(pack)
         return ("n1",)
+
+    async def replicate_lfs(self, request: LfsRequest, timeout_s: float) -> None:
+        if not self.has_leader:
+            raise Unavailable("the LFS file is on 1 of 3 replicas and no leader is known")
+        if isinstance(request, core_pb2.ReplicateLfsFilesRequest):
+            contents = {file.oid: file.content for file in request.files}
+            store_lfs_files(self._layouts[request.group], contents)
 
     async def status(
         self,

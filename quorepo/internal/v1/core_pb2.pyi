@@ -341,6 +341,119 @@ class ReplicatePackResponse(_message.Message):
 Global___ReplicatePackResponse: _TypeAlias = ReplicatePackResponse  # noqa: Y015
 
 @_typing.final
+class LfsContent(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OID_FIELD_NUMBER: _builtins.int
+    CONTENT_FIELD_NUMBER: _builtins.int
+    oid: _builtins.bytes
+    content: _builtins.bytes
+    def __init__(
+        self,
+        *,
+        oid: _builtins.bytes = ...,
+        content: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["content", b"content", "oid", b"oid"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LfsContent: _TypeAlias = LfsContent  # noqa: Y015
+
+@_typing.final
+class ReplicateLfsFilesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    timeout_ms: _builtins.int
+    @_builtins.property
+    def files(self) -> _containers.RepeatedCompositeFieldContainer[Global___LfsContent]:
+        """the edge has checked their hashes"""
+
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        files: _abc.Iterable[Global___LfsContent] | None = ...,
+        timeout_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "group", b"group", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicateLfsFilesRequest: _TypeAlias = ReplicateLfsFilesRequest  # noqa: Y015
+
+@_typing.final
+class ReplicateLfsUploadRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    UPLOAD_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    FILE_FIELD_NUMBER: _builtins.int
+    READABLE_BYTES_FIELD_NUMBER: _builtins.int
+    ABANDONED_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    upload: _builtins.str
+    """the name of the growing file in quarantine"""
+    timeout_ms: _builtins.int
+    readable_bytes: _builtins.int
+    """the file's size: it is checked, durable and in its place"""
+    abandoned: _builtins.bool
+    @_builtins.property
+    def file(self) -> _log_pb2.LfsFile: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        upload: _builtins.str = ...,
+        timeout_ms: _builtins.int = ...,
+        file: _log_pb2.LfsFile | None = ...,
+        readable_bytes: _builtins.int = ...,
+        abandoned: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["file", b"file"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned", b"abandoned", "file", b"file", "group", b"group", "readable_bytes", b"readable_bytes", "timeout_ms", b"timeout_ms", "upload", b"upload"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicateLfsUploadRequest: _TypeAlias = ReplicateLfsUploadRequest  # noqa: Y015
+
+@_typing.final
+class ReplicateLfsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REFUSAL_FIELD_NUMBER: _builtins.int
+    NO_ROOM_FIELD_NUMBER: _builtins.int
+    no_room: _builtins.bool
+    """the cause of the refusal is this node's disk"""
+    @_builtins.property
+    def refusal(self) -> Global___ProposeResponse:
+        """not set: done"""
+
+    def __init__(
+        self,
+        *,
+        refusal: Global___ProposeResponse | None = ...,
+        no_room: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["refusal", b"refusal"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["no_room", b"no_room", "refusal", b"refusal"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ReplicateLfsResponse: _TypeAlias = ReplicateLfsResponse  # noqa: Y015
+
+@_typing.final
 class CoreStatusRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -1102,12 +1215,18 @@ class CoreFingerprint(_message.Message):
     INCARNATION_FIELD_NUMBER: _builtins.int
     COUNTER_FIELD_NUMBER: _builtins.int
     DIGEST_FIELD_NUMBER: _builtins.int
+    LFS_COUNTER_FIELD_NUMBER: _builtins.int
+    LFS_DIGEST_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     repository_id: _builtins.str
     incarnation: _builtins.int
     counter: _builtins.int
     digest: _builtins.bytes
     """SHA-256 over the rolling checksum and the refs"""
+    lfs_counter: _builtins.int
+    """LFS files change without a revision"""
+    lfs_digest: _builtins.bytes
+    """over the rows of those files; empty: there never was one"""
     def __init__(
         self,
         *,
@@ -1116,10 +1235,12 @@ class CoreFingerprint(_message.Message):
         incarnation: _builtins.int = ...,
         counter: _builtins.int = ...,
         digest: _builtins.bytes = ...,
+        lfs_counter: _builtins.int = ...,
+        lfs_digest: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "digest", b"digest", "group", b"group", "incarnation", b"incarnation", "repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "digest", b"digest", "group", b"group", "incarnation", b"incarnation", "lfs_counter", b"lfs_counter", "lfs_digest", b"lfs_digest", "repository_id", b"repository_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

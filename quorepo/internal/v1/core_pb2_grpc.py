@@ -55,6 +55,16 @@ class CoreStub:
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicatePackRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicatePackResponse.FromString,
                 _registered_method=True)
+        self.ReplicateLfsFiles = channel.unary_unary(
+                '/quorepo.internal.v1.Core/ReplicateLfsFiles',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsFilesRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.FromString,
+                _registered_method=True)
+        self.ReplicateLfsUpload = channel.unary_unary(
+                '/quorepo.internal.v1.Core/ReplicateLfsUpload',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsUploadRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.FromString,
+                _registered_method=True)
         self.GetStatus = channel.unary_unary(
                 '/quorepo.internal.v1.Core/GetStatus',
                 request_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.CoreStatusRequest.SerializeToString,
@@ -134,6 +144,21 @@ class CoreServicer:
 
     def ReplicatePack(self, request, context):
         """Copies a pack from this node's quarantine to a majority of the group, the leader included.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReplicateLfsFiles(self, request, context):
+        """Stores small LFS files on this node and on a majority of the group, the leader included.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ReplicateLfsUpload(self, request, context):
+        """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
+        they are close behind; for the whole file, when a majority has it, the leader included.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -230,6 +255,16 @@ def add_CoreServicer_to_server(servicer, server):
                     servicer.ReplicatePack,
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicatePackRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicatePackResponse.SerializeToString,
+            ),
+            'ReplicateLfsFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplicateLfsFiles,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsFilesRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.SerializeToString,
+            ),
+            'ReplicateLfsUpload': grpc.unary_unary_rpc_method_handler(
+                    servicer.ReplicateLfsUpload,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsUploadRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.SerializeToString,
             ),
             'GetStatus': grpc.unary_unary_rpc_method_handler(
                     servicer.GetStatus,
@@ -390,6 +425,60 @@ class Core:
             '/quorepo.internal.v1.Core/ReplicatePack',
             quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicatePackRequest.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicatePackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplicateLfsFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/ReplicateLfsFiles',
+            quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsFilesRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ReplicateLfsUpload(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Core/ReplicateLfsUpload',
+            quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsUploadRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_core__pb2.ReplicateLfsResponse.FromString,
             options,
             channel_credentials,
             insecure,

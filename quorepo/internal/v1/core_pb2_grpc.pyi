@@ -42,6 +42,12 @@ class CoreStub:
     """Confirms with the leaders of the groups how far this node has to be, and waits until it is."""
     ReplicatePack: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReplicatePackRequest, _core_pb2.ReplicatePackResponse]
     """Copies a pack from this node's quarantine to a majority of the group, the leader included."""
+    ReplicateLfsFiles: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReplicateLfsFilesRequest, _core_pb2.ReplicateLfsResponse]
+    """Stores small LFS files on this node and on a majority of the group, the leader included."""
+    ReplicateLfsUpload: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReplicateLfsUploadRequest, _core_pb2.ReplicateLfsResponse]
+    """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
+    they are close behind; for the whole file, when a majority has it, the leader included.
+    """
     GetStatus: _grpc.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]
     ReportAccess: _grpc.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
@@ -75,6 +81,12 @@ class CoreAsyncStub(CoreStub):
     """Confirms with the leaders of the groups how far this node has to be, and waits until it is."""
     ReplicatePack: _aio.UnaryUnaryMultiCallable[_core_pb2.ReplicatePackRequest, _core_pb2.ReplicatePackResponse]  # type: ignore[assignment]
     """Copies a pack from this node's quarantine to a majority of the group, the leader included."""
+    ReplicateLfsFiles: _aio.UnaryUnaryMultiCallable[_core_pb2.ReplicateLfsFilesRequest, _core_pb2.ReplicateLfsResponse]  # type: ignore[assignment]
+    """Stores small LFS files on this node and on a majority of the group, the leader included."""
+    ReplicateLfsUpload: _aio.UnaryUnaryMultiCallable[_core_pb2.ReplicateLfsUploadRequest, _core_pb2.ReplicateLfsResponse]  # type: ignore[assignment]
+    """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
+    they are close behind; for the whole file, when a majority has it, the leader included.
+    """
     GetStatus: _aio.UnaryUnaryMultiCallable[_core_pb2.CoreStatusRequest, _core_pb2.CoreStatus]  # type: ignore[assignment]
     ReportAccess: _aio.UnaryUnaryMultiCallable[_core_pb2.ReportAccessRequest, _core_pb2.ReportAccessResponse]  # type: ignore[assignment]
     """Tells which users the edge lets in. The core shows it in its status until the next report."""
@@ -129,6 +141,24 @@ class CoreServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_core_pb2.ReplicatePackResponse, _abc.Awaitable[_core_pb2.ReplicatePackResponse]]:
         """Copies a pack from this node's quarantine to a majority of the group, the leader included."""
+
+    @_abc_1.abstractmethod
+    def ReplicateLfsFiles(
+        self,
+        request: _core_pb2.ReplicateLfsFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_core_pb2.ReplicateLfsResponse, _abc.Awaitable[_core_pb2.ReplicateLfsResponse]]:
+        """Stores small LFS files on this node and on a majority of the group, the leader included."""
+
+    @_abc_1.abstractmethod
+    def ReplicateLfsUpload(
+        self,
+        request: _core_pb2.ReplicateLfsUploadRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_core_pb2.ReplicateLfsResponse, _abc.Awaitable[_core_pb2.ReplicateLfsResponse]]:
+        """Tells how far a large LFS file has arrived. The core streams it to the voters, and answers when
+        they are close behind; for the whole file, when a majority has it, the leader included.
+        """
 
     @_abc_1.abstractmethod
     def GetStatus(

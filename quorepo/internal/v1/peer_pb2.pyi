@@ -8,6 +8,7 @@ from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from quorepo.internal.v1 import core_pb2 as _core_pb2
 from quorepo.internal.v1 import log_pb2 as _log_pb2
 import builtins as _builtins
 import sys
@@ -657,8 +658,10 @@ class PackHeader(_message.Message):
     REPOSITORY_ID_FIELD_NUMBER: _builtins.int
     REPLACEMENT_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    GROWING_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     digest: _builtins.bytes
+    """of an LFS file: "L" and its oid; such a file has no index"""
     index_digest: _builtins.bytes
     pack_bytes: _builtins.int
     index_bytes: _builtins.int
@@ -670,6 +673,8 @@ class PackHeader(_message.Message):
     """
     request_id: _builtins.bytes
     """of the client's request that brought it, for log lines"""
+    growing: _builtins.bool
+    """the sender still receives the file, at its client's pace"""
     def __init__(
         self,
         *,
@@ -681,14 +686,38 @@ class PackHeader(_message.Message):
         repository_id: _builtins.str = ...,
         replacement: _builtins.bytes = ...,
         request_id: _builtins.bytes = ...,
+        growing: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "group", b"group", "index_bytes", b"index_bytes", "index_digest", b"index_digest", "pack_bytes", b"pack_bytes", "replacement", b"replacement", "repository_id", b"repository_id", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "group", b"group", "growing", b"growing", "index_bytes", b"index_bytes", "index_digest", b"index_digest", "pack_bytes", b"pack_bytes", "replacement", b"replacement", "repository_id", b"repository_id", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PackHeader: _TypeAlias = PackHeader  # noqa: Y015
+
+@_typing.final
+class StageLfsFilesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUP_FIELD_NUMBER: _builtins.int
+    FILES_FIELD_NUMBER: _builtins.int
+    group: _builtins.int
+    @_builtins.property
+    def files(self) -> _containers.RepeatedCompositeFieldContainer[_core_pb2.LfsContent]: ...
+    def __init__(
+        self,
+        *,
+        group: _builtins.int = ...,
+        files: _abc.Iterable[_core_pb2.LfsContent] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "group", b"group"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___StageLfsFilesRequest: _TypeAlias = StageLfsFilesRequest  # noqa: Y015
 
 @_typing.final
 class DerivedChunk(_message.Message):

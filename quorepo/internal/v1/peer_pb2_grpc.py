@@ -45,6 +45,11 @@ class PeerStub:
                 request_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.StagePackRequest.SerializeToString,
                 response_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.StagePackResponse.FromString,
                 _registered_method=True)
+        self.StageLfsFiles = channel.unary_unary(
+                '/quorepo.internal.v1.Peer/StageLfsFiles',
+                request_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.StageLfsFilesRequest.SerializeToString,
+                response_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.StagePackResponse.FromString,
+                _registered_method=True)
         self.FetchPack = channel.unary_stream(
                 '/quorepo.internal.v1.Peer/FetchPack',
                 request_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.FetchPackRequest.SerializeToString,
@@ -105,6 +110,13 @@ class PeerServicer:
 
     def StagePack(self, request_iterator, context):
         """Copies a pack and its index into the receiver's quarantine; answered once both are durable.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def StageLfsFiles(self, request, context):
+        """Stores small LFS files on the receiver; answered once all are durable.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -185,6 +197,11 @@ def add_PeerServicer_to_server(servicer, server):
             'StagePack': grpc.stream_unary_rpc_method_handler(
                     servicer.StagePack,
                     request_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.StagePackRequest.FromString,
+                    response_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.StagePackResponse.SerializeToString,
+            ),
+            'StageLfsFiles': grpc.unary_unary_rpc_method_handler(
+                    servicer.StageLfsFiles,
+                    request_deserializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.StageLfsFilesRequest.FromString,
                     response_serializer=quorepo_dot_internal_dot_v1_dot_peer__pb2.StagePackResponse.SerializeToString,
             ),
             'FetchPack': grpc.unary_stream_rpc_method_handler(
@@ -286,6 +303,33 @@ class Peer:
             target,
             '/quorepo.internal.v1.Peer/StagePack',
             quorepo_dot_internal_dot_v1_dot_peer__pb2.StagePackRequest.SerializeToString,
+            quorepo_dot_internal_dot_v1_dot_peer__pb2.StagePackResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StageLfsFiles(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.internal.v1.Peer/StageLfsFiles',
+            quorepo_dot_internal_dot_v1_dot_peer__pb2.StageLfsFilesRequest.SerializeToString,
             quorepo_dot_internal_dot_v1_dot_peer__pb2.StagePackResponse.FromString,
             options,
             channel_credentials,

@@ -38,6 +38,8 @@ class PeerStub:
     """
     StagePack: _grpc.StreamUnaryMultiCallable[_peer_pb2.StagePackRequest, _peer_pb2.StagePackResponse]
     """Copies a pack and its index into the receiver's quarantine; answered once both are durable."""
+    StageLfsFiles: _grpc.UnaryUnaryMultiCallable[_peer_pb2.StageLfsFilesRequest, _peer_pb2.StagePackResponse]
+    """Stores small LFS files on the receiver; answered once all are durable."""
     FetchPack: _grpc.UnaryStreamMultiCallable[_peer_pb2.FetchPackRequest, _peer_pb2.FetchPackResponse]
     """Reads a pack and its index by digest, from quarantine or from a repository."""
     OpenSnapshot: _grpc.UnaryUnaryMultiCallable[_peer_pb2.OpenSnapshotRequest, _peer_pb2.SnapshotManifest]
@@ -68,6 +70,8 @@ class PeerAsyncStub(PeerStub):
     """
     StagePack: _aio.StreamUnaryMultiCallable[_peer_pb2.StagePackRequest, _peer_pb2.StagePackResponse]  # type: ignore[assignment]
     """Copies a pack and its index into the receiver's quarantine; answered once both are durable."""
+    StageLfsFiles: _aio.UnaryUnaryMultiCallable[_peer_pb2.StageLfsFilesRequest, _peer_pb2.StagePackResponse]  # type: ignore[assignment]
+    """Stores small LFS files on the receiver; answered once all are durable."""
     FetchPack: _aio.UnaryStreamMultiCallable[_peer_pb2.FetchPackRequest, _peer_pb2.FetchPackResponse]  # type: ignore[assignment]
     """Reads a pack and its index by digest, from quarantine or from a repository."""
     OpenSnapshot: _aio.UnaryUnaryMultiCallable[_peer_pb2.OpenSnapshotRequest, _peer_pb2.SnapshotManifest]  # type: ignore[assignment]
@@ -107,6 +111,14 @@ class PeerServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_peer_pb2.StagePackResponse, _abc.Awaitable[_peer_pb2.StagePackResponse]]:
         """Copies a pack and its index into the receiver's quarantine; answered once both are durable."""
+
+    @_abc_1.abstractmethod
+    def StageLfsFiles(
+        self,
+        request: _peer_pb2.StageLfsFilesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_peer_pb2.StagePackResponse, _abc.Awaitable[_peer_pb2.StagePackResponse]]:
+        """Stores small LFS files on the receiver; answered once all are durable."""
 
     @_abc_1.abstractmethod
     def FetchPack(

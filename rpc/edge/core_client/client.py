@@ -34,6 +34,7 @@ from quorepo.storage.errors import (
     PermissionDenied,
     QuorepoError,
     Rejected,
+    StorageFull,
     Unavailable,
 )
 from quorepo.storage.failpoints import failpoint
@@ -49,6 +50,7 @@ _ANSWER_MARGIN_S = 0.5  # extra time for the core's answer after its deadline
 _MERE_STEPS = ("reserve_path", "release_path", "bury_repository")
 
 _Response = TypeVar("_Response")
+LfsRequest = core_pb2.ReplicateLfsFilesRequest | core_pb2.ReplicateLfsUploadRequest
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -80,6 +82,9 @@ class Core(Protocol):
         replacement: log_pb2.Command | None = None,
     ) -> Sequence[str]:
         """Copies a pack to a majority; see `CoreClient.replicate_pack`."""
+
+    async def replicate_lfs(self, request: LfsRequest, timeout_s: float) -> None:
+        """Copies LFS files to a majority; see `CoreClient.replicate_lfs`."""
 
     async def status(
         self,
@@ -255,6 +260,26 @@ class CoreClient:
         pause_s = _RETRY_PAUSE_S if replacement is None else _REPLACEMENT_PAUSE_S
         response = await self._until_answered(call, timeout_s, pause_s)
         return tuple(response.replicas)
+
+    async def replicate_lfs(self, request: LfsRequest, timeout_s: float) -> None:
+        """Copies small LFS files, or what has arrived of a large file; see core.proto.
+
+        Raises:
+            Unavailable, StorageFull, MembersTooOld: harmless, nothing refers to the files yet.
+        """
+
+        async def call(deadline: _Deadline) -> core_pb2.ReplicateLfsResponse:
+            request.timeout_ms = deadline.left_ms()
+            answer: core_pb2.ReplicateLfsResponse = await self._calls.call(
+                request, deadline.left_s() + _ANSWER_MARGIN_S
+            )
+            return answer
+
+        response = await self._until_answered(call, timeout_s)
+        if response.no_room:
+            raise StorageFull(response.refusal.reason, next_step=response.refusal.next_step)
+        if response.HasField("refusal"):
+            raise _not_applied(response.refusal)
 
     async def status(
         self,

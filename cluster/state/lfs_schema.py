@@ -1,0 +1,53 @@
+"""The tables for Git LFS: state format 6. Pure, see machine.py.
+
+A storage group's first entry for LFS adds them, so every replica migrates at the same index.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+
+from quorepo.cluster.state.path_schema import add_path_tables
+
+LFS_FORMAT = 6
+
+_STATEMENTS = (
+    """CREATE TABLE lfs_files (            -- which repository may read which file of the group
+        repository_id  TEXT NOT NULL,
+        oid            BLOB NOT NULL,      -- SHA-256 of the file
+        size           INTEGER NOT NULL,
+        arrived_ms     INTEGER NOT NULL,   -- of the last upload
+        PRIMARY KEY (repository_id, oid)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX lfs_files_by_oid ON lfs_files (oid, repository_id)",
+    """CREATE TABLE lfs_totals (           -- of a repository's rows in lfs_files
+        repository_id  TEXT PRIMARY KEY,
+        counter        INTEGER NOT NULL,   -- grows with each change of those rows
+        files          INTEGER NOT NULL,
+        bytes          INTEGER NOT NULL,
+        forked_bytes   INTEGER NOT NULL    -- the source's bytes at the fork
+    ) STRICT, WITHOUT ROWID""",
+    """CREATE TABLE removed_lfs_files (    -- keeps the file on disk for replicas that catch up
+        repository_id  TEXT NOT NULL,
+        oid            BLOB NOT NULL,
+        removed_index  INTEGER NOT NULL,   -- of the last entry that took it from the repository
+        removed_ms     INTEGER NOT NULL,
+        PRIMARY KEY (repository_id, oid)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX removed_lfs_files_by_oid ON removed_lfs_files (oid)",
+    "CREATE INDEX removed_lfs_files_by_time ON removed_lfs_files (removed_ms)",
+    f"PRAGMA user_version={LFS_FORMAT}",
+)
+
+
+def has_lfs_tables(connection: sqlite3.Connection) -> bool:
+    """Whether this state has applied an entry for LFS."""
+    return bool(connection.execute("PRAGMA user_version").fetchone()[0] >= LFS_FORMAT)
+
+
+def add_lfs_tables(connection: sqlite3.Connection) -> None:
+    """Migrates a state of an older format, in the caller's transaction."""
+    if not has_lfs_tables(connection):
+        add_path_tables(connection)
+        for statement in _STATEMENTS:
+            connection.execute(statement)

@@ -1,0 +1,199 @@
+"""The files of Git LFS on a node's disk: one folder for each group, in which a file lies once.
+
+    groups/<group>/lfs/<first two digits>/<sha256>
+
+A file gets that name only when it is whole, has that hash and is durable. Must not know which
+repository may read a file. Blocking code; OSError passes through.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import os
+import threading
+from collections.abc import Iterable, Iterator, Mapping
+from pathlib import Path
+
+from quorepo.storage.disk.layout import DIGEST_BYTES, GroupLayout
+from quorepo.storage.disk.syncing import fsync_paths, start_writing
+from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.failpoints import failpoint
+
+_TAG = b"L"
+# One sync of gigabytes would silence the answer, and delay the journal's syncs on the same disk.
+_UNSYNCED_BYTES_MAX = 32 * 1024 * 1024
+_durable_folders: set[Path] = set()  # this process has synced the folders above them
+
+
+class WrongContent(InvalidArgument):
+    """The bytes of an LFS file do not have the announced size or hash."""
+
+    http_status = 422
+
+
+def lfs_name(oid: bytes) -> bytes:
+    """The name of a file among packs. It is one byte longer than the digest of any pack."""
+    return _TAG + oid
+
+
+def lfs_oid(name: bytes) -> bytes | None:
+    """The oid in an `lfs_name`; None for the digest of a pack."""
+    return name[1:] if len(name) == DIGEST_BYTES + 1 and name.startswith(_TAG) else None
+
+
+def described(name: bytes) -> str:
+    """A pack or an LFS file, for messages."""
+    oid = lfs_oid(name)
+    return f"pack {name.hex()}" if oid is None else f"LFS file {oid.hex()}"
+
+
+def check_content(oid: bytes, size: int, found_oid: bytes, found_size: int) -> None:
+    """Raises WrongContent unless the file that arrived is the file that was announced."""
+    if found_size != size:
+        arrived = "more" if found_size > size else found_size
+        raise WrongContent(f"LFS file {oid.hex()}: {size} bytes were announced, {arrived} arrived")
+    if found_oid != oid:
+        raise WrongContent(f"LFS file {oid.hex()}: its bytes have the SHA-256 {found_oid.hex()}")
+
+
+class LfsWriter:
+    """One arriving file: `write` what comes, then `finish` or `discard`; on any thread."""
+
+    def __init__(
+        self, layout: GroupLayout, oid: bytes, size: int, temporary: Path | None = None
+    ) -> None:
+        self.temporary = temporary or layout.new_upload()
+        self._layout = layout
+        self._oid = oid
+        self._size = size
+        self._lock = threading.Lock()  # a discard may overtake a write that is under way
+        self._closed = False
+        self._descriptor = -1
+        self._hash = hashlib.sha256()
+        self._written = self._synced = 0
+
+    def write(self, chunks: Iterable[bytes]) -> None:
+        """Raises WrongContent past the size."""
+        with self._lock:
+            self._write(chunks)
+
+    def finish(self, chunks: Iterable[bytes] = ()) -> None:
+        """Writes the rest; returns once the file is durable in its place. Raises WrongContent."""
+        with self._lock:
+            self._write(chunks)
+            check_content(self._oid, self._size, self._hash.digest(), self._written)
+            _put_in_place(self._layout, {self._oid: self.temporary}, self._descriptor)
+            self._close()
+
+    def restart(self) -> None:
+        """Forgets what was written; the next byte is the first again."""
+        with self._lock:
+            self._remove()
+            self._hash = hashlib.sha256()
+            self._written = self._synced = 0
+
+    def discard(self) -> None:
+        """Removes the temporary file; harmless after `finish`."""
+        with self._lock:
+            self._close()
+
+    def _write(self, chunks: Iterable[bytes]) -> None:
+        if self._closed:
+            raise InvalidArgument("the transfer was given up")
+        if self._descriptor < 0:
+            self._descriptor = _create(self.temporary)
+        for chunk in chunks:
+            self._written += len(chunk)
+            if self._written > self._size:
+                check_content(self._oid, self._size, b"", self._written)
+            self._hash.update(chunk)
+            _write_all(self._descriptor, chunk)
+        if self._written - self._synced < _UNSYNCED_BYTES_MAX:
+            start_writing([self._descriptor])
+        else:
+            os.fsync(self._descriptor)
+            self._synced = self._written
+
+    def _close(self) -> None:
+        self._closed = True
+        self._remove()
+
+    def _remove(self) -> None:
+        if self._descriptor >= 0:
+            os.close(self._descriptor)
+            self._descriptor = -1
+            self.temporary.unlink(missing_ok=True)
+
+
+def store_lfs_files(layout: GroupLayout, contents: Mapping[bytes, bytes]) -> None:
+    """Stores small files, by oid, with shared syncs. The caller has checked their hashes."""
+    temporaries = {oid: layout.new_upload() for oid in contents}
+    try:
+        for oid, temporary in temporaries.items():
+            descriptor = _create(temporary)
+            try:
+                _write_all(descriptor, contents[oid])
+            finally:
+                os.close(descriptor)
+        _put_in_place(layout, temporaries)
+    except BaseException:
+        for temporary in temporaries.values():
+            temporary.unlink(missing_ok=True)
+        raise
+
+
+def _put_in_place(
+    layout: GroupLayout, temporaries: Mapping[bytes, Path], descriptor: int | None = None
+) -> None:
+    """Replaces a file that exists: it may be damaged, or the sweep may be about to delete it."""
+    failpoint("lfs.store.before_fsync")
+    if descriptor is None:
+        fsync_paths(temporaries.values())
+    else:
+        os.fsync(descriptor)
+    folders = set()
+    for oid, temporary in temporaries.items():
+        target = layout.lfs_path(oid)
+        folders.add(folder := target.parent)
+        if not folder.is_dir():
+            _durable_folders.discard(folder)
+            layout.lfs.mkdir(mode=0o700, exist_ok=True)
+            folder.mkdir(mode=0o700, exist_ok=True)
+        failpoint("lfs.store.before_rename")
+        os.rename(temporary, target)
+    failpoint("lfs.store.before_dir_fsync")
+    above = () if folders <= _durable_folders else (layout.lfs, layout.state_dir)
+    fsync_paths([*folders, *above])
+    _durable_folders.update(folders)
+
+
+def _create(path: Path) -> int:
+    return os.open(path, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o600)
+
+
+def _write_all(descriptor: int, data: bytes) -> None:
+    rest = memoryview(data)
+    while rest:
+        rest = rest[os.write(descriptor, rest) :]
+
+
+def is_lfs_file_there(layout: GroupLayout, oid: bytes, size: int) -> bool:
+    """Whether the file is in its place, with its size."""
+    try:
+        return layout.lfs_path(oid).stat().st_size == size
+    except FileNotFoundError:
+        return False
+
+
+def lfs_folders(layout: GroupLayout) -> list[Path]:
+    """The folders that hold the group's files."""
+    return sorted(layout.lfs.glob("??"))
+
+
+def lfs_oids_in(folder: Path) -> Iterator[bytes]:
+    """The files in one of `lfs_folders`, regardless of the node's state."""
+    for name in os.listdir(folder):
+        if len(name) == 2 * DIGEST_BYTES:
+            with contextlib.suppress(ValueError):  # not a file of quorepo
+                yield bytes.fromhex(name)
