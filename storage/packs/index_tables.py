@@ -87,13 +87,17 @@ class PackIndex:
 
     def reverse(self) -> tuple[array[int], array[int]]:
         """All offsets in ascending order, and the position in the index of each."""
+        unsorted = self.offsets()
+        order = array("L", sorted(self.positions, key=unsorted.__getitem__))
+        return array("Q", (unsorted[position] for position in order)), order
+
+    def offsets(self) -> list[int]:
+        """All offsets, in the order of the ids."""
         table = array("I", self._contents[self._offsets : self._large])
         if table.itemsize != 4:
             raise AssertionError("offsets of an index have 4 bytes")
         if sys.byteorder == "little":
             table.byteswap()
-        unsorted = table.tolist()
-        if max(unsorted, default=0) >= _LARGE_OFFSET:
-            unsorted = [self.offset_at(position) for position in self.positions]
-        order = array("L", sorted(self.positions, key=unsorted.__getitem__))
-        return array("Q", (unsorted[position] for position in order)), order
+        if max(table, default=0) >= _LARGE_OFFSET:
+            return [self.offset_at(position) for position in self.positions]
+        return table.tolist()

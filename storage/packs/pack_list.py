@@ -12,8 +12,8 @@ from typing import Final
 
 from quorepo.storage.packs.packfile import PackFile
 
-# Pushes and commits of the API bring a handful; a set of many packs has mostly such.
-_SMALL_PACK_OBJECTS_MAX: Final = 64
+# A push brings a handful, and some dozen pushes may share a pack. Most of many packs are such.
+_SMALL_PACK_OBJECTS_MAX: Final = 512
 
 
 class PackList:

@@ -195,12 +195,10 @@ class PackSet:
     def type_at(self, pack: PackFile, offset: int) -> int:
         """Like `object_type`, for an entry that `locate` found."""
         depth = 0
-        header = pack.header(offset)
-        while header.type_num not in TYPE_NAMES:
+        while (type_num := pack.whole_type(offset)) is None:
             depth += 1
-            offset = self._base_of(pack, offset, header, depth)
-            header = pack.header(offset)
-        return header.type_num
+            offset = self._base_of(pack, offset, pack.header(offset), depth)
+        return type_num
 
     def object_size(self, oid: bytes) -> int:
         """The size of the content in bytes; at most the head of a delta is inflated. Raises

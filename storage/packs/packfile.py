@@ -208,8 +208,7 @@ class PackFile:
 
     def iter_places(self) -> Iterator[tuple[bytes, int]]:
         """(object id, offset) of all entries, in the order of the ids."""
-        index = self._loaded_index()
-        return zip(self.iter_oids(), map(index.offset_at, index.positions), strict=True)
+        return zip(self.iter_oids(), self._loaded_index().offsets(), strict=True)
 
     def oids_beginning_with(self, digits: str, at_most: int) -> list[bytes]:
         """Object ids whose hex form begins with these digits (two or more), the first ones."""
@@ -279,6 +278,12 @@ class PackFile:
         if header.base_offset is not None and not 12 <= header.base_offset < offset:
             raise self.damaged(offset, f"delta base at {header.base_offset}")
         return header
+
+    def whole_type(self, offset: int) -> int | None:
+        """The type of the entry at `offset` if it is a whole object; much faster than `header`."""
+        contents = self._contents or self._loaded()
+        type_num = contents[offset] >> 4 & 7 if offset < len(contents) else 0
+        return type_num if type_num in TYPE_NAMES else None
 
     def read_entry(self, offset: int) -> RawEntry:
         """The entry at `offset` with its zlib stream verbatim; nothing is inflated."""

@@ -4,16 +4,22 @@ Owns when: as soon as this node reads a repository with a large pack whose table
 missing. That happens on every node, after each large push and each consolidation. A separate worker
 process of the lowest priority handles one pack at a time. Nothing depends on it: until the files
 are there fetches are answered in another way. Must not know what is in the files.
+
+A busy repository gets a merged pack every few seconds, and the next merge replaces it. So such a
+repository is looked at only once a minute.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import logging
 import time
 from collections import OrderedDict
+from collections.abc import Sequence
 
+from quorepo.cluster.state.rows import PackRow
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -32,6 +38,16 @@ log = logging.getLogger(__name__)
 # folder.
 _SEEN_MAX = 10_000
 _QUEUE_MAX = 1000
+_PAUSE_S = 60.0
+_BUSY_REVISIONS = 50  # within a pause
+
+
+@dataclasses.dataclass(slots=True)
+class _Pause:
+    """The time after a repository's packs were put into the queue."""
+
+    counter: int  # of the revision that had them
+    put_off: tuple[PackSetDescription, Sequence[PackRow], int] | None = None  # the newest look
 
 
 class Derivation:
@@ -44,28 +60,36 @@ class Derivation:
         self._loop = asyncio.get_running_loop()
         self._seen: OrderedDict[tuple[str, bytes], None] = OrderedDict()
         self._queue: asyncio.Queue[tuple[Derive, PackSetDescription]] = asyncio.Queue(_QUEUE_MAX)
+        self._pauses: dict[str, _Pause] = {}  # by repository id
         self.waiting = 0  # packs that wait for their derived files, or are being given them
 
     def look(self, view: RepositoryView) -> None:
         """Puts the packs that lack files into the queue. May be called in any thread."""
+        found = view.describe(), view.pack_rows, view.row.counter
+        pause = self._pauses.get(view.repository_id)
+        if pause is not None and view.row.counter >= pause.counter + _BUSY_REVISIONS:
+            pause.put_off = found
+        else:
+            self._look(*found)
+
+    def _look(self, repository: PackSetDescription, rows: Sequence[PackRow], counter: int) -> None:
         wanted = []
-        for row in view.pack_rows:
+        for row in rows:
             if row.object_count < CHANGES_OBJECTS_MIN:
                 continue  # most, after every commit
-            if (view.repository_id, row.digest) in self._seen:
+            if (repository.repository_id, row.digest) in self._seen:
                 continue
-            pack, _ = view.layout.pack_paths(view.repository_id, row.digest)
+            pack, _ = repository.layout.pack_paths(repository.repository_id, row.digest)
             if not derived_path(pack, row.digest, CHANGES_KIND).exists():
                 wanted.append(row.digest)
         if wanted:
-            repository = view.describe()
             with contextlib.suppress(RuntimeError):  # the loop is closed: this process ends
-                self._loop.call_soon_threadsafe(self._put, repository, wanted)
+                self._loop.call_soon_threadsafe(self._put, repository, wanted, counter)
 
     async def run(self) -> None:
         """Makes files; for ever."""
         self._reads.on_new_view = self.look
-        worker = KeptWorker(self._limits)  # a busy repository gets a merged pack every few seconds
+        worker = KeptWorker(self._limits)
         try:
             while True:
                 await self._derive(worker, *await self._queue.get())
@@ -88,7 +112,10 @@ class Derivation:
             self._metrics.derivations.labels(result).inc()
             self._metrics.derivation_seconds.inc(time.monotonic() - started)
 
-    def _put(self, repository: PackSetDescription, digests: list[bytes]) -> None:
+    def _put(self, repository: PackSetDescription, digests: list[bytes], counter: int) -> None:
+        if repository.repository_id not in self._pauses:
+            self._pauses[repository.repository_id] = _Pause(counter)
+            self._loop.call_later(_PAUSE_S, self._end_pause, repository.repository_id)
         for digest in digests:
             key = (repository.repository_id, digest)
             if key in self._seen or self._queue.full():
@@ -98,3 +125,7 @@ class Derivation:
                 self._seen.popitem(last=False)
             self.waiting += 1
             self._queue.put_nowait((Derive(digest), repository))
+
+    def _end_pause(self, repository_id: str) -> None:
+        if (found := self._pauses.pop(repository_id).put_off) is not None:
+            self._look(*found)

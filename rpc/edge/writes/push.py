@@ -68,6 +68,7 @@ from quorepo.storage.git.advertise import (
     advertise_receive_pack,
     advertise_unborn,
 )
+from quorepo.storage.git.pack_changes import CHANGES_OBJECTS_MIN
 from quorepo.storage.git.receive_pack import (
     KEEPALIVE,
     Ng,
@@ -474,7 +475,7 @@ class _Push:
             await self._pushes.tasks.finish(commit, f"push {self._path}")
         if series.is_begun and verified.target.view is None:
             await self._warn_of_names_alike()
-        if beside_the_log(verified.packs):
+        if any(pack.object_count >= CHANGES_OBJECTS_MIN for pack in verified.packs):
             # A new view starts the work on the derived files of a large pack.
             look = self._pushes.reads.find(self._path, consistency="local")
             self._pushes.tasks.spawn(look, f"look at {self._path}")

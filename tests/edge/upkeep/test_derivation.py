@@ -13,6 +13,7 @@ from support.git import WorkTree
 from support.waiting import eventually
 
 from quorepo.rpc.edge.upkeep import derivation
+from quorepo.rpc.edge.writes import push
 from quorepo.storage.disk.layout import CHANGES_KIND
 
 
@@ -25,6 +26,7 @@ def test_a_pushed_pack_is_given_its_table_in_every_repository_and_a_fetch_hit_is
         work.commit(f"commit {number}")
     with (
         mock.patch.object(derivation, "CHANGES_OBJECTS_MIN", 1),
+        mock.patch.object(push, "CHANGES_OBJECTS_MIN", 1),
         running_edge(edge_config(data)) as server,
     ):
 
@@ -53,6 +55,29 @@ def test_a_pushed_pack_is_given_its_table_in_every_repository_and_a_fetch_hit_is
         assert len(tables) == 2
         assert tables[0].name == tables[1].name
         server.do(stop())
+
+
+def test_the_packs_of_a_busy_repository_wait_for_the_end_of_a_pause(
+    server, work, path, monkeypatch
+):
+    monkeypatch.setattr(derivation, "CHANGES_OBJECTS_MIN", 1)
+    monkeypatch.setattr(derivation, "_BUSY_REVISIONS", 2)
+    queue, waiting = server.edge.derivation, []
+
+    async def look():
+        view = await server.edge.reads.open(path)
+        queue.look(view)
+        await asyncio.sleep(0)
+        waiting.append(queue.waiting)
+        return view.repository_id
+
+    for number in range(4):
+        work.commit(f"commit {number}")
+        work.git("push", "--quiet", server.url(path), "main")
+        repository_id = server.do(look())
+    assert waiting == [1, 2, 2, 2]
+    server.loop.call_soon_threadsafe(queue._end_pause, repository_id)
+    eventually(lambda: queue.waiting == 4, what="the packs that were put off are in the queue")
 
 
 def test_a_clone_shows_progress_while_its_worker_is_silent(tmp_path, work):

@@ -28,7 +28,9 @@ def stored(tmp_path_factory: pytest.TempPathFactory) -> tuple[PackStore, dict[by
     """Packs that overlap, one in twenty of them not small; and the blobs of each."""
     store, chance, contents = PackStore(tmp_path_factory.mktemp("packs")), random.Random(1), {}
     for number in range(PACKS):
-        blobs = {200 + number, *chance.sample(range(200), 3 if number % 20 else 70)}
+        blobs = {200 + number, *chance.sample(range(200), 3)}
+        if number % 20 == 0:
+            blobs |= {*chance.sample(range(200), 70), *range(2000, 2500)}
         pack = PackWriter()
         for content in blobs:
             pack.whole(BLOB, b"%d" % content)
