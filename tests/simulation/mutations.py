@@ -356,7 +356,10 @@ MUTATIONS: dict[str, Change] = {
         machine, "_apply_shared", "for pack in one.store)", "for pack in ())"
     ),
     "a start does not write the pack of a shared entry again": source(
-        inline_packs, "_packs_of", "command_scope(command)", "command.transaction.repository_id"
+        inline_packs,
+        "_packs_of",
+        "packs_inside(command)",
+        "packs_inside(command) if command.HasField('transaction') else ()",
     ),
     "one clock is enough": source(
         _Commands, "_append", "self._log_time.entry_time_ms()", "engine.clock_ms()"
