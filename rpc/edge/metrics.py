@@ -8,6 +8,7 @@ endpoint.
 from __future__ import annotations
 
 import contextlib
+import functools
 import time
 from collections.abc import Iterator
 
@@ -58,6 +59,7 @@ class EdgeMetrics:
             " replicate, commit, total.",
             "phase",
         )
+        self._push_phase = functools.cache(self.push_phase_seconds.labels)
         self.fetches = self._counter(
             "quorepo_fetches",
             "Packs sent: clone (no haves) or fetch, by result: ok, failed, cancelled.",
@@ -357,24 +359,28 @@ class EdgeMetrics:
 
     def phase(self, phase: str) -> contextlib.AbstractContextManager[None]:
         """Times one phase of a push, also when it ends in an error."""
-        return _timing(self.push_phase_seconds, phase)
+        return _Timing(self._push_phase(phase))
 
     def operation_phase(self, phase: str) -> contextlib.AbstractContextManager[None]:
         """Times one phase of an operation, also when it ends in an error."""
-        return _timing(self.operation_phase_seconds, phase)
+        return _Timing(self.operation_phase_seconds.labels(phase))
 
     def text(self) -> bytes:
         """All of it in Prometheus' text format."""
         return generate_latest(self.registry)
 
 
-@contextlib.contextmanager
-def _timing(histogram: Histogram, label: str) -> Iterator[None]:
-    started = time.perf_counter()
-    try:
-        yield
-    finally:
-        histogram.labels(label).observe(time.perf_counter() - started)
+class _Timing:
+    """A class, because each push has six phases and a generator costs several times as much."""
+
+    def __init__(self, histogram: Histogram) -> None:
+        self._histogram = histogram
+
+    def __enter__(self) -> None:
+        self._started = time.perf_counter()
+
+    def __exit__(self, *_exception: object) -> None:
+        self._histogram.observe(time.perf_counter() - self._started)
 
 
 class BackupMetrics(Collector):

@@ -6,6 +6,7 @@ Owns the order of what is written by two tasks. Must not know HTTP, SSH or what 
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 from collections.abc import Callable
 from typing import Protocol
@@ -57,9 +58,11 @@ class Liveness:
         self._reply = reply
         self._keepalive = keepalive
         self._interval_s = interval_s
+        self._pause_s = min(_PROGRESS_DELAY_S, interval_s)
         self._before = before
         self._pending: list[bytes] = []
         self._stop = asyncio.Event()
+        self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
 
     def say(self, frames: bytes) -> None:
@@ -69,11 +72,14 @@ class Liveness:
             del self._pending[:-_PENDING_MAX]
 
     async def __aenter__(self) -> Liveness:
-        if self._keepalive:
-            self._task = asyncio.create_task(self._run())
+        if self._keepalive:  # most work ends before the first frame is due, and needs no task
+            loop = asyncio.get_running_loop()
+            self._timer = loop.call_later(self._pause_s, self._start, loop.time())
         return self
 
     async def __aexit__(self, kind: type[BaseException] | None, *_exception: object) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
         if self._task is None:
             return
         self._stop.set()
@@ -83,21 +89,18 @@ class Liveness:
         if not self._task.cancelled() and (error := self._task.exception()) is not None:
             log.debug("client is gone", exc_info=error)  # the next write says so too
 
-    async def _run(self) -> None:
+    def _start(self, entered_at: float) -> None:
+        self._task = asyncio.create_task(self._run(entered_at))
+
+    async def _run(self, written_at: float) -> None:
         loop = asyncio.get_running_loop()
-        written_at = loop.time()
-        while not await self._stopped_within(_PROGRESS_DELAY_S):
+        while not self._stop.is_set():
             frames, self._pending = b"".join(self._pending), []
             if not frames and loop.time() - written_at >= self._interval_s:
                 frames = self._keepalive
             if frames:
                 await self._reply.write(self._before() + frames)
                 written_at = loop.time()
-
-    async def _stopped_within(self, seconds: float) -> bool:
-        try:
-            async with asyncio.timeout(min(seconds, self._interval_s)):
-                await self._stop.wait()
-        except TimeoutError:
-            return False
-        return True
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(self._pause_s):
+                    await self._stop.wait()

@@ -50,6 +50,7 @@ class Incoming:
         self._on_bytes = on_bytes
         self._idle_timeout_s = idle_timeout_s
         self._pushed_back = b""
+        self._is_ended = False
         self.received_bytes = 0
         self._bytes_per_s_min = 0
         self._waited_s = 0.0  # for the client, since its pace was judged last
@@ -76,6 +77,7 @@ class Incoming:
             return piece
         arrived = self._at_hand()
         piece = await self._next() if arrived is None else arrived
+        self._is_ended = not piece
         if piece:
             self.received_bytes += len(piece)
             self._on_bytes(len(piece))
@@ -154,6 +156,8 @@ class Incoming:
         Returns:
             False when the rest is longer, or takes longer, than that: close the connection.
         """
+        if self._is_ended:
+            return True
         dropped = 0
         self._bytes_per_s_min = 0  # this has a time of its own, and an answer follows
         try:
