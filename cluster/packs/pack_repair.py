@@ -36,6 +36,7 @@ from quorepo.cluster.state.pack_table import (
 )
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
+from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack, retire_packs
 from quorepo.storage.disk.links import CopyFailed
 from quorepo.storage.disk.unreadable_packs import note_unreadable
@@ -195,8 +196,8 @@ class PackRepair:
             lambda connection: [
                 place
                 for place in absent
-                if is_live(connection, place)
-                and not _there(layout, place, deleted=_is_deleted(connection, place))
+                if not _there(layout, place, deleted=_is_deleted(connection, place))
+                and is_live(connection, place)
             ]
         )
 
@@ -271,7 +272,5 @@ def _is_deleted(connection: sqlite3.Connection, place: PackPlace) -> bool:
 def _there(layout: GroupLayout, place: PackPlace, *, deleted: bool) -> bool:
     """Whether the pack is in its repository's folder. A repository that is being deleted or
     undeleted may be in either place."""
-    found = all(p.exists() for p in layout.pack_paths(place.repository_id, place.digest))
-    if found or not deleted:
-        return found
-    return all(p.exists() for p in layout.deleted_pack_paths(place.repository_id, place.digest))
+    key = place.repository_id, place.digest
+    return is_stored(layout.repositories, *key) or (deleted and is_stored(layout.retired, *key))

@@ -43,7 +43,7 @@ def load(connection: sqlite3.Connection, repository_id: str) -> Repository | Non
 
 
 def insert(connection: sqlite3.Connection, repository: Repository) -> None:
-    values = dataclasses.astuple(repository)
+    values = [getattr(repository, field.name) for field in dataclasses.fields(repository)]
     marks = ", ".join("?" for _ in values)
     connection.execute(
         f"INSERT INTO repositories ({_COLUMNS}) VALUES ({marks})",  # noqa: S608

@@ -94,7 +94,8 @@ class FileActions(Protocol):
 
 def _fork_of(effect: Applied) -> Fork:
     repository_id, _, object_format = effect.promote[0]
-    return Fork(repository_id, effect.source, object_format, [one[1] for one in effect.promote])
+    digests = tuple(digest for _, digest, _ in effect.promote)
+    return Fork(repository_id, effect.source, object_format, digests)
 
 
 class StateStore:

@@ -6,21 +6,25 @@ source's files. Must not know the state. OSError passes through.
 
 from __future__ import annotations
 
+import functools
 import shutil
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from pathlib import Path
 from typing import NamedTuple
 
 from quorepo.storage.disk.layout import (
+    DERIVED_KINDS,
     SYNCED_FOLDERS,
     GroupLayout,
     begin_repository,
+    derived_path,
     finish_repositories,
-    link_derived,
 )
-from quorepo.storage.disk.links import CopyFailed, share
+from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import fsync_paths
 from quorepo.storage.objectformat import ObjectFormat
+
+_SETTINGS = ("HEAD", "config")
 
 
 class Fork(NamedTuple):
@@ -29,7 +33,14 @@ class Fork(NamedTuple):
     repository_id: str
     source_id: str
     object_format: ObjectFormat
-    digests: Sequence[bytes]
+    digests: tuple[bytes, ...]
+
+
+class _File(NamedTuple):
+    path: Path  # in the source
+    place: str  # below a repository's folder
+    name: str  # of its copy, once it has no free links
+    is_pack: bool = False  # or an index
 
 
 def make_forks(layout: GroupLayout, forks: Iterable[Fork]) -> list[Fork]:
@@ -39,36 +50,39 @@ def make_forks(layout: GroupLayout, forks: Iterable[Fork]) -> list[Fork]:
     `ensure_repository` and `promote_pack` handle those cases.
     """
     made: dict[Path, Fork] = {}
+    files_of = functools.cache(functools.partial(_files_of, layout))
     unsynced: dict[Path, None] = {}
     for fork in forks:
         home = layout.repository(fork.repository_id)
         if home.exists() or (layout.retired / home.name).exists():
             continue
         building = begin_repository(home)
+        files = files_of(fork.source_id, fork.object_format, fork.digests)
         try:
-            packs = _link_files(layout, fork, building)
-        except (FileNotFoundError, CopyFailed):
+            for file in files:
+                share(file.path, building / file.place, layout.copies, file.name)
+        except OSError:  # the slow way needs fewer links, and reports what it cannot do
             shutil.rmtree(building)
             continue
         made[home] = fork
-        unsynced.update(dict.fromkeys(packs))  # `store_pack` may have written them a moment ago
-        unsynced.update(dict.fromkeys(building / folder for folder in SYNCED_FOLDERS))
-    fsync_paths(unsynced)
+        # `store_pack` may have written the source's packs a moment ago.
+        unsynced.update((file.path, None) for file in files if file.is_pack)
+        unsynced.update((building / folder, None) for folder in SYNCED_FOLDERS)
     if made:
+        fsync_paths(unsynced)
         finish_repositories(made)
     return list(made.values())
 
 
-def _link_files(layout: GroupLayout, fork: Fork, building: Path) -> list[Path]:
-    """Returns the source's packs and indexes."""
-    source = layout.repository(fork.source_id)
-    for name in ("HEAD", "config"):
-        share(source / name, building / name, layout.copies, f"{name}-{fork.object_format.name}")
-    linked: list[Path] = []
-    for digest in fork.digests:
-        for path in layout.pack_paths(fork.source_id, digest):
-            target = building / f"objects/pack/{path.name}"
-            share(path, target, layout.copies)
-            linked.append(path)
-        link_derived(layout, path.parent, target, digest)
-    return linked
+def _files_of(
+    layout: GroupLayout, source_id: str, object_format: ObjectFormat, digests: tuple[bytes, ...]
+) -> list[_File]:
+    source = layout.repository(source_id)
+    files = [_File(source / name, name, f"{name}-{object_format.name}") for name in _SETTINGS]
+    for digest in digests:
+        pack, index = layout.pack_paths(source_id, digest)
+        derived = (derived_path(pack, digest, kind) for kind in DERIVED_KINDS)
+        for path in (pack, index, *filter(Path.exists, derived)):
+            place = f"objects/{path.parent.name}/{path.name}"
+            files.append(_File(path, place, path.name, is_pack=path in (pack, index)))
+    return files

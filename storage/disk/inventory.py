@@ -37,6 +37,13 @@ def repository_ids(layout: GroupLayout) -> Iterator[str]:
     return names_in(layout.repositories, ".git")
 
 
+def is_stored(parent: Path, repository_id: str, digest: bytes) -> bool:
+    """Whether a repository in `parent` has the pack and its index. Works on text, because callers
+    ask for every pack of a node, and a Path costs more than the look at the disk."""
+    stem = f"{parent}/{repository_id}.git/objects/pack/pack-{digest.hex()}"
+    return os.path.exists(f"{stem}.pack") and os.path.exists(f"{stem}.idx")
+
+
 def repository_packs(layout: GroupLayout) -> Iterator[tuple[str, bytes]]:
     """(repository id, digest) of all pack files in repositories of the group, halves too."""
     for repository_id, packs, indexes in _packs_by_repository(layout.repositories):

@@ -297,7 +297,7 @@ def promote_packs(layout: GroupLayout, packs: Iterable[tuple[str, bytes]]) -> No
         for source, target in zip(sources, targets, strict=True):
             if not target.exists():
                 share(source, target, layout.copies)
-        link_derived(layout, sources[0].parent, targets[0], digest)
+        _link_derived(layout, sources[0].parent, targets[0], digest)
     failpoint("layout.promote.before_dir_fsync")
     for folder in (*folders, layout.quarantine):
         fsync_dir(folder)
@@ -318,7 +318,7 @@ def _move_pack(
         except FileNotFoundError:
             found = _link_from_elsewhere(layout, target, likely)
             likely = itertools.chain([found], likely)  # the index lies beside its pack
-            link_derived(layout, found, target, digest)
+            _link_derived(layout, found, target, digest)
     for kind in DERIVED_KINDS:
         if (staged := layout.quarantine_derived(digest, kind)).exists():
             with contextlib.suppress(OSError):  # a missing one is derived again
@@ -434,7 +434,7 @@ def _link_from_elsewhere(layout: GroupLayout, target: Path, likely: Iterable[Pat
     )
 
 
-def link_derived(layout: GroupLayout, folder: Path, target: Path, digest: bytes) -> None:
+def _link_derived(layout: GroupLayout, folder: Path, target: Path, digest: bytes) -> None:
     """Derived files are never changed in place, so repositories that share a pack share them."""
     for kind in DERIVED_KINDS:
         if (known := derived_path(folder / target.name, digest, kind)).exists():

@@ -37,9 +37,9 @@ def share(source: Path, target: Path, copies: Path, name: str = "") -> None:
 
     `name` is the file's name in a repository, if the target has another one. Raises CopyFailed.
     """
-    kept = copies / (name or target.name)
     if _linked(source, target):
         return
+    kept = copies / (name or target.name)
     with contextlib.suppress(FileNotFoundError):  # there is no copy yet
         if _linked(kept, target):
             return
