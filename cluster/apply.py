@@ -19,9 +19,10 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Protocol
 
-from quorepo.cluster.client_request import request_in
+from quorepo.cluster.client_request import requests_in
 from quorepo.cluster.packs.durable_packs import DurablePacks
 from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state.shared_entries import results_in
 from quorepo.cluster.state.store import StateStore
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.disk.fork_folders import Fork, make_forks
@@ -56,7 +57,9 @@ AppliedCallback = Callable[[int, int, Mapping[int, Any]], None]
 class ApplyObserver(Protocol):
     """Receives the measurements of apply."""
 
-    def applied(self, group: int, entries: int, seconds: float) -> None: ...
+    def applied(
+        self, group: int, results: Sequence[log_pb2.Result | None], seconds: float
+    ) -> None: ...
 
     def pack_stored(self, size_bytes: int) -> None: ...
 
@@ -373,7 +376,7 @@ class ApplyThread:
         if self._lost and self._held.on_lost is not None:
             self._held.on_lost()  # only now does the state name what is missing
             self._lost = False
-        self._observer.applied(group, len(batch), time.perf_counter() - started)
+        self._observer.applied(group, results, time.perf_counter() - started)
         if log.isEnabledFor(logging.DEBUG):
             _tell(batch, results)
         assert self._on_applied is not None
@@ -392,23 +395,16 @@ def _take_batch(queue: collections.deque[Entry]) -> list[Entry]:
 
 
 def _request_adding(digest: bytes, batch: Sequence[Entry]) -> str:
-    """The request whose entry names the pack; empty if the batch has no such entry."""
+    """The requests whose entry names the pack; empty if the batch has no such entry."""
     named = (entry.data for entry in batch if entry.kind == "command" and digest in entry.data)
-    return next(map(request_in, named), "")
+    return " ".join(next(map(requests_in, named), ()))
 
 
 def _tell(batch: Sequence[Entry], results: Sequence[log_pb2.Result | None]) -> None:
-    """Logs the result of each command."""
+    """Logs the result of each request."""
     for entry, result in zip(batch, results, strict=True):
-        if entry.kind == "command":
-            rejection = None if result is None else result.rejection
-            why = rejection.message if rejection and rejection.reason else ""
-            log.debug(
-                "applied",
-                extra=fields(
-                    group=entry.group,
-                    index=entry.index,
-                    request=request_in(entry.data),
-                    refused=why,
-                ),
-            )
+        if result is not None:
+            # A malformed shared entry has one result for all members.
+            for request, one in zip(requests_in(entry.data), itertools.cycle(results_in(result))):
+                where = {"group": entry.group, "index": entry.index, "request": request}
+                log.debug("applied", extra=fields(**where, refused=one.rejection.message))

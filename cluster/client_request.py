@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
+from quorepo.cluster.state.shared_entries import commands_in
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.logs import request_text
 
@@ -16,9 +17,11 @@ def asked_as(command: log_pb2.Command) -> bytes:
     return command.asked_as or command.request_id
 
 
-def request_in(payload: bytes) -> str:
-    """`asked_as` for a serialized command, as text for a log line; empty if it does not parse."""
+def requests_in(payload: bytes) -> list[str]:
+    """`asked_as` of each request in a serialized command, as text for log lines. A command that
+    does not parse gives one empty text."""
     try:
-        return request_text(asked_as(log_pb2.Command.FromString(payload)))
+        commands = commands_in(log_pb2.Command.FromString(payload))
     except DecodeError:
-        return ""
+        return [""]
+    return [request_text(asked_as(command)) for command in commands]

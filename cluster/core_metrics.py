@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
 from quorepo.cluster.raft.interface import GroupStatus, LogExtent
+from quorepo.internal.v1 import log_pb2
 
 _ROLES = ("leader", "candidate", "follower", "learner")
 _LATENCY_BUCKETS_S = (
@@ -82,13 +83,16 @@ class ClusterMetrics:
             "raft_replica_lag_entries", "Entries a replica lacks; on the leader only.",
             "group", "replica_node")
         self.proposals = new.counter(
-            "proposals_total", "Requests to change state, by outcome.", "group", "outcome")
+            "proposals_total", "Commands proposed here, by outcome.", "group", "outcome")
         self.proposal_seconds = new.histogram(
             "proposal_seconds", "From a request to its verdict, all attempts together.", "group")
         self.apply_seconds = new.histogram(
             "apply_seconds", "One batch applied to the state.", "group")
         self.applied_entries = new.counter(
             "applied_entries_total", "Log entries applied to the state.", "group")
+        self.entry_transactions = new.histogram(
+            "entry_transactions", "Transactions that share one applied log entry.",
+            buckets=(1, 2, 4, 8, 16, 32, 64))
         self.state_differences = new.counter(
             "state_differences_total",
             "Changes of a repository whose checksum here was not that of the proposer's node.",
@@ -247,10 +251,13 @@ class ClusterMetrics:
         self.proposals.labels(group, outcome).inc()
         self.proposal_seconds.labels(group).observe(seconds)
 
-    def applied(self, group: int, entries: int, seconds: float) -> None:
-        """One batch of `entries` was applied."""
-        self.applied_entries.labels(group).inc(entries)
+    def applied(self, group: int, results: Sequence[log_pb2.Result | None], seconds: float) -> None:
+        """One batch was applied; `results` has one item for each entry."""
+        self.applied_entries.labels(group).inc(len(results))
         self.apply_seconds.labels(group).observe(seconds)
+        for result in results:
+            if result is not None and result.WhichOneof("kind") in ("transaction", "shared_entry"):
+                self.entry_transactions.observe(len(result.shared_entry.results) or 1)
 
     def pack_stored(self, size_bytes: int) -> None:
         """A pack that came in its log entry was written."""

@@ -16,7 +16,7 @@ import time
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from typing import Any, Protocol
 
-from quorepo.cluster.client_request import asked_as
+from quorepo.cluster.client_request import asked_as, requests_in
 from quorepo.cluster.packs.gate import pack_header, pack_needs, packs_inside
 from quorepo.cluster.packs.inline_packs import without_bytes
 from quorepo.cluster.peer.clients import PeerAddress
@@ -116,10 +116,9 @@ class ProposalDriver:
             self._observer.proposed(group, answer.outcome.value, time.monotonic() - started)
             if log.isEnabledFor(logging.DEBUG):
                 kind, outcome = command.WhichOneof("kind"), answer.outcome.value
-                extra = fields(
-                    group=group, kind=kind, outcome=outcome, index=answer.index, why=answer.reason
-                )
-                log.debug("proposed", extra=extra)
+                what = {"group": group, "kind": kind, "outcome": outcome, "index": answer.index}
+                for request in requests_in(payload):
+                    log.debug("proposed", extra=fields(**what, why=answer.reason, request=request))
             return answer
         finally:
             forget_work(token)

@@ -23,7 +23,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from quorepo.cluster.client_request import request_in
+from quorepo.cluster.client_request import requests_in
 from quorepo.cluster.raft.deadlines import Wait
 from quorepo.cluster.raft.engine import Engine, Node
 from quorepo.cluster.raft.entries import (
@@ -200,7 +200,8 @@ class Commands:
             self._membership.append_configuration(index, payload)
         elif log.isEnabledFor(logging.DEBUG):
             what = {"group": engine.group, "index": index, "term": term}
-            log.debug("appended", extra={"fields": {**what, "request": request_in(payload)}})
+            for request in requests_in(payload):
+                log.debug("appended", extra={"fields": {**what, "request": request}})
         if isinstance(callback, Attempt):
             self._wait_for(callback, index, term)
         else:
@@ -217,8 +218,9 @@ class Commands:
         answers after a restart (S6)."""
         engine = self._engine
         if log.isEnabledFor(logging.DEBUG):
-            what = {"group": engine.group, "to": leader.id, "request": request_in(payload)}
-            log.debug("forwarded to the leader", extra={"fields": what})
+            for request in requests_in(payload):
+                what = {"group": engine.group, "to": leader.id, "request": request}
+                log.debug("forwarded to the leader", extra={"fields": what})
         attempt.sent = True
         attempt.forward_id = engine.rng.getrandbits(64)
         self._forwarded[attempt.forward_id] = attempt

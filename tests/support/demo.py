@@ -210,6 +210,11 @@ class Demo:
                     return child
         return 0
 
+    def core_socket(self, name: str) -> Path:
+        """The private socket on which a node's core answers its edge."""
+        words = Path(f"/proc/{self.child_pid(name, 'core')}/cmdline").read_text().split("\0")
+        return Path(words[words.index("--runtime-dir") + 1]) / "core.sock"
+
     def process_of(self, name: str) -> subprocess.Popen[bytes]:
         """The supervisor of a node that this test has started again."""
         return self._restarted[name]

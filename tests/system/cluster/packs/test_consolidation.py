@@ -383,20 +383,6 @@ def test_prune_of_everything_leaves_no_pack_and_pushes_go_on(
     clone(demo.url("n3", path), tmp_path / "again")
 
 
-def core_socket(demo: Demo, name: str) -> Path:
-    """The private socket of a node's core, found by its command line."""
-    config = f"{name}.toml"
-    for command in Path("/proc").glob("[0-9]*/cmdline"):
-        try:
-            words = command.read_bytes().decode().split("\0")
-        except OSError:
-            continue
-        mine = any(w.endswith(f"/{config}") and str(demo.directory) in w for w in words)
-        if mine and "--runtime-dir" in words:
-            return Path(words[words.index("--runtime-dir") + 1]) / "core.sock"
-    raise AssertionError(f"no core of {name}")
-
-
 def forged(demo: Demo, node: str, path: str) -> tuple[log_pb2.Command, log_pb2.PackAddition]:
     """A replacement of all packs by one that lacks the objects of the newest, in quarantine."""
     layout = GroupLayout(demo.nodes[node].data_dir, STORAGE)
@@ -438,7 +424,7 @@ def test_wrong_replacement_is_refused_by_every_replica(cluster: Demo, work: Work
     repository_id = command.replace_packs.repository_id
 
     async def attack() -> None:
-        core = CoreClient(core_socket(demo, node))
+        core = CoreClient(demo.core_socket(node))
         try:
             with pytest.raises(Rejected, match="lacks object"):
                 await core.replicate_pack(STORAGE, repository_id, addition, 20.0, command)
@@ -466,7 +452,7 @@ def test_stale_replacement_is_a_typed_refusal(cluster: Demo, work: WorkTree) -> 
     demo.cli("repo", "optimize", path)
 
     async def propose() -> None:
-        core = CoreClient(core_socket(demo, leader))
+        core = CoreClient(demo.core_socket(leader))
         try:
             repository_id = command.replace_packs.repository_id
             await core.replicate_pack(STORAGE, repository_id, addition, 20.0, command)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import hashlib
 import os
 import shutil
 import threading
@@ -12,7 +14,14 @@ import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_of
 from support.load.pusher import Pusher
+from support.nodes.replicas import repository_id_of
+from support.state.state_log import command, statuses, transaction
 from support.waiting import PATIENCE_S, eventually
+
+from quorepo.cluster.state.shared_entries import results_in, share_entry
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.core_client.client import CoreClient
+from quorepo.storage.failpoints import ENVIRONMENT_VARIABLE
 
 pytestmark = pytest.mark.system
 
@@ -62,6 +71,60 @@ def test_pushes_through_the_api_survive_kill_of_the_leader(
     pusher.finish()
     for name in survivors:
         pusher.check(refs_of(demo.url(name, "chaos/api")))
+
+
+def _inline_pack(work: WorkTree, folder: Path) -> log_pb2.PackAddition:
+    """All objects of the work tree's repository."""
+    work.git("repack", "-a", "-d", "--quiet")
+    (path,) = (folder / ".git/objects/pack").glob("*.pack")
+    pack, index = path.read_bytes(), path.with_suffix(".idx").read_bytes()
+    return log_pb2.PackAddition(
+        pack=pack, digest=hashlib.sha256(pack).digest(), pack_bytes=len(pack),
+        index=index, index_digest=hashlib.sha256(index).digest(), index_bytes=len(index),
+        object_count=int.from_bytes(pack[8:12]), encoding=log_pb2.PACK_ENCODING_INLINE,
+    )  # fmt: skip
+
+
+def _propose(demo: Demo, node: str, proposed: log_pb2.Command) -> log_pb2.Result:
+    async def ask() -> log_pb2.Result:
+        core = CoreClient(demo.core_socket(node))
+        try:
+            return await core.propose(STORAGE, proposed, PATIENCE_S)
+        finally:
+            await core.close()
+
+    return asyncio.run(ask())
+
+
+def test_leader_killed_in_the_middle_of_a_shared_entry(
+    reused_cluster: Demo, work: WorkTree, tmp_path: Path, path: str
+) -> None:
+    """It dies with the members' rows uncommitted and their pack unwritten."""
+    demo, victim = reused_cluster, "n1"
+    demo.cli("repo", "create", path)
+    repository_id, members = repository_id_of(demo, path), []
+    oids = [work.commit(f"change {number}") for number in range(3)]
+    for number, (name, oid) in enumerate(zip([b"a", b"a", b"b"], oids, strict=True)):
+        change = log_pb2.RefUpdate(name=b"refs/heads/" + name, new_oid=bytes.fromhex(oid))
+        body = transaction(change, repository_id=repository_id, create=False)
+        members.append((command(body, number, first_seen_ms=time.time_ns() // 10**6), True))
+    entry = share_entry(members, [_inline_pack(work, tmp_path / "work")])
+    demo.kill(victim)
+    demo.restart(victim, **{ENVIRONMENT_VARIABLE: "state.apply.before_store=kill"})
+    demo.wait_until_serving(victim)
+    if demo.leader(STORAGE) != victim:
+        demo.cli("cluster", "transfer-leader", "--group", str(STORAGE), "--to", victim)
+    core = demo.child_pid(victim, "core")
+
+    results = results_in(_propose(demo, "n2", entry))
+    eventually(lambda: demo.child_pid(victim, "core") != core, what="the leader's core died")
+    assert [statuses(one.transaction) for one in results] == [["ok"], ["stale"], ["ok"]]
+    assert [_propose(demo, "n3", member) for member, _ in members] == results
+    demo.make_whole()
+    for name in demo.nodes:
+        url = demo.url(name, path)
+        assert refs_of(url) == {"HEAD": oids[0], "refs/heads/a": oids[0], "refs/heads/b": oids[2]}
+        clone(url, tmp_path / name, "--mirror")
 
 
 def test_clones_go_on_while_the_leader_dies(

@@ -165,6 +165,30 @@ def tear(disk: Disk, number: int) -> None:
         path.write_bytes(b"")
 
 
+def test_a_power_cut_after_a_shared_entry_loses_none_of_its_packs(disk: Disk) -> None:
+    own = transaction(update("refs/tags/own", 5), packs=[inline(5)])
+    stale, good = transaction(update(MAIN, 4, 9)), transaction(update(MAIN, 4, 3))
+    entry = disk.log.shared(stale, good, own, packs=[inline(4)])
+    data = encode_entry(COMMAND, entry.time_ms, entry.data)
+    disk.journal.append(GROUP, entry.index, entry.term, data)
+    disk.journal.sync()
+    disk.store.apply_batch(disk.log.entries, disk.actions)
+    tear(disk, 4)
+    disk.paths(5)[0].unlink()
+    restore_packs(disk.layout, disk.store, disk.journal)
+    assert whole(disk, 4)
+    assert whole(disk, 5)
+
+
+def test_the_packs_of_a_shared_entry_that_is_too_large_travel_beside_it() -> None:
+    entry = Log().shared(transaction(update(MAIN, 1)), push(2), packs=[inline(1)])
+    plain, taken = without_bytes(log_pb2.Command.FromString(entry.data))
+    needs = [(need.repository_id, need.digest) for need in pack_needs(plain)]
+    assert needs == [(REPOSITORY, inline(number).digest) for number in (1, 2)]
+    assert list(taken) == [digest for _, digest in needs]
+    assert plain.ByteSize() < len(inline(1).pack)
+
+
 def keep(disk: Disk) -> list[tuple[Path, Path]]:
     """The files as they are, each with a second name for it."""
     paths = [path for number in (1, 2) for path in disk.paths(number)]

@@ -63,7 +63,9 @@ def test_old_leader_forgets_the_lag_of_others() -> None:
 def test_everything_that_is_fed_shows_up() -> None:
     metrics = ClusterMetrics(CollectorRegistry())
     metrics.proposed(1, "applied", 0.003)
-    metrics.applied(1, 5, 0.001)
+    push = log_pb2.Result(transaction={})
+    shared = log_pb2.Result(shared_entry={"results": [push] * 3})
+    metrics.applied(1, [None, None, log_pb2.Result(done={}), push, shared], 0.001)
     metrics.journal_synced(0.002)
     metrics.failed("UNAVAILABLE")
     metrics.peer("n2").bytes_sent.inc(10)
@@ -72,6 +74,8 @@ def test_everything_that_is_fed_shows_up() -> None:
         'quorepo_proposals_total{group="1",outcome="applied"} 1.0',
         'quorepo_proposal_seconds_count{group="1"} 1.0',
         'quorepo_applied_entries_total{group="1"} 5.0',
+        "quorepo_entry_transactions_count 2.0",
+        "quorepo_entry_transactions_sum 4.0",
         "quorepo_journal_fsync_seconds_count 1.0",
         'quorepo_request_errors_total{kind="UNAVAILABLE"} 1.0',
         'quorepo_peer_bytes_total{direction="sent",peer="n2"} 10.0',
