@@ -335,3 +335,21 @@ def test_progress_is_told_in_gits_words(tmp_path: Path, monkeypatch: pytest.Monk
     )
     assert told
     assert told[0].startswith("Indexing objects:   0% (0/")
+
+
+@pytest.mark.parametrize("base_bytes", [100, 200_000, 5_000_000])
+def test_a_pack_in_memory_gives_what_its_file_gives(tmp_path: Path, base_bytes: int) -> None:
+    """With its base the pack is small, or needs a file, or is too large to complete in memory."""
+    store, base = PackStore(tmp_path), random.Random(1).randbytes(base_bytes)
+    first, thin = PackWriter(), PackWriter()
+    first.whole(BLOB, base)
+    store.add(first.finish())
+    thin.ref_delta(object_id(BLOB, base), delta(base_bytes, 51, copy(0, 50), insert(b"!")))
+    limits = StorageLimits()
+    others = store.layout, store.packs, [], store.object_format, limits, FsckPolicy(), None
+    inline = limits.inline_pack_bytes_max
+    held = ingest_pack(store.layout.new_upload(), *others, inline, held=thin.finish())
+    files = {name: (store.layout.quarantine / name).read_bytes() for name in store.quarantined()}
+    assert len(files) == (0 if base_bytes < inline else 2)
+    assert held == ingest_pack(store.upload(thin.finish()), *others, inline)
+    assert files == {path.name: path.read_bytes() for path in store.layout.quarantine.iterdir()}
