@@ -198,6 +198,8 @@ class ClusterMetrics:
         self.repositories = new.gauge("repositories", "Repositories that are not deleted.")
         self.stored_pack_bytes = new.gauge(
             "stored_pack_bytes", "Packs of all repositories, and their indexes.")
+        self.stored_lfs_bytes = new.gauge(
+            "stored_lfs_bytes", "LFS files of all repositories; a shared file counts once.")
         self.state_bytes = new.gauge(
             "state_bytes", "The files of a group's state: refs, history, names of packs.", "group")
         self.disk_free_bytes = new.gauge("disk_free_bytes", "Free below the data directory.")

@@ -4,7 +4,8 @@ Every replica applies the same log, so a repository at one revision has one roll
 table of refs everywhere. If a majority of the members agrees on a value that this node does not
 have, something other than the log changed this node's state. The node goes out of service like a
 wrong disk (`wrong_disk.py`), since its answers, and its results as a leader, would be wrong. Only
-replicas at that revision are judged, and only a majority can judge a replica.
+replicas at that revision are judged, and only a majority can judge a replica. LFS files change
+without a revision, and are compared by their own counter.
 
 Owns the comparison; must not know its callers or how answers travel.
 """
@@ -18,6 +19,7 @@ import hashlib
 import itertools
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
+from quorepo.cluster.state.lfs_lookups import lfs_fingerprint
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout
@@ -26,7 +28,7 @@ from quorepo.storage.errors import NotFound, Unavailable
 FINGERPRINTS_MAX = 50_000  # for a node of the version before, which asks for all at once
 
 Place = tuple[int, str]  # group, repository
-_Revision = tuple[int, str, int, int]  # group, repository, incarnation, counter
+_Revision = tuple[int, str, int, str]  # group, repository, incarnation, the counter in words
 
 
 def fingerprints(
@@ -72,12 +74,15 @@ def _fingerprint(
     digest = hashlib.sha256(row.checksum)
     for name, oid in snapshot.refs:
         digest.update(len(name).to_bytes(4, "big") + name + oid)
+    lfs_counter, lfs_digest = reader.read(lambda state: lfs_fingerprint(state, repository_id))
     yield core_pb2.CoreFingerprint(
         group=group,
         repository_id=repository_id,
         incarnation=row.incarnation,
         counter=row.counter,
         digest=digest.digest(),
+        lfs_counter=lfs_counter,
+        lfs_digest=lfs_digest,
     )
 
 
@@ -91,8 +96,12 @@ def diverged(
     seen: dict[_Revision, dict[bytes, set[str]]] = collections.defaultdict(dict)
     for node in nodes:
         for one in node.fingerprints:
-            revision = (one.group, one.repository_id, one.incarnation, one.counter)
-            seen[revision].setdefault(one.digest, set()).add(node.node)
+            digests = {f"revision {one.counter}": one.digest}
+            if one.lfs_counter:
+                digests[f"change {one.lfs_counter} of its LFS files"] = one.lfs_digest
+            for counter, digest in digests.items():
+                revision = (one.group, one.repository_id, one.incarnation, counter)
+                seen[revision].setdefault(digest, set()).add(node.node)
     found: dict[str, list[core_pb2.CorePackFault]] = {}
     for (group, repository_id, _, counter), by_digest in seen.items():
         agreed = max(by_digest.values(), key=len)
@@ -104,7 +113,7 @@ def diverged(
                     group=group,
                     repository_id=repository_id,
                     kind="diverged",
-                    problem=f"at revision {counter} it is not as on {', '.join(sorted(agreed))}",
+                    problem=f"at {counter} it is not as on {', '.join(sorted(agreed))}",
                 )
                 found.setdefault(name, []).append(fault)
     return found

@@ -1,4 +1,4 @@
-"""How much this node stores: repositories, packs, and the files of its states.
+"""How much this node stores: repositories, packs, LFS files, and the files of its states.
 
 The sizes come from the states, because the folders may have a million files. A thread reads them
 periodically, so that a scrape of the metrics costs nothing. Must not know how they are used.
@@ -13,6 +13,7 @@ import time
 from collections.abc import Mapping
 
 from quorepo.cluster.core_metrics import ClusterMetrics
+from quorepo.cluster.state.lfs_lookups import live_lfs_totals
 from quorepo.cluster.state.reader import StateReader
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import Unavailable
@@ -39,7 +40,7 @@ class StoredSizes:
         self._layouts = layouts
         self._readers = {group: StateReader(layout) for group, layout in layouts.items()}
         self._metrics = metrics
-        self._known: dict[int, tuple[tuple[int, int], int, int]] = {}
+        self._known: dict[int, tuple[tuple[int, int], int, int, int]] = {}
 
     async def run(self) -> None:
         """Runs until it is cancelled."""
@@ -65,18 +66,20 @@ class StoredSizes:
                 if group not in self._known or self._known[group][0] != applied:
                     self._known[group] = (applied, *reader.read(_sizes))
             self._metrics.state_bytes.labels(group).set(_state_bytes(self._layouts[group]))
-        self._metrics.repositories.set(sum(count for _, count, _ in self._known.values()))
-        self._metrics.stored_pack_bytes.set(sum(size for _, _, size in self._known.values()))
+        known = self._known.values()
+        self._metrics.repositories.set(sum(count for _, count, _, _ in known))
+        self._metrics.stored_pack_bytes.set(sum(size for _, _, size, _ in known))
+        self._metrics.stored_lfs_bytes.set(sum(size for _, _, _, size in known))
 
 
-def _sizes(connection: sqlite3.Connection) -> tuple[int, int]:
-    """(repositories, bytes of the files of their packs); a pack that forks share counts once."""
+def _sizes(connection: sqlite3.Connection) -> tuple[int, int, int]:
+    """(repositories, bytes of their packs, bytes of their LFS files); a shared file counts once."""
     repositories, deleted = connection.execute(
         "SELECT (SELECT count(*) FROM repositories),"
         " (SELECT count(*) FROM repositories WHERE deleted_ms IS NOT NULL)"
     ).fetchone()
     (pack_bytes,) = connection.execute(_PACK_BYTES).fetchone()
-    return repositories - deleted, pack_bytes
+    return repositories - deleted, pack_bytes, live_lfs_totals(connection)[1]
 
 
 def _state_bytes(layout: GroupLayout) -> int:

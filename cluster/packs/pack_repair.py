@@ -4,7 +4,7 @@ that has them.
 A replica holds the packs of every entry that it applied (cluster/DESIGN.md, invariant 2), unless
 its disk lost files. Apply reports such a pack at once. A lost pack is on record (status, metric)
 until it is back. Owns that record. Does not check the bytes of files that exist. Must not move
-folders of repositories that are deleted: apply does.
+folders of repositories that are deleted: apply does. An LFS file counts as a pack.
 """
 
 from __future__ import annotations
@@ -29,15 +29,14 @@ from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.state.pack_table import (
     PackPlace,
     has_pack,
-    is_live,
-    live_packs_page,
-    live_totals,
     pack_holders,
 )
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.stored_files import must_hold, stored_page, stored_totals
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.inventory import is_stored
 from quorepo.storage.disk.layout import GroupLayout, ensure_repository, promote_pack, retire_packs
+from quorepo.storage.disk.lfs_files import is_lfs_file_there, lfs_oid
 from quorepo.storage.disk.links import CopyFailed
 from quorepo.storage.disk.unreadable_packs import note_unreadable
 from quorepo.storage.errors import NO_ROOM, QuorepoError, Unavailable
@@ -157,7 +156,7 @@ class PackRepair:
         page: list[PackPlace] = []
         try:
             while page := await self._in_thread(
-                reader.read, functools.partial(live_packs_page, after=page[-1] if page else None)
+                reader.read, functools.partial(stored_page, after=page[-1] if page else None)
             ):
                 known.total += len(page)
                 for place in await self._in_thread(self._missing_among, group, page):
@@ -197,7 +196,7 @@ class PackRepair:
                 place
                 for place in absent
                 if not _there(layout, place, deleted=_is_deleted(connection, place))
-                and is_live(connection, place)
+                and must_hold(connection, place)
             ]
         )
 
@@ -228,6 +227,8 @@ class PackRepair:
         damaged, or the repository is just being deleted or taken back."""
         failpoint("repair.before_promote")
         layout = self._layouts[group]
+        if lfs_oid(place.digest):  # a fetch puts it in its only place
+            return _there(layout, place, deleted=False)
 
         def promote(connection: sqlite3.Connection) -> None:
             deleted = _is_deleted(connection, place)
@@ -250,6 +251,8 @@ class PackRepair:
     def _take_back_if_gone(self, group: int, place: PackPlace) -> None:
         """A transaction may have removed the pack while it was on its way."""
         key = (place.repository_id, place.digest)
+        if lfs_oid(place.digest):
+            return  # the sweep finds it
         if not self._readers[group].read(lambda connection: has_pack(connection, *key)):
             retire_packs(self._layouts[group], [key])
 
@@ -260,7 +263,7 @@ class PackRepair:
 def _timed_count(connection: sqlite3.Connection) -> tuple[int, float]:
     """The number of live packs, and the CPU seconds that the count took."""
     began_s = time.thread_time()
-    return live_totals(connection)[0], time.thread_time() - began_s
+    return stored_totals(connection)[0], time.thread_time() - began_s
 
 
 def _is_deleted(connection: sqlite3.Connection, place: PackPlace) -> bool:
@@ -272,5 +275,7 @@ def _is_deleted(connection: sqlite3.Connection, place: PackPlace) -> bool:
 def _there(layout: GroupLayout, place: PackPlace, *, deleted: bool) -> bool:
     """Whether the pack is in its repository's folder. A repository that is being deleted or
     undeleted may be in either place."""
+    if oid := lfs_oid(place.digest):
+        return is_lfs_file_there(layout, oid, place.pack_bytes)
     key = place.repository_id, place.digest
     return is_stored(layout.repositories, *key) or (deleted and is_stored(layout.retired, *key))

@@ -5,6 +5,7 @@ within seconds.
 Owns the record of the running and of the last pass. A damaged file is moved to
 groups/<group>/damaged/ for diagnosis; it stays in its place until a good copy is here, since most
 of it may be readable. pack_repair.py handles missing files, and is triggered at the end of a pass.
+An LFS file counts as a pack, but its damaged bytes are not kept: they may be gigabytes.
 Reads and hashes on threads; must not hold up the event loop.
 """
 
@@ -32,10 +33,12 @@ from quorepo.cluster.packs.pack_repair import PackRepair
 from quorepo.cluster.packs.rate_limit import RateLimit
 from quorepo.cluster.peer.clients import PeerAddress
 from quorepo.cluster.raft.host import RaftHost
-from quorepo.cluster.state.pack_table import PackPlace, is_live, live_packs_page, live_totals
+from quorepo.cluster.state.pack_table import PackPlace
 from quorepo.cluster.state.reader import StateReader
+from quorepo.cluster.state.stored_files import must_hold, stored_page, stored_totals
 from quorepo.internal.v1 import core_pb2
 from quorepo.storage.disk.layout import GroupLayout, fsync_dir, write_durably
+from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import CopyFailed, share
 from quorepo.storage.disk.unreadable_packs import take_unreadable
 from quorepo.storage.errors import QuorepoError, Unavailable
@@ -140,7 +143,7 @@ class Scrubber:
         totals: dict[int, tuple[int, int]] = {}
         for group in sorted(self._layouts):
             with _skipping("packs not verified", group):
-                totals[group] = await self._in_thread(self._readers[group].read, live_totals)
+                totals[group] = await self._in_thread(self._readers[group].read, stored_totals)
                 report.packs_total += totals[group][0]
                 report.bytes_total += totals[group][1]
         for group, (packs_left, bytes_left) in totals.items():
@@ -217,7 +220,7 @@ class Scrubber:
         kind = await self._fault_of(paths, place)
         self._metrics.scrubbed_bytes.inc(place.pack_bytes + place.index_bytes)
         read = self._readers[group].read
-        if not kind or not await self._in_thread(read, functools.partial(is_live, place=place)):
+        if not kind or not await self._in_thread(read, functools.partial(must_hold, place=place)):
             return  # it is right, or a transaction took it out meanwhile
         self._metrics.scrub_faults.labels(group, kind).inc()
         log.error(
@@ -244,9 +247,11 @@ class Scrubber:
         elif len(known) < _FAULTS_MAX:
             report.faults.append(fault)
 
-    async def _fault_of(self, paths: tuple[Path, Path], place: PackPlace) -> str:
-        """The kind of the fault; empty if both files are right."""
-        for path, digest in zip(paths, (place.digest, place.index_digest), strict=True):
+    async def _fault_of(self, paths: Sequence[Path], place: PackPlace) -> str:
+        """The kind of the fault; empty if the files are right."""
+        oid = lfs_oid(place.digest)
+        digests = [oid] if oid else [place.digest, place.index_digest]
+        for path, digest in zip(paths, digests, strict=True):
             found = await self._digest(path)
             if found != digest:
                 return "missing" if found is None else "damaged"
@@ -284,29 +289,35 @@ class Scrubber:
     async def _heal(self, group: int, place: PackPlace) -> None:
         """Raises Unavailable, StorageFull, FatalError; the damaged files stay in place then."""
         layout = self._layouts[group]
-        # Forks share the damage. One fetch serves them all, or each would get a file of its own.
-        if await self._fault_of(layout.quarantine_paths(place.digest), place):
-            # This node no longer vouches for it: on the Raft thread, so that no entry that names
-            # the pack is written to the journal in between.
-            await asyncio.wrap_future(
-                self._host.run_on(group, lambda _: self._held.discard(group, place.digest))
-            )
-            header = pack_header(group, place)
-            await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
-            for path in layout.pack_paths(place.repository_id, place.digest):
-                (layout.copies / path.name).unlink(missing_ok=True)  # it may be the damaged file
-        await self._packs.write_file(_replace, layout, place)
+        if lfs_oid(place.digest):
+            await self._fetch_again(group, place)  # over the damaged file
+        else:
+            # Forks share the damage. One fetch serves them all, or each would get its own file.
+            if await self._fault_of(layout.quarantine_paths(place.digest), place):
+                await self._fetch_again(group, place)
+                for path in layout.pack_paths(place.repository_id, place.digest):
+                    (layout.copies / path.name).unlink(missing_ok=True)  # it may be damaged
+            await self._packs.write_file(_replace, layout, place)
         log.warning(
             "a damaged pack was replaced by another node's copy",
             extra=fields(group=group, repository=place.repository_id, pack=place.digest.hex()),
         )
+
+    async def _fetch_again(self, group: int, place: PackPlace) -> None:
+        # This node no longer vouches for it: on the Raft thread, so that no entry that names the
+        # pack is written to the journal in between.
+        await asyncio.wrap_future(
+            self._host.run_on(group, lambda _: self._held.discard(group, place.digest))
+        )
+        header = pack_header(group, place)
+        await self._packs.fetch(self._sources(group, ""), header, pace=self._pace)
 
     async def _places(self, group: int, digest: bytes | None = None) -> AsyncIterator[PackPlace]:
         """The live packs, or those with one digest. Holds one page, and no transaction."""
         after = None
         while page := await self._in_thread(
             self._readers[group].read,
-            functools.partial(live_packs_page, after=after, digest=digest),
+            functools.partial(stored_page, after=after, digest=digest),
         ):
             for place in page:
                 yield place
@@ -325,8 +336,10 @@ def _skipping(message: str, group: int) -> Iterator[None]:
         log.info(message, extra=fields(group=group, error=str(error)))
 
 
-def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> tuple[Path, Path]:
+def _paths(layout: GroupLayout, repository_id: str, digest: bytes) -> Sequence[Path]:
     """The .pack and .idx; a deleted repository that can be undeleted has them in retired/."""
+    if oid := lfs_oid(digest):
+        return [layout.lfs_path(oid)]
     if layout.repository(repository_id).is_dir():
         return layout.pack_paths(repository_id, digest)
     return layout.deleted_pack_paths(repository_id, digest)

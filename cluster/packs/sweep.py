@@ -4,6 +4,7 @@
     quarantine/<digest>    packs whose transaction never came, was refused, or was applied twice;
                            halves of packs too
     retired/               deleted repositories and packs that consolidation or a prune removed
+    lfs/                   LFS files whose entry never came, or that no repository has any more
     copies/                copies of files without free links, once no repository uses them
 
 It never removes a pack that the pack table names, that an entry in this node's journal names
@@ -14,6 +15,7 @@ file that is staged again meanwhile is another file, and stays.
 
 The search starts from the files that may go, and asks the state about each. So it reads neither the
 rows nor the folders of the other repositories, and a file that a listing misses merely stays.
+Any LFS file may go, so the sweep asks about all of them, one folder at a time.
 
 A purged repository has no retention. The sweep first has the log cut up to the purge, because the
 log of a quiet cluster would name its packs for months.
@@ -42,6 +44,7 @@ from quorepo.cluster.raft.group import RaftGroup
 from quorepo.cluster.raft.host import RaftHost
 from quorepo.cluster.raft.journal import LogEntry
 from quorepo.cluster.state.commands import decode_command
+from quorepo.cluster.state.lfs_lookups import disposable_lfs_files
 from quorepo.cluster.state.pack_table import (
     disposable_repositories,
     is_needed,
@@ -53,6 +56,7 @@ from quorepo.cluster.state.recovery_schema import retention_horizon_ms
 from quorepo.cluster.state.store import StateStore
 from quorepo.storage.disk.inventory import names_in, retired_packs
 from quorepo.storage.disk.layout import DERIVED_KINDS, GroupLayout, fsync_dir
+from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
 from quorepo.storage.disk.links import sweep_copies
 from quorepo.storage.logs import fields
 
@@ -179,11 +183,12 @@ class Sweeper:
     def _find(self, group: int, first_index: int) -> list[_Found]:
         layout, store = self._layouts[group], self._stores[group]
         self._sweep_uploads(layout, group)
-        for folder in (layout.retired, layout.retired_pack_folder):
+        for folder in (layout.retired, layout.retired_pack_folder, *lfs_folders(layout)):
             for name in list(names_in(folder, _SWEPT)):  # of a sweep that did not end
                 half = folder / (name + _SWEPT)
                 shutil.rmtree(half) if half.is_dir() else half.unlink()
-        staged = _staged(layout.quarantine, self._clock() - self._retention.quarantine_s)
+        staged_s = self._clock() - self._retention.quarantine_s
+        staged = _staged(layout.quarantine, staged_s)
         retired = retired_packs(layout)  # before the state is read, which then knows why
         retention_ms = int(1000 * self._retention.retired_s)
 
@@ -201,6 +206,7 @@ class Sweeper:
                     pack, index = layout.retired_pack_paths(digest)
                     files = _with_inodes(index, pack)
                     found.append(_Found("retired pack", frozenset({digest}), files))
+            found += _of_lfs(connection, layout, horizon_ms, first_index, staged_s)
             return [*found, *_of_deleted(connection, layout, horizon_ms, first_index)]
 
         return store.read("looking for what may be swept in", look)
@@ -265,6 +271,27 @@ def _of_deleted(
     for copy in sorted(layout.damaged.glob("*-pack-*")):
         if copy.name.partition("-")[0] in purged:
             yield _Found("retired pack", frozenset(), _with_inodes(copy))
+
+
+def _of_lfs(
+    connection: sqlite3.Connection,
+    layout: GroupLayout,
+    horizon_ms: int,
+    first_index: int,
+    staged_s: float,
+) -> Iterator[_Found]:
+    """The LFS files that no repository needs. A file that was written after Unix time `staged_s`
+    may wait for its entry, unless a purge has removed it since."""
+    for folder in lfs_folders(layout):
+        oids = list(lfs_oids_in(folder))
+        for oid, purged_ms in disposable_lfs_files(
+            connection, oids, horizon_ms, first_index
+        ).items():
+            path = layout.lfs_path(oid)
+            with contextlib.suppress(FileNotFoundError):
+                status = path.stat()
+                if max(status.st_mtime, status.st_ctime) <= max(staged_s, purged_ms / 1000):
+                    yield _Found("LFS file", frozenset({lfs_name(oid)}), ((path, status.st_ino),))
 
 
 def _without(found: Iterable[_Found], kept: set[bytes]) -> list[_Found]:

@@ -22,8 +22,8 @@ from quorepo.cluster.core_metrics import ClusterMetrics
 from quorepo.cluster.snapshot.staging import FORMAT_VERSION
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.machine import Position
-from quorepo.cluster.state.pack_table import live_packs
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.stored_files import stored_files
 from quorepo.internal.v1 import log_pb2, peer_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
@@ -133,7 +133,7 @@ class SnapshotSource:
                 digest.update(block)
         connection = connect_reader(path, _BUSY_TIMEOUT_S)
         try:
-            sizes = {p.digest: p.pack_bytes + p.index_bytes for p in live_packs(connection)}
+            sizes = {p.digest: p.pack_bytes + p.index_bytes for p in stored_files(connection)}
         finally:
             connection.close()
         if position.configuration is None:

@@ -23,7 +23,7 @@ import hashlib
 import os
 import shutil
 import sqlite3
-from collections.abc import Container, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -34,6 +34,7 @@ from quorepo.cluster.state.generations import install
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.pack_table import PackPlace, live_packs
 from quorepo.cluster.state.store import StateStore
+from quorepo.cluster.state.stored_files import stored_files
 from quorepo.internal.v1 import peer_pb2
 from quorepo.storage.disk.layout import (
     GroupLayout,
@@ -163,16 +164,19 @@ class StagedSnapshot:
 
         Raises CorruptPack, and InvalidArgument for a state that this program doesn't know.
         """
-        return list(self._live_packs())
+        return list(self._read(live_packs))
 
     def distinct_packs(self) -> list[PackPlace]:
-        """`packs`, but a pack that forks share only once: one copy serves them all."""
-        return list({pack.digest: pack for pack in self._live_packs()}.values())
+        """`packs`, but a pack that forks share only once: one copy serves them all. The LFS
+        files follow; a fetch puts them in their place."""
+        return list({pack.digest: pack for pack in self._read(stored_files)}.values())
 
-    def _live_packs(self) -> Iterator[PackPlace]:
+    def _read(
+        self, places: Callable[[sqlite3.Connection], Iterator[PackPlace]]
+    ) -> Iterator[PackPlace]:
         try:
             with self._reading() as connection:
-                yield from live_packs(connection)
+                yield from places(connection)
         except sqlite3.Error as error:
             self.discard()
             raise CorruptPack(f"the snapshot's pack table cannot be read: {error}") from error

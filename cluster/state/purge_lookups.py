@@ -4,7 +4,13 @@ from __future__ import annotations
 
 from sqlite3 import Connection
 
+from quorepo.cluster.state.lfs_schema import has_lfs_tables
 from quorepo.cluster.state.recovery_schema import has_recovery_tables, purged_repositories
+
+_WITH_LFS_FILES = """UNION SELECT repository_id FROM lfs_files WHERE oid IN (
+    SELECT oid FROM lfs_files WHERE repository_id = ?1
+    UNION SELECT oid FROM removed_lfs_files WHERE repository_id = ?1
+)"""
 
 
 def deleted_at_path(connection: Connection, path: str) -> list[str]:
@@ -21,12 +27,13 @@ def deleted_at_path(connection: Connection, path: str) -> list[str]:
 def sharing_repositories(
     connection: Connection, repository_id: str
 ) -> list[tuple[str, str | None]]:
-    """(id, path of a tombstone) of the repositories that keep objects of this repository.
+    """(id, path of a tombstone) of the repositories that keep objects or LFS files of this one.
 
     A fork counts without a common pack, because a consolidation keeps the objects.
     """
+    with_files = _WITH_LFS_FILES if has_lfs_tables(connection) else ""
     rows = connection.execute(
-        """WITH RECURSIVE forks (id) AS (
+        f"""WITH RECURSIVE forks (id) AS (
             SELECT ?1 UNION SELECT repository_id FROM repositories JOIN forks ON forked_from = id
         ), own AS (
             SELECT digest FROM packs WHERE repository_id = ?1
@@ -35,8 +42,8 @@ def sharing_repositories(
         SELECT repository_id, iif(deleted_ms IS NULL, NULL, coalesce(deleted_path, ''))
         FROM repositories WHERE repository_id != ?1 AND repository_id IN (
             SELECT id FROM forks UNION SELECT repository_id FROM packs WHERE digest IN own
-            UNION SELECT repository_id FROM removed_packs WHERE digest IN own
-        ) ORDER BY repository_id""",
+            UNION SELECT repository_id FROM removed_packs WHERE digest IN own {with_files}
+        ) ORDER BY repository_id""",  # noqa: S608
         (repository_id,),
     ).fetchall()
     purged = set(purged_repositories(connection))

@@ -199,16 +199,19 @@ class PackFault(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     HEALED_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    LFS_FILE_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     repository_id: _builtins.str
     digest: _builtins.bytes
-    """SHA-256 of the pack file"""
+    """SHA-256 of the pack file, or of the LFS file"""
     kind: _builtins.str
     """damaged or missing"""
     healed: _builtins.bool
     """a good copy from another node replaced it"""
     problem: _builtins.str
     """why it was not healed"""
+    lfs_file: _builtins.bool
+    """the fault is in an LFS file, which other repositories may share"""
     def __init__(
         self,
         *,
@@ -218,10 +221,11 @@ class PackFault(_message.Message):
         kind: _builtins.str = ...,
         healed: _builtins.bool = ...,
         problem: _builtins.str = ...,
+        lfs_file: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "group", b"group", "healed", b"healed", "kind", b"kind", "problem", b"problem", "repository_id", b"repository_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["digest", b"digest", "group", b"group", "healed", b"healed", "kind", b"kind", "lfs_file", b"lfs_file", "problem", b"problem", "repository_id", b"repository_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -72,7 +72,8 @@ def verify(context: click.Context, /, settings: Settings, no_wait: bool, show: b
             if fault["kind"] == "diverged":
                 say(f"{name}: {where} DIVERGED: {fault['problem']}; {name} stops serving")
                 continue
-            say(f"{name}: pack {fault['digest']} of {where} was {fault['kind']}; {end}")
+            what = "LFS file" if fault["lfs_file"] else "pack"
+            say(f"{name}: {what} {fault['digest']} of {where} was {fault['kind']}; {end}")
         for name in document["unreachable"]:
             say(f"{name}: does not answer; its packs were not looked at")
 
@@ -98,6 +99,7 @@ def _document(node: Any) -> dict[str, Any]:
                 "group": fault.group,
                 "repository_id": fault.repository_id,
                 "digest": fault.digest.hex(),
+                "lfs_file": fault.lfs_file,
                 "kind": fault.kind,
                 "healed": fault.healed,
                 "problem": fault.problem or None,

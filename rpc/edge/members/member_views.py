@@ -11,6 +11,7 @@ from quorepo.cluster.state.levels import told
 from quorepo.cluster.state.members import ChangeRow, ConfigurationRow, JoinTokenRow
 from quorepo.cluster.state.rows import NodeRow
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.v1 import cluster_pb2
 
 # A voter this close is caught up: under writes it is never quite there.
@@ -309,10 +310,12 @@ def verification_message(answer: core_pb2.CoreVerifyResponse) -> cluster_pb2.Ver
         if node.finished_ms:
             view.finished_time.FromMilliseconds(node.finished_ms)
         for fault in node.faults:
+            oid = lfs_oid(fault.digest)
             view.faults.add(
                 group=fault.group,
                 repository_id=fault.repository_id,
-                digest=fault.digest,
+                digest=oid or fault.digest,
+                lfs_file=oid is not None,
                 kind=fault.kind,
                 healed=fault.healed,
                 problem=fault.problem,

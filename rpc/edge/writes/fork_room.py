@@ -1,7 +1,7 @@
 """Refuses a fork that would not fit on the disks, before the log has it.
 
-The command of a fork is tiny, but apply makes a row for every ref, a folder, and sometimes a copy
-of a pack (storage/disk/links.py). The disk reserve alone would notice that too late.
+The command of a fork is tiny, but apply makes a row for every ref and LFS file, a folder, and
+sometimes a copy of a pack (storage/disk/links.py). The disk reserve would notice that too late.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import os
 from collections.abc import AsyncIterator
 from sqlite3 import Connection
 
+from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.rpc.config.sections import NodeSection, StorageSection
 from quorepo.rpc.edge.core_client.client import Core
 from quorepo.rpc.edge.reads.reads import Reads
@@ -85,6 +86,7 @@ def _cost(connection: Connection, source: RepositoryView) -> tuple[int, int]:
         (source.repository_id,),
     ).fetchone()
     rows = names + _ROW_BYTES * (refs + 2 * len(source.pack_rows))
+    rows += 2 * _ROW_BYTES * lfs_totals(connection, source.repository_id).files
     copied = 0
     for pack in source.pack_rows:
         for path in source.layout.pack_paths(source.repository_id, pack.digest):

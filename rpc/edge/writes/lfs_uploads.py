@@ -26,7 +26,7 @@ from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import LfsWriter, check_content
-from quorepo.storage.errors import NO_ROOM, QuorepoError, StorageFull, Unavailable
+from quorepo.storage.errors import NO_ROOM, OutcomeUnknown, QuorepoError, StorageFull, Unavailable
 from quorepo.storage.failpoints import failpoint
 
 SMALL_BYTES_MAX = 512 * 1024  # such a file waits in memory for its copies
@@ -77,7 +77,7 @@ class LfsUploads:
         file = log_pb2.LfsFile(oid=oid, size=size)
         if size <= SMALL_BYTES_MAX:
             content = await _read_whole(file, chunks)
-            await _take_part(self._copies, (group, content), _COPY_TIMEOUT_S)
+            await _take_part(self._copies, (group, content), _COPY_TIMEOUT_S, Unavailable)
         else:
             await self._stream(group, file, chunks)
         failpoint("edge.lfs.before_entry")
@@ -88,7 +88,7 @@ class LfsUploads:
         command.add_lfs_files.files.append(file)
         if (change := current_change()) is not None:
             change.is_proposed = True
-        await _take_part(self._entries, (group, command), PROPOSE_TIMEOUT_S)
+        await _take_part(self._entries, (group, command), PROPOSE_TIMEOUT_S, OutcomeUnknown)
 
     # ---- shared work
 
@@ -209,9 +209,15 @@ async def _on_disk(work: Callable[[list[bytes]], None], batch: list[bytes]) -> N
         raise Unavailable(f"this node cannot write the LFS file: {error.strerror}") from error
 
 
-async def _take_part(rounds: Rounds[_Item, _Failure], item: _Item, timeout_s: float) -> None:
+async def _take_part(
+    rounds: Rounds[_Item, _Failure], item: _Item, timeout_s: float, late: type[QuorepoError]
+) -> None:
     """The calls of a round end by their own timeout; the caller may wait for the round before."""
-    if (failure := await rounds.ask(item, 2 * (timeout_s + _ANSWER_MARGIN_S))) is not None:
+    try:
+        failure = await rounds.ask(item, 2 * (timeout_s + _ANSWER_MARGIN_S))
+    except TimeoutError:
+        failure = late("this node's core did not answer in time", next_step="upload it again")
+    if failure is not None:
         raise failure
 
 

@@ -1,0 +1,47 @@
+"""The packs and the LFS files that a node must hold, as one list. Reads only."""
+
+from __future__ import annotations
+
+import itertools
+from collections.abc import Iterator
+from sqlite3 import Connection
+
+from quorepo.cluster.state.lfs_lookups import live_lfs_files, live_lfs_page, live_lfs_totals
+from quorepo.cluster.state.pack_table import (
+    PackPlace,
+    is_live,
+    live_packs,
+    live_packs_page,
+    live_totals,
+)
+from quorepo.storage.disk.lfs_files import lfs_oid
+
+
+def stored_files(connection: Connection) -> Iterator[PackPlace]:
+    """Each pack of each repository, then each LFS file once."""
+    return itertools.chain(live_packs(connection), live_lfs_files(connection))
+
+
+def stored_page(
+    connection: Connection, after: PackPlace | None, digest: bytes | None = None
+) -> list[PackPlace]:
+    """The next of `stored_files` behind `after`, or only those with `digest`. Empty at the end."""
+    after_oid = None if after is None else lfs_oid(after.digest)
+    if after_oid is None and (page := live_packs_page(connection, after, digest)):
+        return page
+    if digest is None:
+        return live_lfs_page(connection, after_oid or b"")
+    only = lfs_oid(digest)
+    return [] if only is None else live_lfs_page(connection, after_oid or b"", only)
+
+
+def must_hold(connection: Connection, place: PackPlace) -> bool:
+    """Whether the node must still hold the pack for this repository, or the LFS file for any."""
+    oid = lfs_oid(place.digest)
+    return is_live(connection, place) if oid is None else bool(live_lfs_page(connection, only=oid))
+
+
+def stored_totals(connection: Connection) -> tuple[int, int]:
+    """How many places `stored_files` gives, and their bytes. SQLite reads both tables."""
+    (packs, pack_bytes), (files, file_bytes) = live_totals(connection), live_lfs_totals(connection)
+    return packs + files, pack_bytes + file_bytes
