@@ -395,10 +395,13 @@ def derived_path(pack_path: Path, digest: bytes, kind: str) -> Path:
 
 
 def pack_copies(layout: GroupLayout, digest: bytes) -> Iterator[tuple[Path, Path]]:
-    """The same pack in any repository of the group, deleted ones last. Slow, for rare cases."""
+    """The same pack in any repository of the group, deleted ones last. Looks into one repository
+    after the other, so only a pack that few of them have takes long."""
+    below = f"objects/pack/pack-{_checked_hex(digest)}"
     for root in (layout.repositories, layout.retired):
-        for pack in sorted(root.glob(f"*/objects/pack/pack-{_checked_hex(digest)}.pack")):
-            yield pack, pack.with_suffix(".idx")
+        for name in sorted(os.listdir(root)) if root.is_dir() else ():
+            if name.endswith(".git") and os.path.exists(f"{root}/{name}/{below}.pack"):
+                yield root / f"{name}/{below}.pack", root / f"{name}/{below}.idx"
 
 
 def _likely_folders(layout: GroupLayout, holders: Iterable[str]) -> Iterator[Path]:

@@ -22,6 +22,7 @@ from quorepo.cluster.raft.entries import COMMAND, NO_OP
 from quorepo.cluster.state import pack_table
 from quorepo.cluster.state.reader import StateReader
 from quorepo.internal.v1 import core_pb2, log_pb2
+from quorepo.storage.disk.layout import pack_copies
 from quorepo.storage.errors import Unavailable
 
 SHARED = pack(1)
@@ -135,6 +136,13 @@ def test_no_such_work_grows_with_the_number_of_forks(costs, template):
     few, many = template(3), template(30)
     for work in (restore_at_a_start, sweep_abandoned_and_duplicate_packs, fork_and_delete):
         assert cost(work, many) == cost(work, few), work.__name__
+
+
+def test_the_search_for_a_copy_of_a_pack_ends_at_the_first_fork(costs, template):
+    layout = template(30).layout
+    costs.clear()
+    assert next(pack_copies(layout, SHARED.digest))[1].exists()
+    assert 0 < costs.total() < 10
 
 
 def test_the_directory_gives_and_frees_a_path_in_the_same_steps_among_many(costs):
