@@ -83,6 +83,13 @@ class EdgeMetrics:
         self.in_flight = self._gauge(
             "quorepo_git_requests_in_flight", "Git requests being served, by service.", "service"
         )
+        self.lfs_transfers = self._counter(
+            "quorepo_lfs_transfers",
+            "Uploads and downloads of LFS files by result: ok, rejected, failed (this node or the"
+            " cluster could not serve it), cancelled.",
+            "operation",
+            "result",
+        )
         self.http_requests = self._counter(
             "quorepo_http_requests", "HTTP requests by status code.", "status"
         )

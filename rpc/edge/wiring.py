@@ -47,7 +47,8 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                                      room, staged, transactions, verifier
     lfs        lfs_tokens            access_changes, directory, logins
                lfs_files             access_changes, directory, disk, guard, lfs_uploads,
-                                     push_slots, pushes, reads, repositories, stale_reads
+                                     push_slots, pushes, reads, repositories, rule_checker,
+                                     stale_reads
     imports    imports               disk, guard, new_repositories, reads, repeats,
                                      visible_repositories
     upkeep     pack_switch           core, disk, reads
@@ -138,10 +139,12 @@ from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.go_import import GoImports
 from quorepo.rpc.edge.http.http_server import git_application, metrics_application
 from quorepo.rpc.edge.http.lfs_door import LfsDoor
+from quorepo.rpc.edge.http.lfs_transfers import LfsTransfers
 from quorepo.rpc.edge.http.smart_http import SmartHttp
 from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.lfs.tokens import TransferTokens
+from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.members.member_changes import Members
 from quorepo.rpc.edge.members.peer_channels import PeerChannels
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -340,9 +343,11 @@ class Edge:
 
     def _wire_lfs(self, config: NodeConfig) -> None:
         self.lfs_tokens = TransferTokens(self.access_changes, self.directory, self.logins)
+        slots = TransferSlots(config.workers.queue_max, self.metrics)
         self.lfs_files = LfsFiles(
-            self.access_changes, self.directory, self.guard, self.push_slots, self.pushes,
-            self.reads, self.repositories, self.stale_reads, self.origins,
+            self.access_changes, self.directory, self.disk, self.guard, self.lfs_uploads,
+            self.push_slots, self.pushes, self.reads, self.repositories, self.rule_checker,
+            self.stale_reads, slots, self.origins, config.limits,
         )
 
     def _wire_upkeep(self, config: NodeConfig) -> None:
@@ -511,8 +516,11 @@ class Edge:
             self.auditor, self.guard, self.logins, self.refused_logins, self.lfs_tokens,
             self.metrics, self.config.limits,
         )
+        transfers = LfsTransfers(
+            door, self.lfs_files, self.lfs_tokens, self.metrics, self.config.advertise
+        )
         return [
-            *(door.route(*each) for each in ()),
+            *transfers.routes(),
         ]
 
     def metrics_application(self) -> web.Application:

@@ -43,8 +43,6 @@ async def send_file(
             count = await file.send_to(connection, offset, part.stop)
             offset += count
             on_bytes(count)
-    except TimeoutError as error:  # limits.request_idle_s, which the kernel keeps
-        raise ConnectionResetError("the client reads nothing") from error
     finally:
         file.close()  # after this no thread uses the descriptor
         os.close(connection)

@@ -3,25 +3,22 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import re
 import threading
 from collections.abc import AsyncIterator
-from pathlib import Path
 from typing import NamedTuple
 
-from quorepo.storage.errors import DamagedPack, InvalidArgument
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import WrongContent, lfs_name
+from quorepo.storage.disk.unreadable_packs import note_unreadable
+from quorepo.storage.errors import DamagedPack
 
 _OID = re.compile(r"[0-9a-f]{64}")
 _SIZE_MAX = 2**63 - 1
 _PIECE_BYTES = 256 * 1024
 _SENT_BYTES_MAX = 16 * 1024 * 1024  # by one call, which holds a thread
-
-
-class WrongContent(InvalidArgument):
-    """An id or a size is malformed, or the bytes do not have it."""
-
-    http_status = 422  # git-lfs does not send the file again
 
 
 def checked_oid(text: str) -> bytes:
@@ -52,19 +49,19 @@ class LfsFile(NamedTuple):
 class OpenFile:
     """A stored file. It stays readable until `close`, even if a prune removes it meanwhile."""
 
-    def __init__(self, path: Path, size: int) -> None:
+    def __init__(self, layout: GroupLayout, oid: bytes, size: int) -> None:
         """Blocks. Raises DamagedPack if the file is gone or has another size."""
-        self.size = size
+        self._layout, self._oid, self.size = layout, oid, size
         self.held: bytes | None = None  # a small file is read at once, and closed
         # A thread may outlive a cancelled reader, and must not meet a descriptor that was reused.
         self._lock = threading.Lock()
         try:
-            self._file = open(path, "rb", buffering=0)  # noqa: SIM115
+            self._file = open(layout.lfs_path(oid), "rb", buffering=0)  # noqa: SIM115
         except FileNotFoundError as error:
-            raise _lost() from error
+            raise self._lost() from error
         if os.fstat(self._file.fileno()).st_size != size:
             self._file.close()
-            raise _lost()
+            raise self._lost()
         if size <= _PIECE_BYTES:
             with self._file:
                 self.held = self._read(0, size)
@@ -85,14 +82,17 @@ class OpenFile:
 
     async def send_to(self, connection: int, start: int, end: int) -> int:
         """Sends as many of these bytes as a non-blocking socket takes, and returns their count.
-        Close the file before the socket. Raises DamagedPack, OSError."""
+        Close the file before the socket. Raises DamagedPack, ConnectionError."""
         return await asyncio.to_thread(self._send, connection, start, end)
 
     def _read(self, offset: int, count: int) -> bytes:
-        with self._lock:
-            piece = os.pread(self._file.fileno(), count, offset)
+        try:
+            with self._lock:
+                piece = os.pread(self._file.fileno(), count, offset)
+        except OSError as error:
+            raise self._lost() from error
         if len(piece) < count:
-            raise _lost()
+            raise self._lost()
         return piece
 
     def _send(self, connection: int, start: int, end: int) -> int:
@@ -102,13 +102,18 @@ class OpenFile:
                 sent = os.sendfile(connection, self._file.fileno(), start, count)
             except BlockingIOError:
                 return 0
+            except OSError as error:
+                if error.errno == errno.EIO:
+                    raise self._lost() from error
+                raise ConnectionResetError(error.strerror) from error
         if not sent:
-            raise _lost()
+            raise self._lost()
         return sent
 
-
-def _lost() -> DamagedPack:
-    return DamagedPack(
-        "this node has lost its copy of the LFS file",
-        next_step="try again in a minute, or use another node",
-    )
+    def _lost(self) -> DamagedPack:
+        """Has the scrub fetch the file from another node."""
+        note_unreadable(self._layout, lfs_name(self._oid))
+        return DamagedPack(
+            f"this node's copy of LFS file {self._oid.hex()} is lost or damaged",
+            next_step="try again in a minute, or use another node",
+        )

@@ -6,11 +6,19 @@ of another repository, and spares no upload. Must not know HTTP or SSH.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
+from collections.abc import AsyncIterator, Collection, Sequence
 
+from quorepo.cluster.state.levels import SINCE
+from quorepo.cluster.state.lfs_lookups import lfs_files_among
 from quorepo.rpc.edge.access.access_changes import AccessChanges
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.access.ref_rules import RefRule, rules_for
+from quorepo.rpc.edge.audit.auditor import AuditedVisit
 from quorepo.rpc.edge.core_client.rejections import MembersTooOld, ReadOnlyRepository
+from quorepo.rpc.edge.lfs.content import LfsFile, OpenFile
+from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.reads.directory import Directory
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -19,12 +27,25 @@ from quorepo.rpc.edge.request.origin import Origins
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.request.slots import PushSlots
+from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.repository_paths import Repositories
-from quorepo.storage.errors import AlreadyExists, PermissionDenied
+from quorepo.rpc.edge.writes.rule_checks import RuleChecker
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.errors import (
+    AlreadyExists,
+    LimitExceeded,
+    NotFound,
+    PermissionDenied,
+    QuorepoError,
+    StorageFull,
+)
+from quorepo.storage.limits import StorageLimits, exceeded
 
-_LEVEL = 8
+# Whether the client must transfer a file, or why it cannot.
+Verdict = bool | QuorepoError
 
 
 @dataclasses.dataclass(eq=False, repr=False)
@@ -33,13 +54,18 @@ class LfsFiles:
 
     access_changes: AccessChanges
     directory: Directory
+    disk: DiskReserve
     guard: Guard
+    lfs_uploads: LfsUploads
     push_slots: PushSlots
     pushes: Pushes
     reads: Reads
     repositories: Repositories
+    rule_checker: RuleChecker
     stale_reads: StaleReads
+    transfer_slots: TransferSlots
     origins: Origins
+    limits: StorageLimits
 
     async def readable(self, path: str) -> RepositoryView:
         """The repository as a fetch would get it. Raises what `Guard` and `StaleReads` raise."""
@@ -60,11 +86,153 @@ class LfsFiles:
         self._check_open(path, view)
         return await self._create(path) if view is None and create else view
 
+    async def sizes(self, view: RepositoryView, oids: Collection[bytes]) -> dict[bytes, int]:
+        """The sizes of those files that the repository has."""
+        rows = await self.reads.in_group(
+            view.group, lambda connection: lfs_files_among(connection, view.repository_id, oids)
+        )
+        return {oid: row.size for oid, row in rows.items()}
+
+    async def to_download(
+        self, path: str, files: Sequence[LfsFile]
+    ) -> tuple[RepositoryView, list[Verdict]]:
+        """Judges a batch of downloads. Raises as `readable`."""
+        view = await self.readable(path)
+        sizes = await self.sizes(view, [file.oid for file in files])
+        return view, [
+            (sizes[file.oid] == file.size or file.other_size(sizes[file.oid]))
+            if file.oid in sizes
+            else _no_such_file(path, file.oid)
+            for file in files
+        ]
+
+    async def to_upload(
+        self, path: str, files: Sequence[LfsFile]
+    ) -> tuple[RepositoryView | None, list[Verdict]]:
+        """Judges a batch of uploads, and creates the repository if a file is wanted.
+
+        git-lfs would send a refused file eight times, so all limits are checked here first.
+        Raises as `writable`.
+        """
+        view = await self.writable(path)
+        verdicts = await self._verdicts(path, view, files)
+        if view is None and True in verdicts:
+            view = await self._create(path)
+        return view, verdicts
+
+    async def receive(self, path: str, file: LfsFile, incoming: Incoming) -> None:
+        """Takes one upload, and returns when a majority has the file.
+
+        Raises: as `writable` and `store`, LimitExceeded, RepositoryNotFound.
+        """
+        if (change := current_change()) is not None:
+            change.details.update(oid=file.oid.hex(), bytes=file.size)
+        if isinstance(visit := current_visit(), AuditedVisit):
+            visit.is_read = True  # the history does not show an upload, so the trail counts it
+        await self.guard.authorize("write", path)
+        async with self.transfer_slots.take("upload"):
+            # Apply decides, so only a repository that this node lacks is worth the read index.
+            view = await self.reads.find(path, consistency="local") or await self.reads.open(path)
+            self._check_open(path, view)
+            if self._size_rule(path, view) is not None:
+                [verdict] = await self._verdicts(path, view, [file])
+                if isinstance(verdict, QuorepoError):
+                    raise verdict
+            await self.store(view, file, incoming, _caller().user)
+
+    async def store(
+        self, view: RepositoryView, file: LfsFile, incoming: Incoming, actor: str
+    ) -> None:
+        """`receive` without slot and rules. Raises LimitExceeded, and as `LfsUploads.add`."""
+        if (refusal := self._too_large(file)) is not None:
+            raise refusal
+
+        async def chunks() -> AsyncIterator[bytes]:
+            while piece := await incoming.read():
+                yield piece
+            if (visit := current_visit()) is not None:  # the bytes may have taken hours
+                if visit.identity.voucher is not None:
+                    await visit.identity.voucher.renewed()
+                visit.require_again()
+
+        origin = self.origins.new(actor)
+        await self.lfs_uploads.add(view.group, view.repository_id, *file, chunks(), origin)
+
+    @contextlib.asynccontextmanager
+    async def open(self, path: str, oid: bytes) -> AsyncIterator[OpenFile]:
+        """A file for one download. Raises as `readable` and `open_in`."""
+        await self.guard.authorize("read", path)
+        async with self.transfer_slots.take("download"):
+            # A file never changes, so only a file that this node lacks is worth the read index.
+            view = await self.reads.find(path, consistency="local")
+            file = view and await self._opened(view, oid)
+            file = file or await self._opened(await self.stale_reads.open(path), oid)
+            if file is None:
+                raise _no_such_file(path, oid)
+            with contextlib.closing(file):
+                yield file
+
+    @contextlib.asynccontextmanager
+    async def open_in(self, view: RepositoryView, oid: bytes) -> AsyncIterator[OpenFile]:
+        """`open` without right and slot. Raises NotFound, DamagedPack."""
+        if (file := await self._opened(view, oid)) is None:
+            raise _no_such_file(view.path, oid)
+        with contextlib.closing(file):
+            yield file
+
+    async def _opened(self, view: RepositoryView, oid: bytes) -> OpenFile | None:
+        reader, layout = self.reads.reader(view.group), self.reads.layout(view.group)
+
+        def look() -> OpenFile | None:
+            rows = reader.read(lambda each: lfs_files_among(each, view.repository_id, [oid]))
+            return OpenFile(layout, oid, rows[oid].size) if rows else None
+
+        return await self.reads.in_thread(look)
+
+    async def _verdicts(
+        self, path: str, view: RepositoryView | None, files: Sequence[LfsFile]
+    ) -> list[Verdict]:
+        sizes = {} if view is None else await self.sizes(view, [file.oid for file in files])
+        rule = self._size_rule(path, view)
+        total = 0 if rule is None else await self.rule_checker.own_bytes(view, [rule])
+        verdicts: dict[LfsFile, Verdict] = {}
+        for file in dict.fromkeys(files):
+            if file.oid in sizes:
+                verdicts[file] = sizes[file.oid] != file.size and file.other_size(sizes[file.oid])
+            elif rule is not None and total + file.size > rule.max_repository_bytes:
+                verdicts[file] = LimitExceeded(
+                    f"repository of {total + file.size} bytes (over {rule.max_repository_bytes}) "
+                    f"prohibited by {rule.name}",
+                    limit="max_repository_bytes",
+                )
+            else:
+                verdicts[file] = self._too_large(file) or self._no_room(file) or True
+                total += file.size if verdicts[file] is True else 0
+        return [verdicts[file] for file in files]
+
+    def _size_rule(self, path: str, view: RepositoryView | None) -> RefRule | None:
+        """An upload names no ref, so the strictest rule holds."""
+        place = Place(path, "" if view is None else view.repository_id)
+        rules = [r for r in rules_for(self.directory, _caller(), place) if r.max_repository_bytes]
+        return min(rules, key=lambda rule: rule.max_repository_bytes, default=None)
+
+    def _too_large(self, file: LfsFile) -> LimitExceeded | None:
+        if file.size <= self.limits.lfs_file_bytes_max:
+            return None
+        return exceeded(self.limits, "lfs_file_bytes_max", f"the LFS file has {file.size} bytes")
+
+    def _no_room(self, file: LfsFile) -> StorageFull | None:
+        try:
+            self.disk.check_new(file.size)
+        except StorageFull as error:
+            return error
+        return None
+
     def _check_open(self, path: str, view: RepositoryView | None) -> None:
         if any(limit.refs == () for limit in _caller().limits):
             raise PermissionDenied("this token may change no ref, and so no LFS file or lock")
         self.push_slots.check_open()
-        if self.directory.level < _LEVEL:
+        if self.directory.level < SINCE["add_lfs_files"]:
             raise MembersTooOld(
                 "the cluster takes no LFS files while a member runs a quorepo before 0.4.0",
                 next_step="upgrade all nodes; `quorepo status` shows their versions",
@@ -82,6 +250,10 @@ class LfsFiles:
             change.is_read, change.details["created"] = False, True
         await self.access_changes.make_creator_admin(origin, Place(path, view.repository_id))
         return view
+
+
+def _no_such_file(path: str, oid: bytes) -> NotFound:
+    return NotFound(f"repository {path!r} has no LFS file {oid.hex()}")
 
 
 def _caller() -> Identity:

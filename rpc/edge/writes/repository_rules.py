@@ -28,7 +28,7 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.request.visits import Visit, current_visit
-from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker, RuleChecks, own_bytes
+from quorepo.rpc.edge.writes.rule_checks import RefsRefused, RuleChecker, RuleChecks
 from quorepo.storage.errors import PermissionDenied, Unavailable
 
 _HEAD = b"HEAD"
@@ -221,10 +221,12 @@ class RepositoryRules:
         )
 
     async def _examine(self, rules: list[RefRule], view: RepositoryView, is_fork: bool) -> None:
+        size = 0 if is_fork else await self._rule_checker.own_bytes(view, rules)
+
         def begin() -> RuleChecks:
             changes = [RefChange(*ref, None) for ref in view.refs.items()]
             checks = self._rule_checker.begin(rules, changes)
-            checks.without_objects(repository_bytes=0 if is_fork else own_bytes(view))
+            checks.without_objects(repository_bytes=size)
             checks.by_names(changes, {}, view.head, is_new=True)
             return checks
 

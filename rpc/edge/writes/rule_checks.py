@@ -9,6 +9,7 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from typing import TypeVar
 
+from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.git_settings import GitSection, is_hidden
 from quorepo.rpc.edge.access.ref_rules import RefRule
@@ -66,6 +67,15 @@ class RuleChecker:
     def begin(self, rules: Sequence[RefRule], changes: Sequence[RefChange]) -> RuleChecks:
         """The checks of these changes, none of them made yet."""
         return RuleChecks(self, rules, changes)
+
+    async def own_bytes(self, view: RepositoryView | None, rules: Sequence[RefRule]) -> int:
+        """The size of a repository's packs and LFS files; 0 if no rule limits it. A fork got the
+        packs of revision 0 from its source."""
+        if view is None or not any(rule.max_repository_bytes for rule in rules):
+            return 0
+        lfs = await self.reads.in_group(view.group, lambda c: lfs_totals(c, view.repository_id))
+        packs = sum(pack.pack_bytes for pack in view.pack_rows if pack.added_counter)
+        return packs + max(0, lfs.bytes - lfs.forked_bytes)
 
 
 class RuleChecks:

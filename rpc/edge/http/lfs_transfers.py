@@ -1,0 +1,215 @@
+"""git-lfs's batch API and its basic transfers (docs/api/batch.md and basic-transfers.md there).
+
+No answer has a `verify` action: an upload is checked and on a majority when it is answered. Must
+not know how files are stored.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from typing import Any
+
+import msgspec
+from aiohttp import web
+
+from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.edge.http.base_urls import base_url
+from quorepo.rpc.edge.http.lfs_door import LfsDoor, answer
+from quorepo.rpc.edge.http.sendfile import send_file
+from quorepo.rpc.edge.http.smart_http import NO_CACHE, RECORD
+from quorepo.rpc.edge.lfs.content import LfsFile, OpenFile, checked_oid
+from quorepo.rpc.edge.lfs.files import LfsFiles, Verdict
+from quorepo.rpc.edge.lfs.links import lfs_url
+from quorepo.rpc.edge.lfs.tokens import SCHEME, Operation, Ticket, TransferTokens
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.storage.disk.lfs_files import WrongContent
+from quorepo.storage.errors import (
+    InvalidArgument,
+    LimitExceeded,
+    QuorepoError,
+    Rejected,
+    Unavailable,
+)
+
+_FILES_MAX = 10_000  # of one batch; git-lfs sends 100
+_RANGE = re.compile(r"bytes=([0-9]{0,19})-([0-9]{0,19})")
+_SIZE = re.compile(r"[0-9]{1,19}")
+_FILE_HEADERS = {
+    **NO_CACHE,
+    "Content-Type": "application/octet-stream",
+    "X-Content-Type-Options": "nosniff",
+    "Accept-Ranges": "bytes",
+}
+
+
+class _Object(msgspec.Struct):
+    oid: str
+    size: int = 0
+
+
+class _Batch(msgspec.Struct):
+    operation: Operation
+    objects: list[_Object]
+    transfers: list[str] | None = None
+    hash_algo: str | None = None
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class LfsTransfers:
+    """The handlers of one edge."""
+
+    door: LfsDoor
+    files: LfsFiles
+    tokens: TransferTokens
+    metrics: EdgeMetrics
+    advertise: AdvertiseSection
+
+    def routes(self) -> list[web.RouteDef]:
+        """An upload's link holds the size, because a proxy may send the body without a length."""
+        route = self.door.route
+        return [
+            route("POST", "objects/batch", self.batch),
+            route("GET", "objects/{oid}", self.download),
+            route("PUT", "objects/{oid}/{size}", self.upload),
+        ]
+
+    async def batch(self, request: web.Request) -> web.Response:
+        """POST objects/batch: a link for each file that must be transferred."""
+        batch = await self.door.json_of(request, _Batch)
+        operation, is_upload = batch.operation, batch.operation == "upload"
+        admitted = self.door.admitted(request, operation, "lfs_batch", is_change=is_upload)
+        async with admitted as (path, identity):
+            if is_upload:
+                request[RECORD].is_read = True
+            checked = _checked(batch)
+            files = [file for file in checked if isinstance(file, LfsFile)]
+            judge = self.files.to_upload if is_upload else self.files.to_download
+            view, verdicts = await judge(path, files)
+            ticket = None
+            if view is not None and True in verdicts:
+                place = Place(path, view.repository_id)
+                ticket = await self._ticket(request, identity, place, operation)
+        url = f"{lfs_url(base_url(request, self.advertise.public_url), path)}/objects"
+        by_file = dict(zip(files, verdicts, strict=True))
+        objects = [
+            _told(
+                asked, by_file[file] if isinstance(file, LfsFile) else file, operation, url, ticket
+            )
+            for asked, file in zip(batch.objects, checked, strict=True)
+        ]
+        return answer({"transfer": "basic", "objects": objects, "hash_algo": "sha256"})
+
+    async def _ticket(
+        self, request: web.Request, identity: Identity, place: Place, operation: Operation
+    ) -> Ticket | None:
+        """None: git-lfs must send its user's credential, as no key can be made now."""
+        header = request.headers.get("Authorization", "")
+        if header.startswith(SCHEME):
+            return self.tokens.rest_of(header)
+        try:
+            return await self.tokens.header_for(identity, place, operation)
+        except Unavailable:
+            return None
+
+    async def upload(self, request: web.Request) -> web.Response:
+        """PUT objects/OID/SIZE."""
+        admitted = self.door.admitted(request, "upload", "lfs_upload", is_change=True)
+        async with admitted as (path, _identity):
+            size = request.match_info["size"]
+            file = LfsFile.checked(
+                request.match_info["oid"], int(size) if _SIZE.fullmatch(size) else -1
+            )
+            length = request.content_length
+            if length not in (None, file.size) and "Content-Encoding" not in request.headers:
+                raise file.other_size(length)
+            received = self.metrics.bytes_received.labels("lfs").inc
+            await self.files.receive(path, file, self.door.incoming(request, received))
+        return web.Response(headers=NO_CACHE)
+
+    async def download(self, request: web.Request) -> web.StreamResponse:
+        """GET objects/OID, whole or one range."""
+        async with (
+            self.door.admitted(request, "download", "lfs_download") as (path, _identity),
+            self.files.open(path, checked_oid(request.match_info["oid"])) as file,
+        ):
+            part = _range(request, file.size)
+            if part is None:
+                return await self._send(request, file, range(file.size), 200, _FILE_HEADERS)
+            if not part:
+                refusal = answer({"message": f"the file has only {file.size} bytes"}, 416)
+                refusal.headers["Content-Range"] = f"bytes */{file.size}"
+                return refusal
+            told = {"Content-Range": f"bytes {part.start}-{part.stop - 1}/{file.size}"}
+            return await self._send(request, file, part, 206, _FILE_HEADERS | told)
+
+    async def _send(
+        self,
+        request: web.Request,
+        file: OpenFile,
+        part: range,
+        status: int,
+        headers: dict[str, str],
+    ) -> web.StreamResponse:
+        sent = self.metrics.bytes_sent.labels("lfs").inc
+        if file.held is not None and request.method == "GET":
+            sent(len(part))
+            return web.Response(
+                body=file.held[part.start : part.stop], status=status, headers=headers
+            )
+        response = web.StreamResponse(status=status, headers=headers)
+        response.content_length = len(part)
+        await response.prepare(request)
+        if request.method == "GET":
+            await send_file(request, response, file, part, sent)
+        return response
+
+
+def _checked(batch: _Batch) -> list[LfsFile | QuorepoError]:
+    if batch.hash_algo not in (None, "", "sha256"):
+        raise Rejected(f"hash_algo {batch.hash_algo[:32]!a} is not served, only 'sha256' is")
+    if batch.transfers and "basic" not in batch.transfers:
+        raise WrongContent("only the transfer 'basic' is served")
+    if len(batch.objects) > _FILES_MAX:
+        raise LimitExceeded(
+            f"the batch has {len(batch.objects)} files; at most {_FILES_MAX} are allowed",
+            limit="the files of a batch",
+            next_step="lower lfs.transfer.batchSize",
+        )
+    checked: list[LfsFile | QuorepoError] = []
+    for asked in batch.objects:
+        try:
+            checked.append(LfsFile.checked(asked.oid, asked.size))
+        except InvalidArgument as error:
+            checked.append(error)
+    return checked
+
+
+def _told(
+    asked: _Object, verdict: Verdict, operation: Operation, url: str, ticket: Ticket | None
+) -> dict[str, Any]:
+    told: dict[str, Any] = {"oid": asked.oid, "size": asked.size}
+    if isinstance(verdict, QuorepoError):
+        told["error"] = {"code": verdict.http_status, "message": str(verdict)}
+    elif verdict:
+        size = f"/{asked.size}" if operation == "upload" else ""
+        action: dict[str, Any] = {"href": f"{url}/{asked.oid}{size}"}
+        if ticket is not None:
+            action |= {"header": ticket.header, "expires_in": ticket.expires_in_s}
+        told |= {"authenticated": ticket is not None, "actions": {operation: action}}
+    return told
+
+
+def _range(request: web.Request, size: int) -> range | None:
+    """The bytes of one range, empty if it lies outside the file. None: the whole file, which also
+    answers a header that is wrong or has several ranges (RFC 9110, 14.2)."""
+    found = _RANGE.fullmatch(request.headers.get("Range", ""))
+    if found is None or found[0] == "bytes=-":
+        return None
+    first, last = found.groups()
+    if not first:
+        return range(max(0, size - int(last)), size)
+    if last and int(last) < int(first):
+        return None
+    return range(int(first), min(size, int(last) + 1) if last else size)

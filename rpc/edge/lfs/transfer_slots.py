@@ -1,0 +1,65 @@
+"""Bounds and counts the LFS transfers of a node. They share no slot with pushes or fetches."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+
+from quorepo.rpc.edge.lfs.tokens import Operation
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.visits import user_served
+from quorepo.rpc.edge.writes.push_outcome import is_fault
+from quorepo.storage.errors import QuorepoError, Unavailable
+from quorepo.storage.workers.shares import Places
+
+_DOWNLOADS_PER_UPLOAD = 4  # a download holds no buffer, and waits for no other node
+_WAITING_PER_SLOT = 8
+_WAIT_S = 20.0  # git-lfs gives up after 30 s of silence
+_PATIENCE_S = 1.0  # then a user gets one extra slot, so that long transfers shut nobody out
+_WAITERS = "LFS transfers wait"
+
+
+class TransferSlots:
+    """The user with the fewest slots is next."""
+
+    def __init__(self, uploads_max: int, metrics: EdgeMetrics) -> None:
+        self._metrics = metrics
+        self._refused = metrics.busy_refusals.labels("workers.queue_max").inc
+        counts = {"upload": uploads_max, "download": uploads_max * _DOWNLOADS_PER_UPLOAD}
+        self._places = {
+            operation: Places(
+                count, count * _WAITING_PER_SLOT, _WAITERS, count, _PATIENCE_S, self._refused
+            )
+            for operation, count in counts.items()
+        }
+
+    @contextlib.asynccontextmanager
+    async def take(self, operation: Operation) -> AsyncIterator[None]:
+        """Waits for a slot and holds it. Raises Unavailable."""
+        result = "failed"
+        try:
+            async with contextlib.AsyncExitStack() as stack:
+                await self._wait(stack, self._places[operation])
+                with self._metrics.in_flight.labels("lfs").track_inprogress():
+                    yield
+            result = "ok"
+        except QuorepoError as error:
+            result = "failed" if is_fault(error) else "rejected"
+            raise
+        except (asyncio.CancelledError, ConnectionError):
+            result = "cancelled"
+            raise
+        finally:
+            self._metrics.lfs_transfers.labels(operation, result).inc()
+
+    async def _wait(self, stack: contextlib.AsyncExitStack, places: Places) -> None:
+        try:
+            async with asyncio.timeout(_WAIT_S):
+                await stack.enter_async_context(places.place(user_served()))
+        except TimeoutError:
+            self._refused()
+            raise Unavailable(
+                f"busy: the LFS transfer waited {_WAIT_S:g} s for its turn (workers.queue_max)",
+                next_step="try again later, or try another node",
+            ) from None

@@ -1,0 +1,219 @@
+"""LFS files follow the rights and rules of their repository; a transfer token adds nothing."""
+
+import contextlib
+import http.client
+import os
+
+import pytest
+from support.access import (
+    add_user,
+    create,
+    delete,
+    grant,
+    mint,
+    reading,
+    rename,
+    revoke,
+    revoke_token,
+)
+from support.callbacks import NO, SECRET, serving_hook
+from support.edge import TOKEN
+from support.grpc_api import serving_api
+from support.issuers import Platform
+from support.levels import raise_level
+from support.lfs_http import Lfs, message, named
+from support.waiting import eventually
+
+from quorepo.rpc.edge.access.users_file import FileUsers
+
+FILE, NEW = b"the content", b"new content"
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    callbacks = {"allow_http": True, "allow_private": True}
+    with serving_api(tmp_path_factory.mktemp("node") / "data", callbacks=callbacks) as api:
+        raise_level(api.under_test)
+        yield api
+
+
+@pytest.fixture
+def app(api, team):
+    """A repository with FILE."""
+    Lfs(api.under_test.address, f"{team}/app").upload(FILE)
+    return f"{team}/app"
+
+
+@pytest.fixture
+def lfs(api, app):
+    return lambda token=TOKEN, path=app: Lfs(api.under_test.address, path, token)
+
+
+def statuses(lfs):
+    return lfs.batch("download", FILE).status, lfs.batch("upload", NEW).status
+
+
+def test_rights_are_those_of_git(api, lfs, app, team):
+    reader, stranger = add_user(api, "read", app), add_user(api)
+    assert statuses(lfs(reader.token)) == (200, 403)
+    assert statuses(lfs("")) == statuses(lfs("wrong")) == (401, 401)
+    assert lfs("").batch("download", FILE).headers["LFS-Authenticate"].startswith("Basic")
+    hidden, absent = (lfs(stranger.token, at).batch("download", FILE) for at in (app, f"{team}/no"))
+    assert (hidden.status, hidden.body.replace(b"/app", b"/no")) == (404, absent.body)
+    grant(api, "@anyone", "read", app)
+    assert lfs("").download(FILE) == FILE
+    assert statuses(lfs("")) == (200, 401)
+
+
+def test_an_id_opens_no_file_of_another_repository_and_spares_no_upload(api, client, lfs, app):
+    create(api, f"{app}-2")
+    other = lfs(path=f"{app}-2")
+    assert (other.codes("download", FILE), other.codes("upload", FILE)) == ([404], ["link"])
+    target = f"/{app}-2/info/lfs/objects/{named(FILE)['oid']}"
+    assert other.ask("GET", target, None, other.headers).status == 404
+    assert other.follow(other.link("upload", FILE), bytes(len(FILE))).status == 422
+    assert other.codes("download", FILE) == [404]
+    client.repositories.fork(app, f"{app}-fork")
+    assert lfs(path=f"{app}-fork").download(FILE) == FILE
+
+
+def test_a_token_is_good_for_one_repository_and_operation(api, lfs, app):
+    admin, other = lfs(), lfs(path=f"{app}-2")
+    other.upload(FILE)
+    down, up = admin.link("download", FILE), admin.link("upload", NEW)
+    assert admin.follow({**up, "header": down["header"]}, NEW).status == 403
+    assert admin.follow({**down, "header": up["header"]}).status == 403
+    assert other.follow({**other.link("download", FILE), "header": down["header"]}).status == 403
+    git = f"/{app}/info/refs?service=git-upload-pack"
+    assert admin.ask("GET", git, None, down["header"]).status == 401
+    forged = down["header"]["Authorization"][:-10] + "A" * 10
+    assert admin.follow(down, Authorization=forged).status == 401
+    delete(api, app)
+    admin.upload(FILE)  # another repository at the same path
+    assert admin.follow(down).status == 403
+
+
+def test_a_token_ends_after_a_day_but_its_transfer_goes_on(api, lfs, monkeypatch):
+    admin, edge = lfs(), api.under_test.edge
+    link, now_ms = admin.link("upload", NEW), edge.directory.now_ms()
+    with contextlib.closing(admin.begin(link, len(NEW))) as upload:
+        eventually(edge.metrics.in_flight.labels("lfs")._value.get)
+        monkeypatch.setattr(edge.directory, "now_ms", lambda: now_ms + 23 * 3_600_000)
+        again = admin.link("upload", NEW, headers=link["header"])
+        assert again["expires_in"] <= 3600
+        monkeypatch.setattr(edge.directory, "now_ms", lambda: now_ms + 25 * 3_600_000)
+        upload.send(NEW)
+        assert upload.getresponse().status == 200
+    assert "expired" in message(admin.follow(again, NEW))[1]
+
+
+@pytest.mark.parametrize("kind", ["user", "minted", "issued", "guest", "file"])
+def test_a_token_ends_with_its_credential(api, client, lfs, app, team, kind, monkeypatch):
+    user, platform = add_user(api, "read", app), Platform(api, f"{team}/")
+    users_file = api.under_test.edge.users_file
+    with serving_hook() as hook:
+        hook.answer = lambda asked: {"allow": True, "user": "ann"}
+        client.callbacks.set(f"{team}/", hook.url, secret=SECRET, authenticates=True, remember_s=1)
+        token, end = {
+            "user": (user.token, lambda: revoke_token(api, user)),
+            "minted": (mint(api, app, user.token), lambda: revoke_token(api, user)),
+            "issued": (
+                platform.token(repositories=[app]),
+                lambda: Platform(api, f"{team}/", name=platform.name),  # with another key
+            ),
+            "guest": ("of-the-forge", lambda: setattr(hook, "answer", lambda asked: NO)),
+            "file": (TOKEN, lambda: monkeypatch.setattr(users_file, "users", FileUsers({}, {}))),
+        }[kind]
+        link = lfs(token).link("download", FILE)
+        assert token not in str(link)
+        assert lfs().follow(link).body == FILE
+        end()
+        eventually(lambda: lfs().follow(link).status == 401)
+
+
+def test_running_transfers_end_with_the_grant(api, lfs, app):
+    user, large = add_user(api, "write", app), os.urandom(24_000_000)
+    own = lfs(user.token)
+    own.upload(large)
+    with (
+        contextlib.closing(own.begin(own.link("download", large))) as download,
+        contextlib.closing(own.begin(own.link("upload", NEW), len(NEW))) as upload,
+    ):
+        answer, running = (
+            download.getresponse(),
+            api.under_test.edge.metrics.in_flight.labels("lfs"),
+        )
+        eventually(lambda: running._value.get() == 2)
+        revoke(api, user.user, app)
+        upload.send(NEW)
+        assert upload.getresponse().status == 404
+        eventually(lambda: running._value.get() == 0)
+        with pytest.raises((http.client.IncompleteRead, ConnectionResetError)):
+            answer.read()
+    assert lfs().codes("download", NEW) == [404]
+
+
+def test_a_signed_token_gains_nothing(api, lfs, app, team):
+    platform, new = Platform(api, f"{team}/"), f"{team}/new"
+
+    def token(*operations, **more):
+        return platform.token(repositories=[f"{team}/"], operations=operations, **more)
+
+    assert statuses(lfs(token("read"))) == statuses(lfs(token("write", refs=[]))) == (200, 403)
+    assert statuses(lfs(token("write", refs=[{"pattern": "agent/*"}]))) == (200, 200)
+    assert lfs(token("write"), new).batch("upload", NEW).status == 403
+    assert reading(api, new, TOKEN) == "NOT_FOUND"
+
+
+def test_an_upload_creates_a_repository_as_a_push_would(api, client, lfs, app, team, monkeypatch):
+    user, new = add_user(api, "write", f"{team}/"), f"{team}/new"
+    assert lfs(user.token, new).codes("upload", {"oid": "bad", "size": 1}) == [422]
+    assert reading(api, new, TOKEN) == "NOT_FOUND"
+    lfs(user.token, new).upload(NEW)
+    delete(api, new, user.token)  # its creator is its admin
+    rename(api, app, f"{team}/moved")
+    for operation in ("upload", "download"):
+        status, why = message(lfs().batch(operation, NEW))
+        assert (status, f"renamed to '{team}/moved'" in why) == (404, True)
+    assert lfs(path=f"{team}/moved").download(FILE) == FILE
+    pushes = api.under_test.edge.pushes
+    closed = pushes.push_config.model_copy(update={"create_on_push": False})
+    monkeypatch.setattr(pushes, "push_config", closed)
+    assert "quorepo repo create" in message(lfs(path=new).batch("upload", NEW))[1]
+
+
+def test_a_read_only_repository_takes_no_upload(client, lfs, app):
+    link = lfs().link("upload", NEW)
+    client.repositories.update(app, read_only=True)
+    assert statuses(lfs()) == (200, 409)
+    assert "read-only" in message(lfs().follow(link, NEW))[1]
+
+
+def test_only_the_rule_for_a_repository_counts_lfs_files(api, client, lfs, app, team, work):
+    one, two, three = (os.urandom(4000) for _ in range(3))
+    early = lfs().link("upload", three)
+    sizes = {"max_file_bytes": 3500, "max_push_bytes": 3900, "max_repository_bytes": 10_000}
+    client.rules.set(f"{team}/", "*", **sizes)
+    assert lfs().codes("upload", one, one, two, three) == ["link", "link", "link", 413]
+    lfs().upload(one)
+    lfs().upload(two)
+    assert "(over 10000)" in message(lfs().follow(early, three))[1]
+    work.commit("too much", {"noise": os.urandom(3000)})
+    client.repositories.fork(app, f"{app}-fork")
+    lfs(path=f"{app}-fork").upload(three)
+    work.git("push", api.under_test.url(f"{app}-fork"), "main")
+
+
+def test_the_audit_and_the_metrics_count_transfers(api, client, lfs, app):
+    user, metrics = add_user(api, "read", app), api.under_test.edge.metrics
+    counters = metrics.lfs_transfers.labels("download", "ok"), metrics.bytes_sent.labels("lfs")
+    before = [counter._value.get() for counter in counters]
+    lfs(user.token).download(FILE)
+    lfs(user.token).batch("upload", NEW)
+    assert [counter._value.get() for counter in counters] == [before[0] + 1, before[1] + len(FILE)]
+    records = [record for page in client.audit.pages(app) for record in page.records]
+    assert {(each.user, each.action, each.reason) for each in records} >= {
+        ("admin", "lfs_upload", ""),
+        (user.user, "lfs_download", ""),
+        (user.user, "lfs_batch", "PERMISSION_DENIED"),
+    }
