@@ -127,7 +127,7 @@ class ReplacementChecks:
 
     async def check_staged(self, header: peer_pb2.PackHeader) -> None:
         """For a pack that a peer has just staged here with the command that will add it; or, when a
-        prune adds none, will remove it.
+        prune adds none, will remove it. A prune of LFS files alone comes with any pack.
 
         Raises InvalidArgument: it is wrong, or can't be judged here. Unavailable: this node is
         behind, and has no verdict yet.
@@ -135,7 +135,7 @@ class ReplacementChecks:
         command = check_command(header.replacement, header.group)
         body = replacement_of(command)
         named = [] if body is None else [pack.digest for pack in body.added] or body.removed
-        if body is None or header.digest not in named:
+        if body is None or (named and header.digest not in named):
             raise InvalidArgument("the command does not replace packs by this one")
         try:
             await self.check(header.group, body, ahead=True)
@@ -236,6 +236,7 @@ class ReplacementChecks:
             added=[NewPack(pack.digest, pack.index_digest) for pack in body.added],
             complete=not absent,
             retain=retain,
+            files=frozenset(body.lfs_files if isinstance(body, log_pb2.Prune) else ()),
         )
         sizes = [PackSize(pack.digest, pack.object_count, pack.pack_bytes) for pack in body.added]
         if retain is None and SHORT.holds(sizes):
@@ -313,7 +314,9 @@ class ReplacementChecks:
             return
         repository = self._describe(group, body, news.packs)
         added = [pack.digest for pack in body.added]
-        job = CheckPruneAgain(frozenset(body.removed), added, frozenset(new), news.roots)
+        job = CheckPruneAgain(
+            frozenset(body.removed), added, frozenset(new), news.roots, frozenset(body.lfs_files)
+        )
         await self._short_checks.run(job, repository, self._limits.worker_timeout_s)
 
     async def _news(self, group: int, body: log_pb2.Prune, since: int) -> PruneNews:

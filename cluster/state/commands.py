@@ -55,6 +55,8 @@ CommandKind = Literal[
     "cut_history",
     "shared_entry",
     "add_lfs_files",
+    "lock_lfs_path",
+    "unlock_lfs_path",
 ]
 _EVERY_GROUP_KINDS = ("begin_timeline", "cut_history")
 _JOIN_KINDS = ("add_join_token", "use_join_token", "revoke_join_token")
@@ -108,6 +110,10 @@ def command_scope(command: log_pb2.Command) -> str:
             return command.shared_entry.repository_id
         case "add_lfs_files":
             return command.add_lfs_files.repository_id
+        case "lock_lfs_path":
+            return command.lock_lfs_path.repository_id
+        case "unlock_lfs_path":
+            return command.unlock_lfs_path.repository_id
         case "replace_packs":
             return command.replace_packs.repository_id
         case "prune":

@@ -120,6 +120,7 @@ _LFS_QUERIES = (
     ("lfs_files", "SELECT * FROM lfs_files ORDER BY repository_id, oid"),
     ("lfs_totals", "SELECT * FROM lfs_totals ORDER BY repository_id"),
     ("removed_lfs_files", "SELECT * FROM removed_lfs_files ORDER BY repository_id, oid"),
+    ("lfs_locks", "SELECT * FROM lfs_locks ORDER BY repository_id, path"),
 )
 
 

@@ -25,6 +25,8 @@ SINCE: Mapping[str, int] = {
     "cut_history": 6,
     "shared_entry": 8,
     "add_lfs_files": 8,
+    "lock_lfs_path": 8,
+    "unlock_lfs_path": 8,
 }
 
 _MARK = "+level."

@@ -36,6 +36,15 @@ _STATEMENTS = (
     ) STRICT, WITHOUT ROWID""",
     "CREATE INDEX removed_lfs_files_by_oid ON removed_lfs_files (oid)",
     "CREATE INDEX removed_lfs_files_by_time ON removed_lfs_files (removed_ms)",
+    """CREATE TABLE lfs_locks (
+        repository_id  TEXT NOT NULL,
+        lock_id        TEXT NOT NULL,
+        path           TEXT NOT NULL,      -- of a file
+        owner          TEXT NOT NULL,
+        locked_ms      INTEGER NOT NULL,
+        PRIMARY KEY (repository_id, path)
+    ) STRICT, WITHOUT ROWID""",
+    "CREATE INDEX lfs_locks_by_id ON lfs_locks (repository_id, lock_id)",
     f"PRAGMA user_version={LFS_FORMAT}",
 )
 

@@ -45,6 +45,7 @@ from quorepo.cluster.state import (
     machine_join,
     machine_level,
     machine_lfs,
+    machine_locks,
     machine_membership,
     machine_packs,
     machine_repositories,
@@ -296,6 +297,10 @@ def _dispatch(context: Context, kind: CommandKind, command: log_pb2.Command) -> 
             raise AssertionError(f"{kind} is applied by the caller")
         case "add_lfs_files":
             return machine_lfs.add_files(context, command.add_lfs_files)
+        case "lock_lfs_path":
+            return machine_locks.lock(context, command.lock_lfs_path)
+        case "unlock_lfs_path":
+            return machine_locks.unlock(context, command.unlock_lfs_path)
         case "replace_packs":
             return machine_packs.replace_packs(context, command.replace_packs)
         case "prune":

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
-from quorepo.cluster.state import machine_lfs
+from quorepo.cluster.state import machine_lfs, machine_locks
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context
 from quorepo.cluster.state.path_schema import has_path_tables
 from quorepo.cluster.state.recovery_schema import (
     add_recovery_tables,
+    group_cut,
     retention_horizon_ms,
     whole_entries,
 )
@@ -40,6 +41,7 @@ def purge(context: Context, command: log_pb2.PurgeRepository) -> Applied:
     connection.execute("DELETE FROM packs WHERE repository_id = ?", key)
     while machine_lfs.drop_some(context, command.repository_id):
         pass
+    machine_locks.drop_locks(context, command.repository_id)
     # Their retention is over. The rows keep the files while a snapshot in transit may name them.
     connection.execute("UPDATE removed_packs SET removed_ms = 0 WHERE repository_id = ?", key)
     connection.execute(
@@ -130,7 +132,10 @@ def _cut_transactions(context: Context, before_ms: int, rows_max: int) -> int:
 
 def _note_cut(context: Context, index: int, time_ms: int, request_id: bytes) -> None:
     execute = context.connection.execute
-    execute("INSERT OR REPLACE INTO history_cut VALUES (1, ?, ?)", (index, time_ms))
+    if (
+        index > group_cut(context.connection)[0]
+    ):  # locks and transactions are cut one after the other
+        execute("INSERT OR REPLACE INTO history_cut VALUES (1, ?, ?)", (index, time_ms))
     # A quiet group keeps answers beyond their window, and they would point to missing rows.
     execute("DELETE FROM requests WHERE request_id = ? AND log_index = ?", (request_id, index))
 
@@ -162,6 +167,7 @@ def _empty_tombstones(context: Context, before_ms: int, rows_max: int) -> int:
         rows += machine_lfs.drop_some(context, repository_id, rows_max - rows)
         if rows >= rows_max:
             break
+        machine_locks.drop_locks(context, repository_id)
         rows += execute(
             "UPDATE cut_repositories SET to_empty = 0 WHERE repository_id = ?", (repository_id,)
         ).rowcount

@@ -24,9 +24,11 @@ import hashlib
 import sqlite3
 from collections.abc import Sequence
 
+from quorepo.cluster.state import machine_lfs
 from quorepo.cluster.state import machine_repositories as repositories
 from quorepo.cluster.state.commands import rejection
 from quorepo.cluster.state.effects import Applied, Context, object_format_of
+from quorepo.cluster.state.lfs_lookups import lfs_files_among
 from quorepo.cluster.state.recovery_schema import repository_cut
 from quorepo.cluster.state.repository_row import Repository
 from quorepo.internal.v1 import log_pb2
@@ -116,7 +118,7 @@ def replace_packs(context: Context, command: log_pb2.ReplacePacks) -> Applied:
 
 
 def prune(context: Context, command: log_pb2.Prune) -> Applied:
-    """Fewer objects, and the next prune epoch: what was verified before is verified again."""
+    """Fewer objects and LFS files, and the next prune epoch: earlier checks are made again."""
     repository = repositories.load(context.connection, command.repository_id)
     if repository is None:
         return repositories.not_found(command.repository_id)
@@ -129,7 +131,15 @@ def prune(context: Context, command: log_pb2.Prune) -> Applied:
         "UPDATE repositories SET prune_epoch = ? WHERE repository_id = ?",
         (repository.prune_epoch, repository.repository_id),
     )
-    return _replace(context, repository, "prune", command)
+    applied = _replace(context, repository, "prune", command)
+    files = lfs_files_among(context.connection, command.repository_id, command.lfs_files).values()
+    old = [file.oid for file in files if file.arrived_ms < command.unreachable_before_ms]
+    assert applied.result is not None
+    told = applied.result.repository
+    told.lfs_files_dropped, told.lfs_bytes_dropped = machine_lfs.drop_files(
+        context, command.repository_id, old
+    )
+    return applied
 
 
 # ---- refusals
@@ -188,7 +198,8 @@ def _refuse_prune(
 
 def _problem(command: _Replacement) -> str | None:
     if not command.removed:
-        return "no pack is removed"
+        has_files = isinstance(command, log_pb2.Prune) and command.lfs_files
+        return None if has_files and not command.added else "no pack is removed"
     if isinstance(command, log_pb2.ReplacePacks) and not command.added:
         return "packs are replaced by none"
     if problem := pack_problem(command.added):
@@ -229,7 +240,7 @@ def _replace(context: Context, repository: Repository, kind: str, command: _Repl
     repository_id = repository.repository_id
     counter = repository.counter + 1
     # The youngest of them counts: an object must not look older than it is.
-    arrived_ms = max(_arrived_ms(context, repository_id, d) or 0 for d in command.removed)
+    arrivals = [_arrived_ms(context, repository_id, digest) or 0 for digest in command.removed]
     going = _going(command)
     for digest in going:
         context.connection.execute(
@@ -244,7 +255,7 @@ def _replace(context: Context, repository: Repository, kind: str, command: _Repl
         context.connection.execute(
             "DELETE FROM packs WHERE repository_id = ? AND digest = ?", (repository_id, digest)
         )
-    add_packs(context.connection, repository_id, counter, arrived_ms, command.added)
+    add_packs(context.connection, repository_id, counter, max(arrivals, default=0), command.added)
     effect = [b"%d" % repository.prune_epoch, b"%d" % len(command.removed), *command.removed]
     effect += [pack.digest for pack in command.added]
     repository = repositories.advance(context, repository, kind, effect)

@@ -858,21 +858,25 @@ class PruneRepositoryRequest(_message.Message):
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     GRACE_S_FIELD_NUMBER: _builtins.int
+    UNNAMED_LFS_FILES_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
     grace_s: _builtins.float
     """default: storage.prune_grace_s of the node that is asked"""
+    unnamed_lfs_files: _builtins.bool
+    """Also remove the LFS files that no commit here has named, if they are older than the grace time."""
     def __init__(
         self,
         *,
         request_id: _builtins.str = ...,
         path: _builtins.str = ...,
         grace_s: _builtins.float | None = ...,
+        unnamed_lfs_files: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s", "grace_s", b"grace_s"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s", "grace_s", b"grace_s", "path", b"path", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s", "grace_s", b"grace_s", "path", b"path", "request_id", b"request_id", "unnamed_lfs_files", b"unnamed_lfs_files"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__grace_s: _TypeAlias = _typing.Literal["grace_s"]  # noqa: Y015
     _WhichOneofArgType__grace_s: _TypeAlias = _typing.Literal["_grace_s", b"_grace_s"]  # noqa: Y015
@@ -908,7 +912,7 @@ Global___PruneRepositoryResponse: _TypeAlias = PruneRepositoryResponse  # noqa: 
 
 @_typing.final
 class PackChange(_message.Message):
-    """What became of the packs; packs_removed is 0 when there was nothing to do."""
+    """What became of the packs; packs_removed and lfs_files_dropped are 0 when there was nothing to do."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -919,6 +923,8 @@ class PackChange(_message.Message):
     BYTES_ADDED_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     OBJECTS_DROPPED_FIELD_NUMBER: _builtins.int
+    LFS_FILES_DROPPED_FIELD_NUMBER: _builtins.int
+    LFS_BYTES_DROPPED_FIELD_NUMBER: _builtins.int
     packs_before: _builtins.int
     packs_after: _builtins.int
     packs_removed: _builtins.int
@@ -928,6 +934,9 @@ class PackChange(_message.Message):
     """in the new pack"""
     objects_dropped: _builtins.int
     """pruned objects, or duplicates that were left out"""
+    lfs_files_dropped: _builtins.int
+    """by a prune"""
+    lfs_bytes_dropped: _builtins.int
     def __init__(
         self,
         *,
@@ -938,10 +947,12 @@ class PackChange(_message.Message):
         bytes_added: _builtins.int = ...,
         objects: _builtins.int = ...,
         objects_dropped: _builtins.int = ...,
+        lfs_files_dropped: _builtins.int = ...,
+        lfs_bytes_dropped: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_added", b"bytes_added", "bytes_removed", b"bytes_removed", "objects", b"objects", "objects_dropped", b"objects_dropped", "packs_after", b"packs_after", "packs_before", b"packs_before", "packs_removed", b"packs_removed"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_added", b"bytes_added", "bytes_removed", b"bytes_removed", "lfs_bytes_dropped", b"lfs_bytes_dropped", "lfs_files_dropped", b"lfs_files_dropped", "objects", b"objects", "objects_dropped", b"objects_dropped", "packs_after", b"packs_after", "packs_before", b"packs_before", "packs_removed", b"packs_removed"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

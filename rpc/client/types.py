@@ -141,9 +141,10 @@ class Repository:
     forked_from_id: str
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class PackChange:
-    """The change of a repository's packs; `packs_removed` is 0 when there was nothing to do."""
+    """The change of a repository's packs; `packs_removed` is 0 when no pack had to change."""
 
     revision: Revision
     packs_before: int
@@ -153,6 +154,8 @@ class PackChange:
     bytes_added: int
     objects: int
     objects_dropped: int
+    lfs_files_dropped: int = added(0)
+    lfs_bytes_dropped: int = added(0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -32,7 +32,9 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
     writes     repositories          core, reads
                verifier              fork_walks, fsck, reads, workers
                rule_checker          reads, workers
-               gate                  callbacks, directory, previews, reads, rule_checker
+               lfs_checker           reads, workers
+               gate                  callbacks, directory, lfs_checker, previews, reads,
+                                     rule_checker
                entry_sharing         core, directory, room
                transactions          core, entry_sharing, gate, reads, reservations, room
                pushes                access_changes, directory, disk, guard, push_slots, reads,
@@ -49,10 +51,11 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                lfs_files             access_changes, directory, disk, guard, lfs_uploads,
                                      push_slots, pushes, reads, repositories, rule_checker,
                                      stale_reads
+               lfs_locks             core, guard, lfs_files, reads
     imports    imports               disk, guard, new_repositories, reads, repeats,
                                      visible_repositories
     upkeep     pack_switch           core, disk, reads
-               pruning               core, disk, pack_switch, reads
+               pruning               core, disk, pack_switch, reads, room
                upkeep                core, pack_switch, pruning, reads
                derivation            reads
                history_cuts          core, reads
@@ -139,10 +142,12 @@ from quorepo.rpc.edge.health.readiness import Readiness
 from quorepo.rpc.edge.http.go_import import GoImports
 from quorepo.rpc.edge.http.http_server import git_application, metrics_application
 from quorepo.rpc.edge.http.lfs_door import LfsDoor
+from quorepo.rpc.edge.http.lfs_locking import LfsLocking
 from quorepo.rpc.edge.http.lfs_transfers import LfsTransfers
 from quorepo.rpc.edge.http.smart_http import SmartHttp
 from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.lfs.locks import LfsLocks
 from quorepo.rpc.edge.lfs.tokens import TransferTokens
 from quorepo.rpc.edge.lfs.transfer_slots import TransferSlots
 from quorepo.rpc.edge.members.member_changes import Members
@@ -169,6 +174,7 @@ from quorepo.rpc.edge.upkeep.pack_switch import PackSwitch
 from quorepo.rpc.edge.upkeep.pruning import Pruning
 from quorepo.rpc.edge.writes.entry_sharing import EntrySharing
 from quorepo.rpc.edge.writes.fork_room import ForkRoom
+from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.new_repositories import NewRepositories
 from quorepo.rpc.edge.writes.push import Pushes
@@ -306,8 +312,12 @@ class Edge:
         self.rule_checker = RuleChecker(
             self.reads, self.workers, self.metrics, config.git, config.limits
         )
+        self.lfs_checker = LfsChecker(
+            self.reads, self.workers, self.metrics, config.advertise, config.limits
+        )
         self.gate = Gate(
-            self.callbacks, self.directory, self.previews, self.reads, self.rule_checker
+            self.callbacks, self.directory, self.lfs_checker, self.previews, self.reads,
+            self.rule_checker,
         )
         self.entry_sharing = EntrySharing(self.core, self.directory, self.room)
         self.transactions = Transactions(
@@ -349,13 +359,14 @@ class Edge:
             self.push_slots, self.pushes, self.reads, self.repositories, self.rule_checker,
             self.stale_reads, slots, self.origins, config.limits,
         )
+        self.lfs_locks = LfsLocks(self.core, self.lfs_files, self.guard, self.reads, self.origins)
 
     def _wire_upkeep(self, config: NodeConfig) -> None:
         self.pack_switch = PackSwitch(
             self.core, self.disk, self.reads, self.clock, self.metrics, config.limits
         )
         self.pruning = Pruning(
-            self.core, self.disk, self.pack_switch, self.reads, self.clock, self.metrics,
+            self.core, self.disk, self.pack_switch, self.reads, self.room, self.clock, self.metrics,
             config.storage,
         )
         self.upkeep = Upkeep(
@@ -521,6 +532,7 @@ class Edge:
         )
         return [
             *transfers.routes(),
+            *LfsLocking(door, self.lfs_locks).routes(),
         ]
 
     def metrics_application(self) -> web.Application:

@@ -204,7 +204,10 @@ class PackSet:
         """The size of the content in bytes; at most the head of a delta is inflated. Raises
         NotFound.
         """
-        pack, offset = self._located(oid)
+        return self.size_at(*self._located(oid))
+
+    def size_at(self, pack: PackFile, offset: int) -> int:
+        """Like `object_size`, for an entry that `locate` found."""
         known = self._cache.get((pack.number, offset))
         if known is not None:
             return len(known[1])

@@ -1,16 +1,17 @@
 """Finds the objects that a repository needs: all that its current and recent refs reach.
 
-It also checks whether later pushes need an object that was found dead. The walk is iterative and
-takes about 100 bytes per retained object.
+It also checks whether later pushes need an object that was found dead, and finds the pointers that
+keep LFS files. The walk is iterative and takes about 100 bytes per retained object.
 """
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Collection, Container, Iterable, Iterator
 
 from quorepo.storage.errors import DamagedPack
 from quorepo.storage.git.commit_reader import tree_entry_pattern
 from quorepo.storage.git.tree_modes import KIND_OF
+from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TAG, TREE, PackFile
 
@@ -75,6 +76,17 @@ def needed_again(
                 if needed in gone:
                     return needed
     return None
+
+
+def pointers_to(files: Collection[bytes], packs: PackSet) -> Iterator[tuple[bytes, bytes, bytes]]:
+    """(digest of the pack, id of the blob, file) of each stored blob that names one of these LFS
+    files. Reads every small blob."""
+    for pack in packs.packs if files else ():
+        for offset, _, oid in pack.iter_entries():
+            if packs.size_at(pack, offset) in POINTER_BYTES and packs.type_at(pack, offset) == BLOB:
+                pointer = parse_pointer(packs.get_at(pack, offset)[1])
+                if pointer is not None and pointer.oid in files:
+                    yield pack.digest, oid, pointer.oid
 
 
 class _Walk:

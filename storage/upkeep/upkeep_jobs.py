@@ -5,18 +5,19 @@ Each job gets all packs of one revision. `old` are the digests of the packs that
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from pathlib import Path
 
 from msgspec import Struct
 from msgspec.structs import replace
 
 from quorepo.storage.errors import CorruptPack, InvalidArgument
+from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.packs.pack_set import PackSet, PackSetDescription
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.upkeep.consolidate import merge_packs
 from quorepo.storage.upkeep.replacement import NewPack, check_replacement, locate_pack
-from quorepo.storage.upkeep.retention import dead_bytes, needed_again, retained_objects
+from quorepo.storage.upkeep.retention import dead_bytes, needed_again, pointers_to, retained_objects
 from quorepo.storage.upkeep.upkeep_plan import PackSize, deadest
 from quorepo.storage.verify.ingest import IngestResult, index_in_progress
 from quorepo.storage.workers.jobs import Job, JobContext
@@ -47,14 +48,15 @@ class Retain(Struct):
 class Pruned(Struct):
     """The packs to remove, the pack that replaces them, and the number of objects dropped."""
 
-    dead_bytes: int
+    dead_bytes: int  # of objects and LFS files
     removed: frozenset[bytes] = frozenset()
     pack: IngestResult | None = None
     dropped: int = 0
+    files: Sequence[bytes] = ()  # LFS files that no blob names once those packs are replaced
 
 
 class Prune(Job[Pruned]):
-    """Rewrites the old packs that hold dead objects."""
+    """Rewrites the old packs that hold dead objects. An LFS file goes with its last pointer."""
 
     name = "prune"
     old: frozenset[bytes]
@@ -62,13 +64,22 @@ class Prune(Job[Pruned]):
     upload: Path
     dead_bytes_min: int = 1  # below this, nothing is rewritten
     bytes_max: int = 0  # of the packs to rewrite; 0: no limit
+    old_files: Sequence[Pointer] = ()
+    unnamed: Sequence[bytes] = ()  # those of them that go even if no blob names them now
 
     def run(self, context: JobContext) -> Pruned:
         packs = _open_with(context.repository, self.old)
+        sizes = dict(self.old_files)
+        pointers = list(pointers_to(sizes, packs))
+        may_go = {*self.unnamed, *(file for _, _, file in pointers)}
 
         def retained_without(going: frozenset[bytes]) -> set[bytes]:
             kept = _subset(packs, lambda digest: digest not in going)
             return retained_objects(packs, self.retain.tips, self.retain.recent, kept)
+
+        def files_without(going: Container[bytes], retained: Container[bytes]) -> list[bytes]:
+            named = {file for pack, blob, file in pointers if pack not in going or blob in retained}
+            return sorted(may_go - named)
 
         retained = retained_without(self.old)
         dead = [
@@ -77,8 +88,9 @@ class Prune(Job[Pruned]):
             if pack.digest in self.old and (count := dead_bytes(pack, retained))
         ]
         total = sum(count for _, count in dead)
-        if total < self.dead_bytes_min:
-            return Pruned(total)
+        total += sum(sizes[file] for file in files_without(self.old, retained))
+        if not dead or total < self.dead_bytes_min:
+            return Pruned(total, files=files_without((), ()))
         bytes_max = self.bytes_max or sum(size.pack_bytes for size, _ in dead)
         removed = frozenset(size.digest for size in deadest(dead, bytes_max))
         if len(removed) < len(dead):  # dead objects that stay may lead to others
@@ -86,9 +98,10 @@ class Prune(Job[Pruned]):
         going = _subset(packs, lambda digest: digest in removed)
         distinct = {oid for pack in going.packs for oid in pack.iter_oids()}
         if distinct <= retained:
-            return Pruned(total)
+            return Pruned(total, files=files_without((), ()))
         new = merge_packs(going, self.upload, context.repository.layout, context.progress, retained)
-        return Pruned(total, removed, new, len(distinct) - (0 if new is None else new.object_count))
+        dropped = len(distinct) - (0 if new is None else new.object_count)
+        return Pruned(total, removed, new, dropped, files_without(removed, retained))
 
     def abandoned_files(self) -> list[Path]:
         return [self.upload, index_in_progress(self.upload)]
@@ -107,6 +120,7 @@ class CheckReplacement(Job[int]):
     added: list[NewPack]
     complete: bool
     retain: Retain | None = None  # of a prune
+    files: frozenset[bytes] = frozenset()  # LFS files that the prune drops
 
     def run(self, context: JobContext) -> int:
         repository, retain = context.repository, self.retain
@@ -119,7 +133,7 @@ class CheckReplacement(Job[int]):
                 stored = PackSet([*packs.packs, *new], packs.object_format)
             return retained_objects(stored, roots.tips, roots.recent, kept)
 
-        return check_replacement(
+        count = check_replacement(
             repository.layout,
             repository.repository_id,
             packs.object_format,
@@ -128,18 +142,25 @@ class CheckReplacement(Job[int]):
             context.limits,
             context.progress,
             complete=self.complete,
-            retained=None if retain is None else lambda: retained(retain),
+            retained=None if retain is None or not self.old else lambda: retained(retain),
         )
+        if self.files:
+            staying = [pack for pack in packs.packs if pack.digest not in self.old]
+            new = _located(repository, [pack.digest for pack in self.added])
+            _check_unnamed(self.files, PackSet([*staying, *new], packs.object_format))
+        return count
 
 
 class CheckPruneAgain(Job[None]):
-    """Raises CorruptPack if packs or roots that came after the full check need a dropped object."""
+    """Raises CorruptPack if packs or roots that came after the full check need a dropped object or
+    LFS file."""
 
     name = "check_prune_again"
     old: frozenset[bytes]
     added: list[bytes]
     later_packs: frozenset[bytes]
     later_roots: Sequence[bytes]
+    files: frozenset[bytes] = frozenset()
 
     def run(self, context: JobContext) -> None:
         repository = context.repository
@@ -149,6 +170,13 @@ class CheckPruneAgain(Job[None]):
         later = [pack for pack in packs.packs if pack.digest in self.later_packs]
         if oid := needed_again(packs, _Gone(old, added), self.later_roots, later):
             raise CorruptPack(f"the replacement lacks object {oid.hex()}, which is needed again")
+        _check_unnamed(self.files, PackSet(later, packs.object_format))
+
+
+def _check_unnamed(files: frozenset[bytes], packs: PackSet) -> None:
+    if found := next(pointers_to(files, packs), None):
+        _, blob, file = found
+        raise CorruptPack(f"the prune drops LFS file {file.hex()}, which blob {blob.hex()} names")
 
 
 class _Gone:

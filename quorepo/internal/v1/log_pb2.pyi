@@ -162,6 +162,8 @@ class _RejectionReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Rejec
     """no such user, credential, grant, rule or issuer"""
     REJECTION_REASON_ACCESS_EXISTS: _RejectionReason.ValueType  # 51
     """the name or the credential is taken"""
+    REJECTION_REASON_LOCK_NOT_FOUND: _RejectionReason.ValueType  # 85
+    REJECTION_REASON_LOCKS_FULL: _RejectionReason.ValueType  # 86
 
 class RejectionReason(_RejectionReason, metaclass=_RejectionReasonEnumTypeWrapper): ...
 
@@ -211,6 +213,8 @@ REJECTION_REASON_ACCESS_NOT_FOUND: RejectionReason.ValueType  # 50
 """no such user, credential, grant, rule or issuer"""
 REJECTION_REASON_ACCESS_EXISTS: RejectionReason.ValueType  # 51
 """the name or the credential is taken"""
+REJECTION_REASON_LOCK_NOT_FOUND: RejectionReason.ValueType  # 85
+REJECTION_REASON_LOCKS_FULL: RejectionReason.ValueType  # 86
 Global___RejectionReason: _TypeAlias = RejectionReason  # noqa: Y015
 
 class _RefStatus:
@@ -286,6 +290,8 @@ class Command(_message.Message):
     CUT_HISTORY_FIELD_NUMBER: _builtins.int
     SHARED_ENTRY_FIELD_NUMBER: _builtins.int
     ADD_LFS_FILES_FIELD_NUMBER: _builtins.int
+    LOCK_LFS_PATH_FIELD_NUMBER: _builtins.int
+    UNLOCK_LFS_PATH_FIELD_NUMBER: _builtins.int
     version: _builtins.int
     """format of this message, now 1"""
     request_id: _builtins.bytes
@@ -368,6 +374,14 @@ class Command(_message.Message):
     def add_lfs_files(self) -> Global___AddLfsFiles:
         """level 8"""
 
+    @_builtins.property
+    def lock_lfs_path(self) -> Global___LockLfsPath:
+        """level 8"""
+
+    @_builtins.property
+    def unlock_lfs_path(self) -> Global___UnlockLfsPath:
+        """level 8"""
+
     def __init__(
         self,
         *,
@@ -405,12 +419,14 @@ class Command(_message.Message):
         cut_history: Global___CutHistory | None = ...,
         shared_entry: Global___SharedEntry | None = ...,
         add_lfs_files: Global___AddLfsFiles | None = ...,
+        lock_lfs_path: Global___LockLfsPath | None = ...,
+        unlock_lfs_path: Global___UnlockLfsPath | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "fork_repository", b"fork_repository", "kind", b"kind", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["actor", b"actor", "add_join_token", b"add_join_token", "add_lfs_files", b"add_lfs_files", "asked_as", b"asked_as", "begin_membership_change", b"begin_membership_change", "begin_timeline", b"begin_timeline", "bury_repository", b"bury_repository", "change_access", b"change_access", "create_repository", b"create_repository", "cut_history", b"cut_history", "delete_repository", b"delete_repository", "end_membership_change", b"end_membership_change", "first_seen_ms", b"first_seen_ms", "fork_repository", b"fork_repository", "kind", b"kind", "level", b"level", "lock_lfs_path", b"lock_lfs_path", "prune", b"prune", "purge_repository", b"purge_repository", "raise_level", b"raise_level", "register_node", b"register_node", "release_path", b"release_path", "rename_path", b"rename_path", "replace_packs", b"replace_packs", "request_digest", b"request_digest", "request_id", b"request_id", "reserve_path", b"reserve_path", "revoke_join_token", b"revoke_join_token", "set_head", b"set_head", "set_node_draining", b"set_node_draining", "shared_entry", b"shared_entry", "transaction", b"transaction", "undelete_repository", b"undelete_repository", "unlock_lfs_path", b"unlock_lfs_path", "update_repository", b"update_repository", "use_join_token", b"use_join_token", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["create_repository", "delete_repository", "transaction", "replace_packs", "prune", "set_head", "update_repository", "undelete_repository", "fork_repository", "bury_repository", "reserve_path", "release_path", "register_node", "add_join_token", "use_join_token", "revoke_join_token", "rename_path", "begin_membership_change", "end_membership_change", "set_node_draining", "raise_level", "change_access", "begin_timeline", "purge_repository", "cut_history", "shared_entry", "add_lfs_files", "lock_lfs_path", "unlock_lfs_path"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -901,6 +917,7 @@ class Prune(_message.Message):
     UNREACHABLE_BEFORE_MS_FIELD_NUMBER: _builtins.int
     REMOVED_FIELD_NUMBER: _builtins.int
     ADDED_FIELD_NUMBER: _builtins.int
+    LFS_FILES_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     prune_epoch: _builtins.int
     object_format: Global___ObjectFormat.ValueType
@@ -914,6 +931,12 @@ class Prune(_message.Message):
     def added(self) -> _containers.RepeatedCompositeFieldContainer[Global___PackAddition]:
         """none when nothing is kept"""
 
+    @_builtins.property
+    def lfs_files(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """Level 8: SHA-256 of LFS files that no blob names afterwards. One that was uploaded since
+        `unreachable_before_ms` stays. With these, `removed` may be empty.
+        """
+
     def __init__(
         self,
         *,
@@ -924,10 +947,11 @@ class Prune(_message.Message):
         unreachable_before_ms: _builtins.int = ...,
         removed: _abc.Iterable[_builtins.bytes] | None = ...,
         added: _abc.Iterable[Global___PackAddition] | None = ...,
+        lfs_files: _abc.Iterable[_builtins.bytes] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "computed_from", b"computed_from", "object_format", b"object_format", "prune_epoch", b"prune_epoch", "removed", b"removed", "repository_id", b"repository_id", "unreachable_before_ms", b"unreachable_before_ms"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "computed_from", b"computed_from", "lfs_files", b"lfs_files", "object_format", b"object_format", "prune_epoch", b"prune_epoch", "removed", b"removed", "repository_id", b"repository_id", "unreachable_before_ms", b"unreachable_before_ms"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -980,6 +1004,69 @@ class LfsFile(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___LfsFile: _TypeAlias = LfsFile  # noqa: Y015
+
+@_typing.final
+class LockLfsPath(_message.Message):
+    """Gives the actor a lock, whose id is the request id. It makes no revision."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    REPOSITORY_PATH_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    repository_id: _builtins.str
+    repository_path: _builtins.str
+    """for the audit"""
+    path: _builtins.str
+    def __init__(
+        self,
+        *,
+        repository_id: _builtins.str = ...,
+        repository_path: _builtins.str = ...,
+        path: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "repository_id", b"repository_id", "repository_path", b"repository_path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LockLfsPath: _TypeAlias = LockLfsPath  # noqa: Y015
+
+@_typing.final
+class UnlockLfsPath(_message.Message):
+    """Removes the lock that has this id or this path."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REPOSITORY_ID_FIELD_NUMBER: _builtins.int
+    REPOSITORY_PATH_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    LOCK_ID_FIELD_NUMBER: _builtins.int
+    FORCE_FIELD_NUMBER: _builtins.int
+    repository_id: _builtins.str
+    repository_path: _builtins.str
+    """for the audit"""
+    path: _builtins.str
+    lock_id: _builtins.str
+    force: _builtins.bool
+    """also if the actor is not its owner"""
+    def __init__(
+        self,
+        *,
+        repository_id: _builtins.str = ...,
+        repository_path: _builtins.str = ...,
+        path: _builtins.str = ...,
+        lock_id: _builtins.str = ...,
+        force: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "lock_id", b"lock_id", "path", b"path", "repository_id", b"repository_id", "repository_path", b"repository_path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___UnlockLfsPath: _TypeAlias = UnlockLfsPath  # noqa: Y015
 
 @_typing.final
 class ReservePath(_message.Message):
@@ -1415,6 +1502,7 @@ class Result(_message.Message):
     ACCESS_FIELD_NUMBER: _builtins.int
     DONE_FIELD_NUMBER: _builtins.int
     CUT_FIELD_NUMBER: _builtins.int
+    LFS_LOCK_FIELD_NUMBER: _builtins.int
     SHARED_ENTRY_FIELD_NUMBER: _builtins.int
     ASKER_FIELD_NUMBER: _builtins.int
     @_builtins.property
@@ -1438,6 +1526,8 @@ class Result(_message.Message):
     @_builtins.property
     def cut(self) -> Global___CutResult: ...
     @_builtins.property
+    def lfs_lock(self) -> Global___LfsLockResult: ...
+    @_builtins.property
     def shared_entry(self) -> Global___SharedResult: ...
     @_builtins.property
     def asker(self) -> Global___Asker:
@@ -1456,14 +1546,15 @@ class Result(_message.Message):
         access: _access_pb2.AccessResult | None = ...,
         done: Global___Done | None = ...,
         cut: Global___CutResult | None = ...,
+        lfs_lock: Global___LfsLockResult | None = ...,
         shared_entry: Global___SharedResult | None = ...,
         asker: Global___Asker | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "transaction", b"transaction"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "lfs_lock", b"lfs_lock", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["access", b"access", "asker", b"asker", "cut", b"cut", "done", b"done", "kind", b"kind", "level", b"level", "lfs_lock", b"lfs_lock", "membership", b"membership", "node", b"node", "path", b"path", "rejection", b"rejection", "repository", b"repository", "shared_entry", b"shared_entry", "transaction", b"transaction"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["rejection", "repository", "transaction", "path", "node", "membership", "level", "access", "done", "cut", "shared_entry"]  # noqa: Y015
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["rejection", "repository", "transaction", "path", "node", "membership", "level", "access", "done", "cut", "lfs_lock", "shared_entry"]  # noqa: Y015
     _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
@@ -1531,6 +1622,39 @@ class SharedResult(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___SharedResult: _TypeAlias = SharedResult  # noqa: Y015
+
+@_typing.final
+class LfsLockResult(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    LOCK_ID_FIELD_NUMBER: _builtins.int
+    PATH_FIELD_NUMBER: _builtins.int
+    OWNER_FIELD_NUMBER: _builtins.int
+    LOCKED_MS_FIELD_NUMBER: _builtins.int
+    CHANGED_FIELD_NUMBER: _builtins.int
+    lock_id: _builtins.str
+    path: _builtins.str
+    owner: _builtins.str
+    locked_ms: _builtins.int
+    """log time"""
+    changed: _builtins.bool
+    """the lock was made or removed; else it was in the way"""
+    def __init__(
+        self,
+        *,
+        lock_id: _builtins.str = ...,
+        path: _builtins.str = ...,
+        owner: _builtins.str = ...,
+        locked_ms: _builtins.int = ...,
+        changed: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changed", b"changed", "lock_id", b"lock_id", "locked_ms", b"locked_ms", "owner", b"owner", "path", b"path"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LfsLockResult: _TypeAlias = LfsLockResult  # noqa: Y015
 
 @_typing.final
 class CutResult(_message.Message):
@@ -1611,11 +1735,16 @@ class RepositoryResult(_message.Message):
     PURGE_MS_FIELD_NUMBER: _builtins.int
     PATH_FIELD_NUMBER: _builtins.int
     SOURCE_REVISION_FIELD_NUMBER: _builtins.int
+    LFS_FILES_DROPPED_FIELD_NUMBER: _builtins.int
+    LFS_BYTES_DROPPED_FIELD_NUMBER: _builtins.int
     repository_id: _builtins.str
     purge_ms: _builtins.int
     """of a deletion: until when it can be taken back, log time"""
     path: _builtins.str
     """of an undeletion: where it was deleted"""
+    lfs_files_dropped: _builtins.int
+    """of a prune"""
+    lfs_bytes_dropped: _builtins.int
     @_builtins.property
     def revision(self) -> Global___Revision: ...
     @_builtins.property
@@ -1630,10 +1759,12 @@ class RepositoryResult(_message.Message):
         purge_ms: _builtins.int = ...,
         path: _builtins.str = ...,
         source_revision: Global___Revision | None = ...,
+        lfs_files_dropped: _builtins.int = ...,
+        lfs_bytes_dropped: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "purge_ms", b"purge_ms", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lfs_bytes_dropped", b"lfs_bytes_dropped", "lfs_files_dropped", b"lfs_files_dropped", "path", b"path", "purge_ms", b"purge_ms", "repository_id", b"repository_id", "revision", b"revision", "source_revision", b"source_revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

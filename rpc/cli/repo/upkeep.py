@@ -60,10 +60,21 @@ def optimize(path: str, incremental: bool, request_id: str | None, settings: Set
     help="Keep objects that arrived or were reachable within this time, such as 14d. A bare number "
     "is seconds.  [default: storage.prune_grace_s]",
 )
+@click.option(
+    "--unnamed-lfs-files",
+    is_flag=True,
+    help="Also remove the LFS files that no commit here has named, once the grace time is over.",
+)
 @request_id_option
 @common_options
-def prune(path: str, grace_s: float | None, request_id: str | None, settings: Settings) -> None:
-    """Removes objects that no ref has reached during the grace time.
+def prune(
+    path: str,
+    grace_s: float | None,
+    unnamed_lfs_files: bool,
+    request_id: str | None,
+    settings: Settings,
+) -> None:
+    """Removes objects that no ref has reached during the grace time, and their LFS files.
 
     The cluster prunes by itself when there are many such objects ([storage] of the configuration).
     Pushes go on meanwhile; a prune gives way to them, and is tried again.
@@ -77,6 +88,7 @@ def prune(path: str, grace_s: float | None, request_id: str | None, settings: Se
         change = client.repositories.prune(
             path,
             grace_s=grace_s,
+            unnamed_lfs_files=unnamed_lfs_files,
             timeout_s=max(settings.timeout_s, _TIMEOUT_S_MIN),
             request_id=request_id,
         )
@@ -85,12 +97,15 @@ def prune(path: str, grace_s: float | None, request_id: str | None, settings: Se
 
 def _print(change: PackChange, settings: Settings, path: str, done: str, nothing: str) -> None:
     document = {"path": path, **dataclasses.asdict(change), "revision": str(change.revision)}
-    if change.packs_removed:
+    if change.packs_removed or change.lfs_files_dropped:
         sentence = (
             f"{done} {path}: {change.packs_before} packs became {change.packs_after},"
             f" {change.bytes_removed} bytes became {change.bytes_added},"
             f" {change.objects_dropped} objects dropped"
         )
+        if change.lfs_files_dropped:
+            files, size = change.lfs_files_dropped, change.lfs_bytes_dropped
+            sentence += f", {files} LFS files of {size} bytes dropped"
     else:
         sentence = f"{path}: {nothing} ({change.packs_before} packs)"
     emit_done(document, settings.output, sentence)

@@ -295,6 +295,7 @@ class Repositories:
         path: str,
         *,
         grace_s: float | None = None,
+        unnamed_lfs_files: bool = False,
         timeout_s: float = _UPKEEP_TIMEOUT_S,
         request_id: str | None = None,
     ) -> PackChange:
@@ -302,9 +303,13 @@ class Repositories:
 
         Args:
             grace_s: in seconds; None: the node's storage.prune_grace_s.
+            unnamed_lfs_files: older LFS files that no commit here has named go too.
         """
         request = pb.PruneRepositoryRequest(
-            request_id=codecs.request_uuid(request_id), path=path, grace_s=grace_s
+            request_id=codecs.request_uuid(request_id),
+            path=path,
+            grace_s=grace_s,
+            unnamed_lfs_files=unnamed_lfs_files,
         )
         answer: pb.PruneRepositoryResponse = await self._calls.unary(request, timeout_s=timeout_s)
         return codecs.pack_change(answer.revision, answer.change)

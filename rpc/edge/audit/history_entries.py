@@ -33,6 +33,7 @@ def scan_changes(
             return heapq.merge(
                 _transactions(storage, paths, str(group), query),
                 _purges(storage, str(group), query),
+                _locks(storage, str(group), query),
             )
 
         return directory.read(lambda paths: scan(steps(paths), query.size))
@@ -99,6 +100,27 @@ def _purges(storage: Connection, source: str, query: Query) -> Iterator[Step]:
         yield key, entry if is_wanted else None
 
 
+def _locks(storage: Connection, source: str, query: Query) -> Iterator[Step]:
+    """A storage group's access history has only the locks of Git LFS."""
+    if has_access_tables(storage):
+        for key, row in _keyed(storage, "access_history", source, query.after):
+            entry = _access_entry(row)
+            is_wanted = query.wants_user(entry.user) and query.wants_place(entry.path, row["scope"])
+            yield key, entry if is_wanted else None
+
+
+def _access_entry(row: Row) -> Entry:
+    return Entry(
+        user=row["actor"],
+        action=row["action"],
+        path=row["path"],
+        repository_id="" if row["scope"].endswith("/") else row["scope"],
+        subject=row["subject"],
+        detail=row["detail"],
+        request_id=request_text(row["request_id"]),
+    )
+
+
 def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
     def key_of(time_ms: int, index: int, part: int) -> Key:
         return Key(time_ms, "0", 2 * index + part)
@@ -108,15 +130,7 @@ def _access_changes(directory: Connection, query: Query) -> Iterator[Step]:
     for (row,) in history_from(
         directory, "access_history", lambda ms, at: key_of(ms, at, 1) > query.after
     ):
-        whole = Entry(
-            user=row["actor"],
-            action=row["action"],
-            path=row["path"],
-            repository_id="" if row["scope"].endswith("/") else row["scope"],
-            subject=row["subject"],
-            detail=row["detail"],
-            request_id=request_text(row["request_id"]),
-        )
+        whole = _access_entry(row)
         parts = [whole]
         if whole.action == "rename":  # the two paths may have different admins
             old, new = whole.detail.removeprefix("from "), whole.path

@@ -136,4 +136,5 @@ _REJECTIONS: dict[int, type[QuorepoError]] = {
     log_pb2.REJECTION_REASON_TOMBSTONE: Overtaken,
     log_pb2.REJECTION_REASON_ACCESS_NOT_FOUND: NotFound,
     log_pb2.REJECTION_REASON_ACCESS_EXISTS: AlreadyExists,
+    log_pb2.REJECTION_REASON_LOCK_NOT_FOUND: NotFound,
 }

@@ -99,7 +99,9 @@ def answered(change: Change, response: Any) -> None:
     elif isinstance(
         response, repository_pb2.OptimizeRepositoryResponse | repository_pb2.PruneRepositoryResponse
     ):
-        if not response.change.packs_removed:
+        if files := response.change.lfs_files_dropped:
+            change.details["lfs_files_dropped"] = files
+        elif not response.change.packs_removed:
             change.settle("unchanged")
         change.details["packs_removed"] = response.change.packs_removed
     elif isinstance(

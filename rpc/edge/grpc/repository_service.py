@@ -442,6 +442,7 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
                     normalize_path(request.path),
                     self._origins.new(identity.user, request_id.bytes),
                     grace_s=grace_s,
+                    unnamed_lfs_files=request.unnamed_lfs_files,
                 ),
                 "prune",
             )
@@ -714,6 +715,8 @@ def _pack_change(outcome: Outcome) -> repository_pb2.PackChange:
         bytes_added=outcome.bytes_added,
         objects=outcome.objects,
         objects_dropped=outcome.objects_dropped,
+        lfs_files_dropped=outcome.lfs_files_dropped,
+        lfs_bytes_dropped=outcome.lfs_bytes_dropped,
     )
 
 

@@ -9,7 +9,8 @@ call. Must not know what is read of a repository.
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from sqlite3 import Connection
 from typing import NamedTuple
 
 from quorepo.cluster.state.changes import Changes
@@ -65,6 +66,11 @@ class NonblockingReads:
     def result(self, group: int, request_id: bytes, scope: str | None) -> log_pb2.Result | None:
         """The kept answer to a request. Raises TooMuchWork: ask a reader."""
         return self._readers[group].result(request_id, scope)
+
+    def ask(self, group: int, question: Callable[[Connection], bool]) -> bool | None:
+        """The answer of a group's state as it is now; None: ask a reader."""
+        reader = self._readers[group]
+        return None if reader.moment() is None else reader.read(question)
 
     def changed(
         self, group: int, repository_id: str, counter: int, request_id: bytes, limit: int

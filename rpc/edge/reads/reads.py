@@ -374,6 +374,11 @@ class Reads:
         """What `function` reads from one group's state, in a reader thread."""
         return await self.in_thread(lambda: self._readers[group].read(function))
 
+    async def quickly(self, group: int, question: Callable[[Connection], bool]) -> bool:
+        """`in_group` for a question that reads a row by its key: mostly without a thread."""
+        answer = self._nonblocking.ask(group, question)
+        return await self.in_group(group, question) if answer is None else answer
+
     async def in_every_group(self, lookup: Callable[[Connection], list[_T]]) -> list[_T]:
         """The rows that a lookup finds in the states of all groups."""
         readers = self._readers.values()

@@ -141,13 +141,25 @@ class Upkeep:
         return outcome
 
     async def prune(
-        self, path: str, origin: Origin, *, grace_s: float | None, progress: Progress | None = None
+        self,
+        path: str,
+        origin: Origin,
+        *,
+        grace_s: float | None,
+        unnamed_lfs_files: bool = False,
+        progress: Progress | None = None,
     ) -> Outcome:
         """Removes objects that nothing has led to for `grace_s`; see `Pruning.prune`.
 
         Raises: as `optimize`.
         """
-        return await self._pruning.prune(path, origin, grace_s=grace_s, progress=progress or silent)
+        return await self._pruning.prune(
+            path,
+            origin,
+            grace_s=grace_s,
+            unnamed_lfs_files=unnamed_lfs_files,
+            progress=progress or silent,
+        )
 
     # ---- by itself
 

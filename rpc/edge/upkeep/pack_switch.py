@@ -52,6 +52,8 @@ class Outcome:
     bytes_added: int = 0
     objects: int = 0  # in the new pack
     objects_dropped: int = 0  # pruned, or repeated ones that were left out
+    lfs_files_dropped: int = 0
+    lfs_bytes_dropped: int = 0
 
     def after(self, earlier: Outcome) -> Outcome:
         """The account of two consecutive runs together."""
@@ -62,6 +64,8 @@ class Outcome:
             bytes_removed=earlier.bytes_removed + self.bytes_removed,
             bytes_added=earlier.bytes_added + self.bytes_added,
             objects_dropped=earlier.objects_dropped + self.objects_dropped,
+            lfs_files_dropped=earlier.lfs_files_dropped + self.lfs_files_dropped,
+            lfs_bytes_dropped=earlier.lfs_bytes_dropped + self.lfs_bytes_dropped,
         )
 
 
@@ -130,7 +134,8 @@ class PackSwitch:
             self.running.remove(shown)
             result = "failed"
             if run.outcome is not None:
-                result = "done" if run.outcome.packs_removed else "nothing"
+                is_done = run.outcome.packs_removed or run.outcome.lfs_files_dropped
+                result = "done" if is_done else "nothing"
             self._metrics.upkeep_runs.labels(kind, result).inc()
             self._metrics.upkeep_seconds.labels(kind).inc(time.monotonic() - started)
 
@@ -221,6 +226,8 @@ class PackSwitch:
             bytes_added=0 if result is None else result.pack_bytes,
             objects=0 if result is None else result.object_count,
             objects_dropped=dropped,
+            lfs_files_dropped=applied.repository.lfs_files_dropped,
+            lfs_bytes_dropped=applied.repository.lfs_bytes_dropped,
         )
         self._metrics.upkeep_packs_removed.inc(outcome.packs_removed)
         log.info(
@@ -233,6 +240,8 @@ class PackSwitch:
                 bytes_added=outcome.bytes_added,
                 objects=outcome.objects,
                 objects_dropped=outcome.objects_dropped,
+                lfs_files_dropped=outcome.lfs_files_dropped,
+                lfs_bytes_dropped=outcome.lfs_bytes_dropped,
             ),
         )
         return outcome

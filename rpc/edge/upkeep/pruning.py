@@ -13,6 +13,8 @@ steps are always overtaken. But they need not be repeated: what they found stays
 that was there, and only what came since has to be looked at. Each replica does that in milliseconds
 (cluster/packs/replacements.py), so the last step is short and is tried many times. Must not know
 HTTP or gRPC, nor what is in a pack.
+
+An LFS file goes in the command that drops the last blob that names the file.
 """
 
 from __future__ import annotations
@@ -21,9 +23,10 @@ import asyncio
 import dataclasses
 import logging
 import random
-from collections.abc import Container
+from collections.abc import Callable, Container, Sequence
 from sqlite3 import Connection
 
+from quorepo.cluster.state.lfs_lookups import lfs_files_page
 from quorepo.cluster.state.recovery_schema import repository_cut, retention_horizon_ms
 from quorepo.cluster.state.rows import PackRow, PackUse, PruneRoots
 from quorepo.cluster.state.undo_lookups import log_time_ms
@@ -37,10 +40,12 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.upkeep.history_cuts import HistoryWasCut
 from quorepo.rpc.edge.upkeep.pack_switch import Outcome, PackSwitch, Progress, silent
+from quorepo.rpc.edge.writes.ref_parts import Room
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
 from quorepo.rpc.edge.writes.verification import pack_addition
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.errors import NotFound, Unavailable
+from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
 from quorepo.storage.upkeep.upkeep_jobs import Prune, Retain
@@ -51,6 +56,19 @@ log = logging.getLogger(__name__)
 
 _BUILDS_MAX = 3
 _PAUSE_S_MAX = 0.1  # between two attempts to order it; of random length, as pushes come
+_FILES_MAX = 20_000  # in one command; other entries wait while it is applied
+_FILE_BYTES = 34  # of one file in the command
+_LFS_LEVEL = 8
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Wish:
+    """What a prune is to remove."""
+
+    grace_s: float | None
+    dead_part: float = 0.0  # of the repository's bytes; less is not worth a prune
+    bytes_max: int = 0  # of the packs to rewrite; 0: no limit
+    goes_unnamed: Callable[[bytes], bool] = lambda oid: False  # an LFS file without a pointer
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -62,6 +80,8 @@ class _Built:
     removed: list[PackRow]
     result: IngestResult | None  # None: nothing of them is left
     dropped: int
+    files: Sequence[bytes]
+    files_left: Sequence[bytes]  # do not fit into the command
 
 
 class Pruning:
@@ -73,6 +93,7 @@ class Pruning:
         disk: DiskReserve,
         pack_switch: PackSwitch,
         reads: Reads,
+        room: Room,
         clock: Clock,
         metrics: EdgeMetrics,
         storage_config: StorageSection,
@@ -81,6 +102,7 @@ class Pruning:
         self._disk = disk
         self._pack_switch = pack_switch
         self._reads = reads
+        self._files_max = max(1, min(_FILES_MAX, room.bytes_max // 2 // _FILE_BYTES))
         self._clock = clock
         self._metrics = metrics
         self._storage_config = storage_config
@@ -90,18 +112,26 @@ class Pruning:
         self._clean: dict[str, int] = {}
 
     async def prune(
-        self, path: str, origin: Origin, *, grace_s: float | None, progress: Progress = silent
+        self,
+        path: str,
+        origin: Origin,
+        *,
+        grace_s: float | None,
+        unnamed_lfs_files: bool = False,
+        progress: Progress = silent,
     ) -> Outcome:
         """Removes objects that nothing has led to for `grace_s` seconds of log time.
 
-        None means storage.prune_grace_s, which a restore starts again.
+        None means storage.prune_grace_s, which a restore starts again. With `unnamed_lfs_files`,
+        older LFS files that no commit here has named go too.
 
         Raises:
             HistoryWasCut: the grace time is longer than the history that is left.
             NotFound, Unavailable, OutcomeUnknown, StorageFull, DamagedPack
             Rejected: a replica refuses the new pack; a bug, or a damaged disk. Nothing changed.
         """
-        return await self._prune(path, origin, grace_s, progress)
+        wish = _Wish(grace_s, goes_unnamed=lambda oid: unnamed_lfs_files)
+        return await self._prune(path, origin, wish, progress)
 
     def is_due(self, use: PackUse, leads_since_s: float) -> bool:
         """Whether a repository is due for an automatic check: once per storage.prune_interval_s, at
@@ -120,14 +150,8 @@ class Pruning:
         """Prunes a repository if enough of it is dead. Raises as `prune`."""
         settings = self._storage_config
         started_s = self._now_s()
-        await self._prune(
-            path,
-            origin,
-            None,
-            silent,
-            dead_part=settings.dead_fraction_max,
-            bytes_max=settings.consolidation_bytes_max,
-        )
+        wish = _Wish(None, settings.dead_fraction_max, settings.consolidation_bytes_max)
+        await self._prune(path, origin, wish, silent)
         self._looked_s[use.repository_id] = started_s  # one that failed is tried again before
 
     def forget(self, known: Container[str]) -> None:
@@ -147,66 +171,66 @@ class Pruning:
 
     # ---- the steps
 
-    async def _prune(
-        self,
-        path: str,
-        origin: Origin,
-        grace_s: float | None,
-        progress: Progress,
-        dead_part: float = 0.0,
-        bytes_max: int = 0,
-    ) -> Outcome:
+    async def _prune(self, path: str, origin: Origin, wish: _Wish, progress: Progress) -> Outcome:
         with self._pack_switch.counted("prune", path) as run:
-            for _ in range(_BUILDS_MAX):
-                async with self._pack_switch.long_run():
-                    view = await self._reads.open(path)
-                    built = await self._build(view, grace_s, progress, dead_part, bytes_max)
-                    if built is None:
-                        count = len(view.pack_rows)
-                        run.outcome = Outcome(view.row.revision, count, count)
-                        return run.outcome
-                    try:
-                        await self._prove(view, built, origin, progress)
-                        run.outcome = await self._order(view, built, origin)
-                        return run.outcome
-                    except (PacksChanged, NeededAgain) as error:
-                        log.info("prune starts over", extra=fields(error=str(error)))
-                        self._metrics.upkeep_retries.labels("prune").inc()
-            raise Unavailable(
-                "the packs change faster than they are pruned", next_step="try again later"
-            )
+            outcome, files_left = await self._prune_once(path, origin, wish, progress)
+            while files_left:  # their pointers are gone already
+                wish = dataclasses.replace(wish, goes_unnamed=frozenset(files_left).__contains__)
+                last, files_left = await self._prune_once(path, origin, wish, progress)
+                outcome = last.after(outcome)
+            run.outcome = outcome
+            return outcome
 
-    async def _build(
-        self,
-        view: RepositoryView,
-        grace_s: float | None,
-        progress: Progress,
-        dead_part: float,
-        bytes_max: int,
-    ) -> _Built | None:
+    async def _prune_once(
+        self, path: str, origin: Origin, wish: _Wish, progress: Progress
+    ) -> tuple[Outcome, Sequence[bytes]]:
+        """One command. Also returns the dead LFS files that did not fit into it."""
+        for _ in range(_BUILDS_MAX):
+            async with self._pack_switch.long_run():
+                view = await self._reads.open(path)
+                built = await self._build(view, wish, progress)
+                if built is None:
+                    count = len(view.pack_rows)
+                    return Outcome(view.row.revision, count, count), ()
+                try:
+                    await self._prove(view, built, origin, progress)
+                    return await self._order(view, built, origin), built.files_left
+                except (PacksChanged, NeededAgain) as error:
+                    log.info("prune starts over", extra=fields(error=str(error)))
+                    self._metrics.upkeep_retries.labels("prune").inc()
+        raise Unavailable(
+            "the packs change faster than they are pruned", next_step="try again later"
+        )
+
+    async def _build(self, view: RepositoryView, wish: _Wish, progress: Progress) -> _Built | None:
         """None when nothing is dead, or too little."""
         repository_id = view.repository_id
         async with self._pack_switch.turn(view.path):
             before_ms = await asyncio.to_thread(
-                self._storage.read, lambda state: self._horizon_ms(state, grace_s)
+                self._storage.read, lambda state: self._horizon_ms(state, wish.grace_s)
             )
             roots = await asyncio.to_thread(self._storage.prune_roots, repository_id, before_ms)
             if roots is None or roots.deleted:
                 raise NotFound(f"repository {view.path!r} does not exist", missing="repository")
+            files = await asyncio.to_thread(
+                self._storage.read, lambda state: lfs_files_page(state, repository_id, limit=-1)
+            )
             old = [row for row in roots.packs if row.arrived_ms < before_ms]
             self._pack_switch.taken.update(row.digest for row in old)
-        if not old:
+        old_files = [Pointer(row.oid, row.size) for row in files if row.arrived_ms < before_ms]
+        unnamed = [file.oid for file in old_files if wish.goes_unnamed(file.oid)]
+        if not old and not unnamed:
             return None
         cut = await asyncio.to_thread(
             self._storage.read, lambda state: repository_cut(state, repository_id)
         )
         if cut is not None and cut.time_ms >= before_ms:
             raise HistoryWasCut(view.path, cut.time_ms, "prune later, or with a shorter --grace")
-        all_bytes = sum(row.pack_bytes for row in roots.packs)
+        all_bytes = sum(row.pack_bytes for row in roots.packs) + sum(row.size for row in files)
         digests = [row.digest for row in roots.packs]
         repository = describe(view.layout, repository_id, digests, view.object_format)
         new_bytes = sum(row.pack_bytes for row in old)  # at most
-        if bytes_max:
+        if bytes_max := wish.bytes_max:
             disk = self._disk
             room = max(1, disk.free_bytes() - disk.reserve_bytes)
             new_bytes = bytes_max = min(bytes_max, room, new_bytes)
@@ -214,8 +238,10 @@ class Pruning:
             frozenset(row.digest for row in old),
             Retain(roots.tips, roots.recent),
             view.layout.new_upload(),
-            dead_bytes_min=max(1, int(dead_part * all_bytes)),
+            dead_bytes_min=max(1, int(wish.dead_part * all_bytes)),
             bytes_max=bytes_max,
+            old_files=old_files,
+            unnamed=unnamed,
         )
         answer = await self._pack_switch.build(job, repository, new_bytes, progress)
         dead_bytes = answer.dead_bytes
@@ -229,10 +255,11 @@ class Pruning:
         )  # fmt: skip
         if not dead_bytes and not roots.recent and len(old) == len(roots.packs):
             self._clean[repository_id] = roots.counter
-        if not answer.removed:
+        if not answer.removed and not answer.files:
             return None
         rows = [row for row in old if row.digest in answer.removed]
-        return _Built(roots, before_ms, rows, answer.pack, answer.dropped)
+        now, later = answer.files[: self._files_max], answer.files[self._files_max :]
+        return _Built(roots, before_ms, rows, answer.pack, answer.dropped, now, later)
 
     async def _prove(
         self, view: RepositoryView, built: _Built, origin: Origin, progress: Progress
@@ -241,10 +268,12 @@ class Pruning:
         progress("Replicas check the new pack")
         if built.result is not None:
             pack = pack_addition(built.result)
+        elif not built.roots.packs:  # only LFS files, so a replica's check takes no time
+            return
         else:
-            # No pack is added, so a removed pack, which every replica has, represents the command.
+            # No pack is added, so an old pack, which every replica has, represents the command.
             # The largest is chosen, because a peer's time to answer depends on the size.
-            row = max(built.removed, key=lambda row: row.pack_bytes)
+            row = max(built.removed or built.roots.packs, key=lambda row: row.pack_bytes)
             pack = log_pb2.PackAddition(
                 digest=row.digest,
                 index_digest=row.index_digest,
@@ -293,7 +322,7 @@ class Pruning:
     ) -> log_pb2.Command:
         """The prune, computed from revision `counter`: built earlier, and proven up to it."""
         removed = [row.digest for row in built.removed]
-        command = self._pack_switch.command_at(origin, counter, removed)
+        command = self._pack_switch.command_at(origin, counter, [*removed, *built.files])
         body = command.prune
         body.repository_id = view.repository_id
         body.prune_epoch = built.roots.prune_epoch
@@ -301,6 +330,9 @@ class Pruning:
         body.computed_from = counter
         body.unreachable_before_ms = built.before_ms
         body.removed.extend(removed)
+        if built.files:
+            command.level = _LFS_LEVEL
+            body.lfs_files.extend(built.files)
         if built.result is not None:
             body.added.append(pack_addition(built.result))
         return command

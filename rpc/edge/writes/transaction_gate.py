@@ -1,9 +1,9 @@
 """The gate that every transaction passes between its verification and its proposal.
 
-It asks for the *terms*: the caller's credential and right, the rules and the callbacks. If there is
-anything to examine, it pins old values, examines the changes, and asks for the terms again, until
-they are the terms that it examined by. So nothing slow lies between the last question and the
-proposal.
+It asks for the *terms*: the caller's credential and right, the rules, the callbacks, and whether
+the repository uses LFS. If there is anything to examine, it pins old values, examines the changes,
+and asks for the terms again, until they are the terms that it examined by. So nothing slow lies
+between the last question and the proposal.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import RefChange
 from quorepo.rpc.edge.request.rights import Place
 from quorepo.rpc.edge.request.visits import Visit
+from quorepo.rpc.edge.writes.lfs_checks import LfsChecker
 from quorepo.rpc.edge.writes.reservations import Reservation
 from quorepo.rpc.edge.writes.rule_checks import (
     RefsRefused,
@@ -58,11 +59,12 @@ class Proposal:
 
 @dataclasses.dataclass(frozen=True, slots=True)
 class Terms:
-    """Everything in the directory that a verdict depends on."""
+    """What decides which checks a change must pass."""
 
     place: Place
     rules: tuple[RefRule, ...]
     callbacks: Sequence[Callback]
+    uses_lfs: bool
 
     def concern(self, name: bytes) -> bool:
         """Whether a verdict on this ref depends on its values."""
@@ -70,6 +72,8 @@ class Terms:
 
     def may_refuse(self, changes: Sequence[RefChange]) -> bool:
         """Whether the changes must be examined."""
+        if self.uses_lfs and any(change.new for change in changes):
+            return True
         if any(rule.protects for rule in self.rules) and any(map(is_judged_by_name, changes)):
             return True
         return bool(self.rules or self.callbacks) and any(self.concern(c.name) for c in changes)
@@ -90,12 +94,14 @@ class Gate:
         self,
         callbacks: Callbacks,
         directory: Directory,
+        lfs_checker: LfsChecker,
         previews: Previews,
         reads: Reads,
         rule_checker: RuleChecker,
     ) -> None:
         self._callbacks = callbacks
         self._directory = directory
+        self._lfs_checker = lfs_checker
         self._previews = previews
         self._reads = reads
         self._rule_checker = rule_checker
@@ -134,6 +140,8 @@ class Gate:
     async def _terms(self, visit: Visit, proposal: Proposal) -> Terms:
         """Raises unless the caller has the right, now and on the repository's present path."""
         directory, reservation, paths = self._directory, proposal.reservation, []
+        # An import copies a history as it is, also if its source has lost files.
+        uses_lfs = not proposal.final_path and await self._lfs_checker.concerns(reservation)
         if visit.identity.voucher is not None:
             await visit.identity.voucher.renewed()
         if directory.is_in_use:
@@ -154,7 +162,7 @@ class Gate:
             except RepositoryNotFound:  # the caller must not learn a new path
                 raise RepositoryNotFound(reservation.path) from None
         callbacks = callbacks_on(directory, place.scopes)
-        return Terms(place, rules_for(directory, visit.identity, place), callbacks)
+        return Terms(place, rules_for(directory, visit.identity, place), callbacks, uses_lfs)
 
     async def _view(self, proposal: Proposal, terms: Terms) -> RepositoryView | None:
         """The repository as it is now, with all refs; None if the proposal creates it."""
@@ -180,7 +188,8 @@ class Gate:
     ) -> dict[bytes, str]:
         """The slow steps. Each change expects the value that `view` has. Returns the refusals."""
         target, packs = proposal.verified.target, proposal.verified.packs
-        if view and view.row.prune_epoch != target.prune_epoch and any(c.new for c in changes):
+        walked = proposal.changes if terms.uses_lfs else changes
+        if view and view.row.prune_epoch != target.prune_epoch and any(c.new for c in walked):
             raise Reverify("objects were pruned since they were verified")
         stored = view.pack_digests if view else ()
         new = [] if proposal.is_begun else [pack for pack in packs if pack.digest not in stored]
@@ -194,11 +203,15 @@ class Gate:
             refs, head = (view.refs, view.head) if view else ({}, b"")
             is_new = not (target.view and target.view.refs)
             await self._reads.in_thread(lambda: checks.by_names(by_name, refs, head, is_new=is_new))
-        if not changes:
+        if not walked:
             return checks.refused
         async with proposal.walks or contextlib.nullcontext():
             with admitted():  # a push slot, `walks` or api.calls_max bounds these jobs
-                return await checks.with_objects(view, target.object_format, new)
+                refused = await checks.with_objects(view, target.object_format, new)
+                if view and terms.uses_lfs:
+                    left, user = [c for c in walked if c.name not in refused], proposal.origin.actor
+                    refused |= await self._lfs_checker.refusals(view, user, left, new)
+                return refused
 
     async def _ask_callbacks(
         self,

@@ -2,23 +2,14 @@
 
 from __future__ import annotations
 
-import hashlib
-
 import pytest
 from support.jobs import run_job
+from support.lfs_pointers import oid, pointer
 from support.repositories.packing import PackStore, PackWriter, commit, object_id, tree
 
-from quorepo.storage.history.lfs_jobs import FindPointers
+from quorepo.storage.history.lfs_jobs import FindChanges, FindPointers, FindUses
+from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.packs.packfile import BLOB, COMMIT, TREE
-
-
-def oid(content: bytes) -> bytes:
-    return hashlib.sha256(content).digest()
-
-
-def pointer(content: bytes) -> bytes:
-    lines = b"version https://git-lfs.github.com/spec/v1\noid sha256:%s\nsize %d\n"
-    return lines % (oid(content).hex().encode(), len(content))
 
 
 class Commits:
@@ -68,3 +59,63 @@ def test_pointers_of_new_commits_are_found_also_if_a_later_commit_removes_them(c
     assert [(p.oid, p.size, p.path) for p in found] == [(oid(b"newer"), 5, b"a/b/new.bin")]
     everything = commits.run(FindPointers([], [third], []))
     assert {p.path for p in everything} == {b"old.bin", b"a/b/new.bin"}
+
+
+def test_each_tip_is_told_the_paths_of_its_own_commits(commits):
+    old = {"old.bin": pointer(b"0")}
+    base = commits.add(old)
+    many = {f"{number:02}.bin": pointer(b"%d" % number) for number in range(1, 13)}
+    tips = [
+        commits.add(old | {"text": b"later"}, commits.add(old | many, base)),
+        commits.add(old | {"a/twin.bin": pointer(b"1")}, base),
+        commits.add({"moved.bin": pointer(b"0")}, base),
+    ]
+    wanted = [Pointer(oid(b"%d" % number), len(str(number))) for number in range(13)]
+    found = commits.run(FindUses([], tips, [base], wanted, "https://here"))
+    assert [(one.count, one.first) for one in found] == [
+        (12, [name.encode() for name in many][:10]),
+        (1, [b"a/twin.bin"]),
+        (0, []),
+    ]
+
+
+@pytest.mark.parametrize(
+    ("config", "count"),
+    [
+        (b"[lfs]\nurl = https://other/lfs\n", 0),
+        (b'[remote "origin"]\nlfsUrl = https://here.too/lfs\n', 0),
+        (b"[lfs]\nurl = https://other/lfs\npushurl = https://here/app.git/info/lfs\n", 1),
+        (b"[lfs]\nfetchexclude = *\n", 1),
+        (b"[lfs\nurl = https://other/lfs\n", 1),
+    ],
+)
+def test_pointers_for_another_server_do_not_count(commits, config, count):
+    tip = commits.add({".lfsconfig": config, "a.bin": pointer(b"a")})
+    [found] = commits.run(FindUses([], [tip], [], [Pointer(oid(b"a"), 1)], "https://here"))
+    assert found.count == count
+
+
+def test_a_file_counts_as_changed_where_a_new_commit_differs_from_all_its_parents(commits):
+    old = {"art/a": b"1", "art/b": b"1"}
+    base = commits.add(old)
+    owners = commits.add(old | {"art/a": b"2"}, base)
+    other = commits.add(old | {"art/b": b"2"}, base)
+    changed = commits.add(old | {"art/a": b"3"}, base)
+    cases = {
+        changed: [b"art/a"],
+        commits.add(old, changed): [b"art/a"],  # and changed back
+        commits.add({"art/b": b"1"}, base): [b"art/a"],
+        commits.add({"moved/a": b"1", "moved/b": b"1"}, base): [b"art/a"],
+        commits.add({"art": b"a file now"}, base): [b"art/a"],
+        commits.add({"art/a/x": b"a folder now"}, base): [b"art/a"],
+        commits.add(old | {"new": b""}, base): [b"new"],
+        commits.add(old): [b"art/a"],  # a history of its own
+        commits.add({"art/a": b"4", "art/b": b"2"}, other, owners): [b"art/a"],
+        commits.add({"art/a": b"2", "art/b": b"2"}, other, owners): [],
+        commits.add({"art/a": b"2", "art/b": b"2"}, owners, other): [],
+        commits.add(old | {"new/x": b"", "copy": b"1"}, base): [],
+        owners: [],
+        base: [],
+    }
+    found = commits.run(FindChanges([], [*cases], [owners], [b"art/a", b"new"]))
+    assert [one.first for one in found] == [*cases.values()]

@@ -1,0 +1,51 @@
+"""Queries about the locks of Git LFS. They only read, and find nothing in an older state."""
+
+from __future__ import annotations
+
+from sqlite3 import Connection
+from typing import NamedTuple
+
+from quorepo.cluster.state.lfs_schema import has_lfs_tables
+
+_ROWS = "SELECT lock_id, path, owner, locked_ms FROM lfs_locks WHERE repository_id = ?"
+
+
+class LockRow(NamedTuple):
+    """A lock on a path, in all branches of one repository."""
+
+    lock_id: str
+    path: str
+    owner: str
+    locked_ms: int  # log time
+
+
+def find_lock(
+    connection: Connection, repository_id: str, lock_id: str = "", path: str = ""
+) -> LockRow | None:
+    """The lock that has this id, or this path; both if both are given."""
+    if not has_lfs_tables(connection):
+        return None
+    query = f"{_ROWS} AND {'lock_id' if lock_id else 'path'} = ?"
+    row = connection.execute(query, (repository_id, lock_id or path)).fetchone()
+    return LockRow._make(row) if row and path in ("", row[1]) else None
+
+
+def locks_from(
+    connection: Connection, repository_id: str, first_path: str = "", limit: int = -1
+) -> list[LockRow]:
+    """The repository's locks in the order of their paths."""
+    if not has_lfs_tables(connection):
+        return []
+    query = f"{_ROWS} AND path >= ? ORDER BY path LIMIT ?"
+    return list(map(LockRow._make, connection.execute(query, (repository_id, first_path, limit))))
+
+
+def uses_lfs(connection: Connection, repository_id: str) -> bool:
+    """Whether the repository has a lock, or ever had a file. Every push asks this."""
+    if not has_lfs_tables(connection):
+        return False
+    query = (
+        "SELECT 1 FROM lfs_totals WHERE repository_id = ?1"
+        " UNION ALL SELECT 1 FROM lfs_locks WHERE repository_id = ?1 LIMIT 1"
+    )
+    return connection.execute(query, (repository_id,)).fetchone() is not None

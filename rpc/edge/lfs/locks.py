@@ -1,0 +1,169 @@
+"""A repository's LFS locks as a caller may use them, for every protocol.
+
+Owns rights, the form of a path, and paging. A lock holds in all branches, so no method takes a ref.
+Must not know HTTP, SSH or gRPC.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import re
+from datetime import UTC, datetime
+from sqlite3 import Connection
+
+from quorepo.cluster.state.lock_lookups import LockRow, find_lock, locks_from
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
+from quorepo.rpc.edge.core_client.rejections import check_result
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.origin import Origins
+from quorepo.rpc.edge.request.record import current_change
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.storage.errors import InvalidArgument, PermissionDenied, RepositoryNotFound
+
+_PATH_BYTES_MAX = 1024
+_PAGE_MAX = 1000
+_UNPRINTABLE = re.compile("[\x00-\x1f\x7f\ud800-\udfff]")
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class LfsLocks:
+    """Its methods run inside a visit, and take the normalized path of a repository."""
+
+    core: Core
+    files: LfsFiles
+    guard: Guard
+    reads: Reads
+    origins: Origins
+
+    async def lock(self, repository: str, path: str) -> tuple[LockRow, bool]:
+        """The caller's new lock and True, or the lock that is in the way and False.
+
+        Raises: what `LfsFiles.writable` raises, InvalidArgument, LimitExceeded, OutcomeUnknown.
+        """
+        view = await self._changeable(repository)
+        _check_path(path)
+        command = self.origins.new(_caller().user).command()
+        body = command.lock_lfs_path
+        body.repository_id, body.repository_path, body.path = view.repository_id, repository, path
+        lock, is_made = await self._propose(view, command)
+        if not is_made and (change := current_change()) is not None:
+            change.settle("refused", "ALREADY_EXISTS", in_the_way(lock))
+        return lock, is_made
+
+    async def unlock(
+        self,
+        repository: str,
+        *,
+        lock_id: str = "",
+        path: str = "",
+        force: bool = False,
+        request_id: bytes | None = None,
+    ) -> LockRow:
+        """Removes the lock with this id or path. Another user's lock needs `force`, and an admin.
+
+        Raises: as `lock`; NotFound, PermissionDenied.
+        """
+        view = await self._changeable(repository)
+        if not lock_id:
+            _check_path(path)
+        # A step, so that the kept answer to another kind of request cannot pass for this one.
+        command = self.origins.new(_caller().user, request_id).step("unlock").command()
+        body = command.unlock_lfs_path
+        body.repository_id, body.repository_path = view.repository_id, repository
+        body.lock_id, body.path = _text(lock_id), _text(path)
+        # git-lfs also sends `force` for the caller's own lock on a file with uncommitted changes.
+        body.force = force and self.guard.administers(
+            _caller(), Place(repository, view.repository_id)
+        )
+        lock, is_removed = await self._propose(view, command)
+        if not is_removed:
+            raise PermissionDenied(
+                in_the_way(lock),
+                next_step="only the owner, or an admin of the repository with --force, unlocks it",
+            )
+        return lock
+
+    async def page(
+        self,
+        repository: str,
+        *,
+        path: str = "",
+        lock_id: str = "",
+        cursor: str = "",
+        limit: int = 0,
+        to_push: bool = False,
+    ) -> tuple[list[LockRow], str]:
+        """Locks in the order of their paths, and the cursor of the next page; empty at the end.
+
+        `to_push`: git-lfs asks before a push, which may create the repository. It would take a
+        missing repository for a server without locks, and never ask again.
+        """
+        if to_push:
+            await self.guard.authorize("write", repository)
+            view = await self.reads.find(repository)
+        else:
+            view = await self.files.readable(repository)
+        if view is None:
+            return [], ""
+        size = limit if 0 < limit < _PAGE_MAX else _PAGE_MAX
+
+        def look(state: Connection) -> list[LockRow]:
+            if not lock_id and not path:
+                return locks_from(state, view.repository_id, _text(cursor), size + 1)
+            lock = find_lock(state, view.repository_id, _text(lock_id), _text(path))
+            return [lock] if lock else []
+
+        locks = await self.reads.in_group(view.group, look)
+        return locks[:size], locks[size].path if len(locks) > size else ""
+
+    async def _changeable(self, repository: str) -> RepositoryView:
+        view = await self.files.writable(repository)
+        if view is None:
+            raise RepositoryNotFound(repository)
+        return view
+
+    async def _propose(
+        self, view: RepositoryView, command: log_pb2.Command
+    ) -> tuple[LockRow, bool]:
+        result = check_result(await self.core.propose(view.group, command, PROPOSE_TIMEOUT_S))
+        found = result.lfs_lock
+        if (change := current_change()) is not None:
+            change.details |= {"file": found.path, "subject": found.owner}
+        return LockRow(found.lock_id, found.path, found.owner, found.locked_ms), found.changed
+
+
+def in_the_way(lock: LockRow) -> str:
+    """Words for a lock that stops a request."""
+    return f"{lock.path!r} is locked by {lock.owner}"
+
+
+def locked_at(lock: LockRow) -> str:
+    """The time as git-lfs wants it: RFC 3339, in seconds."""
+    return datetime.fromtimestamp(lock.locked_ms // 1000, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+def _caller() -> Identity:
+    visit = current_visit()
+    assert visit is not None, "every protocol serves its requests inside a visit"
+    return visit.identity
+
+
+def _check_path(path: str) -> None:
+    """Only a path as git stores it can match a pushed file."""
+    if _UNPRINTABLE.search(path) or not {"", ".", ".."}.isdisjoint(path.split("/")):
+        raise InvalidArgument(
+            f"{path[:200]!a} is no path of a file",
+            next_step="name it from the root of the repository, as in art/cover.psd",
+        )
+    if len(path.encode()) > _PATH_BYTES_MAX:
+        raise InvalidArgument(f"the path of a lock has at most {_PATH_BYTES_MAX} bytes")
+
+
+def _text(asked: str) -> str:
+    """A client's text as SQLite and the log take it. A cut text is still longer than any path."""
+    return asked[: _PATH_BYTES_MAX + 1].encode(errors="replace").decode()

@@ -1,0 +1,139 @@
+"""Judges the commits that a change adds to a repository by its LFS locks and files.
+
+Commits that any ref has already are accepted, as in git-lfs's own check. Must not know when it is
+asked (`rpc/edge/writes/transaction_gate.py`).
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Awaitable, Callable, Sequence
+from typing import TypeVar
+
+from quorepo.cluster.state.lfs_lookups import lfs_files_among, lfs_totals
+from quorepo.cluster.state.lock_lookups import locks_from, uses_lfs
+from quorepo.internal.v1 import log_pb2
+from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.record import RefChange
+from quorepo.rpc.edge.writes.reservations import Reservation
+from quorepo.storage.history.lfs_jobs import FindChanges, FindPointers, FindUses, Paths
+from quorepo.storage.history.rule_jobs import NewPack
+from quorepo.storage.lfs_pointer import Pointer
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.workers.jobs import Job
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+_T = TypeVar("_T")
+_Check = Callable[[list[bytes], list[bytes]], Awaitable[list[str]]]  # (tips, accepted): reasons
+
+_ABSENT = (
+    "LFS files are missing here: {}; upload them with `git lfs push --all REMOTE BRANCH`, "
+    "then push again"
+)
+_WRONG_SIZE = "LFS pointers give another size than their files have: {}; correct these commits"
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class LfsChecker:
+    """Lives in the edge's event loop."""
+
+    reads: Reads
+    workers: WorkerPool
+    metrics: EdgeMetrics
+    advertise: AdvertiseSection
+    limits: StorageLimits
+
+    async def concerns(self, place: Reservation) -> bool:
+        """Whether the repository has locks or ever had files. Reads one row, mostly at once."""
+        return await self.reads.quickly(place.group, lambda db: uses_lfs(db, place.repository_id))
+
+    async def refusals(
+        self,
+        view: RepositoryView,
+        user: str,
+        changes: Sequence[RefChange],
+        packs: Sequence[log_pb2.PackAddition],
+    ) -> dict[bytes, str]:
+        """Reasons by ref name. Raises Unavailable and LimitExceeded, as workers do."""
+        new = [NewPack(pack.digest, pack.pack, pack.index) for pack in packs]
+        locks, totals = await self.reads.in_group(
+            view.group,
+            lambda db: (locks_from(db, view.repository_id), lfs_totals(db, view.repository_id)),
+        )
+        checks: dict[str, _Check] = {}
+        if owners := {lock.path.encode(): lock.owner for lock in locks if lock.owner != user}:
+            checks["lfs_lock"] = functools.partial(self._locked, view, new, owners)
+        if totals.counter:  # also after a prune took the last file: a client may count on that one
+            checks["lfs_missing"] = functools.partial(self._missing, view, new)
+        refused: dict[bytes, str] = {}
+        for name, check in checks.items():
+            left = [change for change in changes if change.new and change.name not in refused]
+            reasons = await self._reasons(view, left, check) if left else []
+            for change, reason in zip(left, reasons, strict=True):
+                if reason:
+                    refused[change.name] = reason
+                    self.metrics.rule_refusals.labels(name).inc()
+        return refused
+
+    async def _reasons(
+        self, view: RepositoryView, changes: Sequence[RefChange], check: _Check
+    ) -> list[str]:
+        """There may be very many refs, so the old values and the default branch are tried first."""
+        refs, tips = view.refs, [change.new or b"" for change in changes]
+        near = {refs[name] for name in (view.head, *(c.name for c in changes)) if name in refs}
+        reasons = await check(tips, [*near])
+        if any(reasons):
+            every = await self.reads.in_thread(lambda: set(refs.values()))
+            if every != near:
+                reasons = await check(tips, [*every])
+        return reasons
+
+    async def _locked(
+        self,
+        view: RepositoryView,
+        packs: list[NewPack],
+        owners: dict[bytes, str],
+        tips: list[bytes],
+        accepted: list[bytes],
+    ) -> list[str]:
+        def reason(paths: Paths) -> str:
+            named = _listed(paths, lambda path: f" by {owners[path]}")
+            return f"changes locked files: {named}; ask the owner to unlock them"
+
+        found = await self._run(view, FindChanges(packs, tips, accepted, [*owners]))
+        return [reason(paths) if paths.count else "" for paths in found]
+
+    async def _missing(
+        self, view: RepositoryView, packs: list[NewPack], tips: list[bytes], accepted: list[bytes]
+    ) -> list[str]:
+        found = await self._run(view, FindPointers(packs, tips, accepted))
+        pointers = [Pointer(one.oid, one.size) for one in found if one.size]  # 0 needs no file
+        if not pointers:
+            return [""] * len(tips)
+        oids = [pointer.oid for pointer in pointers]
+        files = await self.reads.in_group(
+            view.group, lambda db: lfs_files_among(db, view.repository_id, oids)
+        )
+        absent = [pointer for pointer in pointers if pointer.oid not in files]
+        wrong = [p for p in pointers if p.oid in files and files[p.oid].size != p.size]
+        reasons = [""] * len(tips)
+        for some, words in ((wrong, _WRONG_SIZE), (absent, _ABSENT)):
+            if some:
+                job = FindUses(packs, tips, accepted, some, self.advertise.base_url)
+                for place, paths in enumerate(await self._run(view, job)):
+                    if paths.count:
+                        reasons[place] = words.format(_listed(paths))
+        return reasons
+
+    async def _run(self, view: RepositoryView, job: Job[_T]) -> _T:
+        return await self.workers.run(job, view.describe(), self.limits.worker_timeout_s)
+
+
+def _listed(paths: Paths, remark: Callable[[bytes], str] = lambda path: "") -> str:
+    named = [f"{path.decode('utf-8', 'backslashreplace')!r}{remark(path)}" for path in paths.first]
+    more = paths.count - len(named)
+    return ", ".join(named) + (f" and {more} more" if more else "")

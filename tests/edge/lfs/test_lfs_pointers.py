@@ -1,0 +1,220 @@
+"""No acknowledged push names a file that its repository lacks, whatever a prune does meanwhile."""
+
+import asyncio
+import os
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support.git import refs_of
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.lfs_http import Lfs
+from support.lfs_pointers import oid, pointer
+from support.upkeep import looked_after, run_upkeep
+from support.waiting import eventually
+
+from quorepo.cluster.state.lfs_lookups import lfs_files_page
+from quorepo.rpc.edge.core_client.rejections import NeededAgain
+
+_HOUR_S = 3600
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    with serving_api(tmp_path_factory.mktemp("node") / "data") as api:
+        raise_level(api.under_test)
+        yield api
+        assert api.under_test.edge.pack_switch.running == []
+
+
+class Repository:
+    """Each branch is a history of its own."""
+
+    def __init__(self, server, work, path):
+        self.server, self.work, self.path = server, work, path
+        self.lfs, self.url = Lfs(server.address, path), server.url(path)
+
+    def commit(self, branch, *contents):
+        self.work.git("switch", "--quiet", "--orphan", branch)
+        self.work.commit(branch, {f"{branch}/{n}.bin": pointer(c) for n, c in enumerate(contents)})
+
+    def push(self, *refs):
+        """git's words of a refusal; empty if there was none."""
+        pushed = self.work.git("push", "--quiet", self.url, *refs, check=False)
+        return pushed.stderr if pushed.returncode else ""
+
+    def add(self, branch, *contents):
+        for content in contents:
+            if self.lfs.codes("upload", content) == ["link"]:
+                self.lfs.upload(content)
+        self.commit(branch, *contents)
+        assert self.push(branch) == ""
+
+    def wait_hours(self, hours):
+        self.server.core.ahead_ms += hours * _HOUR_S * 1000
+        self.server.edge.clock.now_ms = lambda: _now_ms() + self.server.core.ahead_ms
+        Lfs(self.server.address, f"{self.path}-clock").upload(os.urandom(8))
+
+    def files(self, path=None):
+        reads = self.server.edge.reads
+        repository_id = self.server.do(reads.open(path or self.path)).repository_id
+        return {
+            row.oid for row in reads.reader(1).read(lambda db: lfs_files_page(db, repository_id))
+        }
+
+
+def _now_ms():
+    return time.time_ns() // 1_000_000
+
+
+@pytest.fixture
+def repository(api, work, path):
+    yield Repository(api.under_test, work, path)
+    api.under_test.core.before_prune = None
+
+
+def oids(*contents):
+    return set(map(oid, contents))
+
+
+def test_from_the_first_file_on_new_pointers_need_their_files(repository, work):
+    repository.commit("main", b"on another server")
+    assert repository.push("main") == ""
+    repository.lfs.upload(b"here")
+    work.git("mv", "main/0.bin", "moved.bin")
+    work.commit("fine", {"here.bin": pointer(b"here"), "empty.bin": pointer(b"")})
+    work.git("branch", "fine")
+    work.commit("lacks", {"art/a.bin": pointer(b"a"), "b.bin": pointer(b"b")})
+    refusal = repository.push("main", "fine")
+    assert "main (LFS files are missing here: 'art/a.bin', 'b.bin'; upload them" in refusal
+    assert refs_of(repository.url)["refs/heads/fine"] != refs_of(repository.url)["refs/heads/main"]
+    repository.lfs.upload(b"a")
+    repository.lfs.upload(b"b")
+    assert repository.push("main") == ""
+    work.commit("wrong", {"c.bin": pointer(b"a").replace(b"size 1", b"size 2")})
+    assert "another size than their files have: 'c.bin'" in repository.push("main")
+
+
+def test_a_file_goes_with_the_last_commit_that_names_it(api, client, path, repository):
+    repository.commit("main", b"late")
+    assert repository.push("main") == ""
+    repository.lfs.upload(b"late")  # after its commit
+    repository.lfs.upload(b"never named")
+    repository.add("gone", b"dead", b"shared")
+    repository.add("recent", b"recent")
+    repository.add("kept", b"shared")
+    client.repositories.fork(path, f"{path}-fork")
+    everything = repository.files()
+    assert repository.push(":gone") == ""
+    repository.wait_hours(2)
+    assert repository.push(":recent") == ""
+    repository.lfs.upload(b"young")
+    change = client.repositories.prune(path, grace_s=_HOUR_S)
+    assert (change.lfs_files_dropped, change.lfs_bytes_dropped) == (1, 4)
+    left = oids(b"late", b"shared", b"recent", b"young")
+    assert repository.files() == left | oids(b"never named")
+    change = client.repositories.prune(path, grace_s=_HOUR_S, unnamed_lfs_files=True)
+    assert (change.packs_removed, change.lfs_files_dropped) == (0, 1)
+    assert repository.files() == left
+    assert repository.files(f"{path}-fork") == everything
+    assert Lfs(api.under_test.address, f"{path}-fork").download(b"dead") == b"dead"
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+def test_a_push_during_a_prune_keeps_its_file(api, path, repository, is_named):
+    repository.add("main", b"main")
+    if is_named:
+        repository.add("gone", b"wanted")
+        assert repository.push(":gone") == ""
+    else:
+        repository.lfs.upload(b"wanted")
+    repository.wait_hours(1)
+    repository.work.git("switch", "--quiet", "main")
+    # Another blob for the same file, so that the push needs no object that the prune drops.
+    repository.work.commit("again", {"again.bin": pointer(b"wanted") + b"\n"})
+
+    async def push():
+        api.under_test.core.before_prune = None
+        assert await asyncio.to_thread(repository.push, "main") == ""
+
+    api.under_test.core.before_prune = push
+    run_upkeep(api, path, "prune", grace_s=60.0, unnamed_lfs_files=True)
+    assert api.under_test.core.before_prune is None
+    assert repository.files() == oids(b"main", b"wanted")
+
+
+def test_an_upload_during_a_prune_keeps_its_file(api, path, repository):
+    link = repository.lfs.link("upload", b"twice")
+    repository.lfs.upload(b"twice")
+    repository.lfs.upload(b"once")
+    repository.wait_hours(1)
+
+    async def upload():
+        assert (await asyncio.to_thread(repository.lfs.follow, link, b"twice")).status == 200
+
+    api.under_test.core.before_prune = upload
+    assert (
+        run_upkeep(api, path, "prune", grace_s=60.0, unnamed_lfs_files=True).lfs_files_dropped == 1
+    )
+    assert repository.files() == oids(b"twice")
+
+
+def test_a_push_that_passed_its_check_is_refused_if_a_prune_took_the_last_file(
+    api, path, repository
+):
+    core = api.under_test.core
+    repository.lfs.upload(b"only")
+    repository.commit("main", b"only")
+    repository.wait_hours(1)
+    core.holding.clear()
+    core.hold = hold = asyncio.Event()
+    with ThreadPoolExecutor(1) as thread:
+        try:
+            push = thread.submit(repository.push, "main")
+            eventually(core.holding.is_set)
+            run_upkeep(api, path, "prune", grace_s=60.0, unnamed_lfs_files=True)
+        finally:
+            core.hold = None
+            api.under_test.loop.call_soon_threadsafe(hold.set)
+        assert "LFS files are missing here: 'main/0.bin'" in push.result()
+
+
+def test_a_replica_refuses_a_prune_that_drops_a_named_file(api, path, repository):
+    repository.add("main", b"named")
+    repository.wait_hours(1)
+    edge, core = api.under_test.edge, api.under_test.core
+    view = api.under_test.do(edge.reads.open(path))
+    command = edge.origins.new("wrong").command()
+    prune = command.prune
+    prune.repository_id, prune.computed_from = view.repository_id, view.row.counter
+    prune.object_format = "OBJECT_FORMAT_SHA1"
+    prune.unreachable_before_ms = edge.reads.reader(1).log_time_ms()
+    prune.lfs_files.append(oid(b"named"))
+    with pytest.raises(NeededAgain, match=f"drops LFS file {oid(b'named').hex()}"):
+        api.under_test.do(core.propose(1, command, 10))
+
+
+def test_more_dead_files_than_one_command_takes_all_go(api, path, repository, monkeypatch):
+    monkeypatch.setattr(api.under_test.edge.pruning, "_files_max", 2)
+    repository.add("main", b"main")
+    repository.add("gone", *(b"%d" % number for number in range(5)))
+    repository.lfs.upload(b"never named")
+    assert repository.push(":gone") == ""
+    repository.wait_hours(1)
+    assert run_upkeep(api, path, "prune", grace_s=60.0).lfs_files_dropped == 5
+    assert repository.files() == oids(b"main", b"never named")
+
+
+@pytest.mark.thorough
+def test_a_large_dead_file_is_worth_an_automatic_prune(tmp_path, work):
+    with looked_after(tmp_path, prune_interval_s=0.1, prune_grace_s=60.0) as server:
+        raise_level(server)
+        repository = Repository(server, work, "app")
+        work.commit("the objects that live are far more", {"noise": os.urandom(100_000)})
+        assert repository.push("main") == ""
+        repository.add("gone", os.urandom(200_000))
+        repository.lfs.upload(b"never named")
+        assert repository.push(":gone") == ""
+        repository.wait_hours(1)
+        eventually(lambda: repository.files() == oids(b"never named"))
