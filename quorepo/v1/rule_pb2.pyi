@@ -46,7 +46,7 @@ class Rule(_message.Message):
     max_push_bytes: _builtins.int
     """of the pack that a change brings; 0: no limit"""
     max_repository_bytes: _builtins.int
-    """of each repository's packs, without those shared with a fork's source; 0: no limit"""
+    """of each repository's packs and LFS files, without those shared with a fork's source; 0: no limit"""
     @_builtins.property
     def pushers(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """only these may change the refs: a user, `@group`, `ISSUER:SUB`, a callback's `PATH/:NAME`, `*` for SUB or NAME; empty: all writers"""

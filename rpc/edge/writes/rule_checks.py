@@ -44,11 +44,6 @@ class RefsRefused(PermissionDenied):
         self.reasons = reasons
 
 
-def own_bytes(view: RepositoryView | None) -> int:
-    """The size of a repository's packs. A fork got the packs of revision 0 from its source."""
-    return sum(p.pack_bytes for p in view.pack_rows if p.added_counter) if view else 0
-
-
 def is_judged_by_name(change: RefChange) -> bool:
     """Whether a rule that does not match the ref may refuse this change, in `by_names`."""
     return _may_create(change) or change.name.startswith(_REPLACEMENTS)

@@ -32,7 +32,6 @@ from quorepo.rpc.edge.writes.rule_checks import (
     RefsRefused,
     RuleChecker,
     is_judged_by_name,
-    own_bytes,
 )
 from quorepo.rpc.edge.writes.verification import Verified
 from quorepo.storage.errors import RepositoryNotFound, Unavailable
@@ -194,10 +193,11 @@ class Gate:
         stored = view.pack_digests if view else ()
         new = [] if proposal.is_begun else [pack for pack in packs if pack.digest not in stored]
         added = sum(pack.pack_bytes for pack in new)
+        size = added and added + await self._rule_checker.own_bytes(view, terms.rules)
         checks = self._rule_checker.begin(terms.rules, changes)
         checks.without_objects(
             push_bytes=sum(pack.thin_bytes + target.object_format.hash_bytes for pack in packs),
-            repository_bytes=added and added + own_bytes(view),
+            repository_bytes=size,
         )
         if by_name := [change for change in proposal.changes if is_judged_by_name(change)]:
             refs, head = (view.refs, view.head) if view else ({}, b"")

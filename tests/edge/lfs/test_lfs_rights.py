@@ -199,6 +199,7 @@ def test_only_the_rule_for_a_repository_counts_lfs_files(api, client, lfs, app, 
     lfs().upload(two)
     assert "(over 10000)" in message(lfs().follow(early, three))[1]
     work.commit("too much", {"noise": os.urandom(3000)})
+    assert "(over 10000)" in work.git("push", api.under_test.url(app), "main", check=False).stderr
     client.repositories.fork(app, f"{app}-fork")
     lfs(path=f"{app}-fork").upload(three)
     work.git("push", api.under_test.url(f"{app}-fork"), "main")
