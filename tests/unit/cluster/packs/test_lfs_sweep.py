@@ -1,0 +1,102 @@
+"""An LFS file stays on disk exactly as long as a repository, an entry or an upload may need it."""
+
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from support.state.lfs_files import adding, oid_of
+from support.state.state_log import REPOSITORY
+from support.state.swept_replica import GROUP, QUARANTINE_S, RETIRED_S, SweptReplica
+
+from quorepo.cluster.apply import DiskActions
+from quorepo.cluster.packs.durable_packs import DurablePacks
+from quorepo.cluster.raft.entries import COMMAND, NO_OP
+from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.lfs_files import lfs_name, store_lfs_files
+
+FORK = "f" * 32
+FILE = b"content"
+NAME = lfs_name(oid_of(FILE))
+
+
+class Replica(SweptReplica):
+    def upload(self, content: bytes = FILE) -> None:
+        store_lfs_files(self.layout, {oid_of(content): content})
+        self.held = DurablePacks.scan({GROUP: self.layout})
+
+    def commit(self, *bodies) -> None:
+        """Applies the commands, and cuts the log behind them."""
+        for body in bodies:
+            self.write(COMMAND, self.log.command(body))
+        self.write(NO_OP, last := self.log.noop())
+        self.store.apply_batch(
+            self.log.entries[self.store.applied_index :], DiskActions(self.layout)
+        )
+        self.replica_log.drop_prefix(last.index, last.index)
+
+    def keeps(self, content: bytes = FILE) -> bool:
+        self.sweep()
+        there = self.layout.lfs_path(oid_of(content)).exists()
+        assert self.held.has(GROUP, lfs_name(oid_of(content))) == there
+        return there
+
+
+@pytest.fixture
+def replica(tmp_path: Path) -> Iterator[Replica]:
+    replica = Replica(tmp_path / "node")
+    replica.commit(log_pb2.CreateRepository(repository_id=REPOSITORY, object_format=1))
+    replica.upload()
+    yield replica
+    replica.close()
+
+
+def test_a_file_without_its_entry_waits_and_then_goes(replica: Replica) -> None:
+    assert replica.keeps()
+    replica.wait(2 * QUARANTINE_S)
+    replica.wanted = frozenset({NAME})
+    assert replica.keeps(), "a snapshot waits for the file"
+    replica.wanted = frozenset()
+    assert not replica.keeps()
+
+
+def test_an_entry_that_comes_during_the_sweep_keeps_its_file(replica: Replica) -> None:
+    replica.wait(2 * QUARANTINE_S)
+    replica.before_last_look = lambda: replica.write(COMMAND, replica.log.command(adding(FILE)))
+    assert replica.keeps()
+
+
+def test_a_file_stays_while_a_fork_has_it_and_for_the_retention(replica: Replica) -> None:
+    replica.commit(
+        adding(FILE),
+        log_pb2.ForkRepository(repository_id=FORK, source_id=REPOSITORY),
+        log_pb2.DeleteRepository(repository_id=REPOSITORY),
+        log_pb2.PurgeRepository(repository_id=REPOSITORY),
+    )
+    replica.wait(2 * RETIRED_S)
+    replica.commit(log_pb2.DeleteRepository(repository_id=FORK))
+    assert replica.keeps()
+    replica.wait(2 * RETIRED_S)
+    replica.commit()
+    assert not replica.keeps()
+
+
+def test_a_file_stays_while_its_repository_can_be_undeleted(replica: Replica) -> None:
+    retention_ms = int(3000 * RETIRED_S)
+    deletion = log_pb2.DeleteRepository(repository_id=REPOSITORY, retention_ms=retention_ms)
+    replica.commit(adding(FILE), deletion)
+    for kept in (True, False):
+        replica.wait(2 * RETIRED_S)
+        replica.commit()
+        assert replica.keeps() == kept
+
+
+@pytest.mark.parametrize("uploaded_again", [False, True])
+def test_a_purge_waits_only_for_a_later_upload(replica: Replica, uploaded_again: bool) -> None:
+    replica.log.now_ms = int(1000 * (time.time() + (-10 if uploaded_again else 10)))
+    replica.commit(
+        adding(FILE),
+        log_pb2.DeleteRepository(repository_id=REPOSITORY),
+        log_pb2.PurgeRepository(repository_id=REPOSITORY),
+    )
+    assert replica.keeps() == uploaded_again
