@@ -1,8 +1,8 @@
 """Brings the LFS files that this node's edge receives to a majority.
 
 Small files travel together in one call. A large file is read while the edge still writes it, and is
-streamed to the other voters. A stream only saves time: afterwards the file is copied like a pack to
-the replicas that lack it. Must not know which repository gets a file.
+streamed to the other voters. Afterwards the file is copied like a pack to the replicas that lack
+it. Must not know which repository gets a file.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import logging
 import os
 import re
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from pathlib import Path
 
 from quorepo.cluster.packs.exchange import PackExchange
@@ -29,7 +29,7 @@ from quorepo.storage.logs import fields
 log = logging.getLogger(__name__)
 
 _LEAD_BYTES_MAX = 16 * 1024 * 1024  # by which an upload may be ahead of its slowest stream
-_STALLED_S = 5.0  # a voter that takes nothing for this long loses its stream
+_STALLED_S = 5.0  # a voter that takes nothing for this long loses its stream, if others suffice
 _SILENT_S = 120.0  # an upload without news for this long has lost its edge
 _READ_BYTES = 1024 * 1024
 _UPLOAD_NAME = re.compile(r"upload-[0-9a-f]{32}\.tmp")
@@ -84,6 +84,7 @@ class LfsCopies:
             upload.silence.cancel()
             upload.silence = asyncio.get_running_loop().call_later(_SILENT_S, self._end, name)
             await upload.caught_up(readable - _LEAD_BYTES_MAX, deadline)
+            upload.check_majority()
             return
         try:
             await self._packs.adopt(header)
@@ -96,10 +97,11 @@ class LfsCopies:
 
     def _begin(self, name: str, header: peer_pb2.PackHeader) -> _Upload:
         silence = asyncio.get_running_loop().call_later(_SILENT_S, self._end, name)
-        upload = _Upload(self._layouts[header.group].quarantine / name, self._packs, silence)
+        path = self._layouts[header.group].quarantine / name
+        is_majority = functools.partial(self._driver.is_majority, header.group)
+        upload = self._uploads[name] = _Upload(path, self._packs, is_majority, silence)
         for replica, peer in self._driver.other_voters(header.group).items():
             upload.stream_to(replica, peer, header)
-        self._uploads[name] = upload
         return upload
 
     async def _finish(self, name: str, size: int, deadline: float) -> list[str]:
@@ -111,6 +113,7 @@ class LfsCopies:
         upload.silence.cancel()
         upload.offer(size)
         await upload.caught_up(size + 1, deadline)
+        upload.check_majority()
         return upload.holders
 
     def _end(self, name: str) -> None:
@@ -123,9 +126,17 @@ class LfsCopies:
 class _Upload:
     """A file that the edge is writing, and its streams."""
 
-    def __init__(self, path: Path, packs: PackExchange, silence: asyncio.TimerHandle) -> None:
+    def __init__(
+        self,
+        path: Path,
+        packs: PackExchange,
+        is_majority: Callable[[Iterable[str]], bool],
+        silence: asyncio.TimerHandle,
+    ) -> None:
         self._path = path
         self._packs = packs
+        self._is_majority = is_majority
+        self._failures: list[str] = []
         self._readable = 0
         self._sent: dict[str, int] = {}  # of the streams that run, by replica
         self._changed = asyncio.Event()
@@ -163,10 +174,17 @@ class _Upload:
                     while any(sent < position for sent in self._sent.values()):
                         await self._changed.wait()
                 return
-            for replica, sent in self._sent.items():
-                if left_s >= _STALLED_S and sent == before[replica] < position:
+            stalled = {one for one, sent in self._sent.items() if sent == before[one] < position}
+            if left_s >= _STALLED_S and self._is_majority({*self._sent, *self.holders} - stalled):
+                for replica in stalled:
                     log.warning("a voter takes no more of an LFS file", extra=fields(peer=replica))
                     self.streams[replica].cancel()
+
+    def check_majority(self) -> None:
+        """Raises Unavailable if too few streams are left, before the client has sent gigabytes."""
+        if not self._is_majority([*self._sent, *self.holders]):
+            causes = "; ".join(self._failures)
+            raise Unavailable(f"no majority takes the LFS file ({causes}); nothing was changed")
 
     def _tell(self) -> None:
         self._changed.set()
@@ -179,6 +197,7 @@ class _Upload:
             await self._packs.stream(peer, header, self._read(replica, descriptor, header))
         except QuorepoError as error:
             log.info("LFS file not streamed", extra=fields(peer=replica, error=str(error)))
+            self._failures.append(f"{peer.node}: {error.message}")
         else:
             self.holders.append(replica)
 

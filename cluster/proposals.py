@@ -226,6 +226,10 @@ class ProposalDriver:
             if replica.votes and replica.stores_packs and replica.replica_id != self._replica_id
         }
 
+    def is_majority(self, group: int, others: Iterable[str]) -> bool:
+        """Whether this replica and the `others` are a majority of the group's voters."""
+        return _is_majority(self._host.status(group), {self._replica_id, *others})
+
     def refusal_by_level(self, command: log_pb2.Command) -> Answer | None:
         """The answer for a command that a member is known to be too old for; else None."""
         held = None if self._levels is None else self._levels.held_back(command)
@@ -362,9 +366,13 @@ class ProposalDriver:
 
 
 def _enough(status: GroupStatus, holders: set[str]) -> bool:
+    return status.leader in holders and _is_majority(status, holders)
+
+
+def _is_majority(status: GroupStatus, holders: set[str]) -> bool:
     voters = [r.replica_id for r in status.configuration.replicas if r.votes]
     held = sum(1 for voter in voters if voter in holders)
-    return status.leader is not None and status.leader in holders and 2 * held > len(voters)
+    return 2 * held > len(voters)
 
 
 def _why_not_enough(

@@ -72,6 +72,11 @@ class Lfs:
         return answer.body
 
 
+def lfs_at(demo, name: str, path: str) -> Lfs:
+    """The repository's LFS API on one node of a demo."""
+    return Lfs(urlsplit(demo.nodes[name].http).netloc, path, demo.token)
+
+
 def message(answer: Answer) -> tuple[int, str]:
     assert answer.headers["Content-Type"] == "application/vnd.git-lfs+json"
     return answer.status, json.loads(answer.body)["message"]

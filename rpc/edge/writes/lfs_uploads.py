@@ -34,7 +34,7 @@ _CALL_BYTES_MAX = 4 * 1024 * 1024  # of small files; half of what a peer accepts
 _BATCH_BYTES = 2 * 1024 * 1024  # for each hop to a thread; an upload holds two batches
 _BATCH_S_MAX = 5.0  # a slow upload must show the core that it goes on
 _COPY_TIMEOUT_S = 15.0  # with the entry's timeout, below the 30 s after which git-lfs gives up
-_COPY_BYTES_PER_S_MIN = 1024 * 1024  # for a copy that has to start again after the upload
+_FINISH_TIMEOUT_S = 60.0  # for the streams to end, and for a copy to a leader that had none
 _ANSWER_MARGIN_S = 5.0
 
 _Item = TypeVar("_Item")
@@ -147,8 +147,7 @@ class LfsUploads:
             await write([])
             await self._overlapping(_batches(chunks), write)
             await _on_disk(writer.finish, [])
-            timeout_s = _COPY_TIMEOUT_S + file.size / _COPY_BYTES_PER_S_MIN
-            await self._core.replicate_lfs(news(readable_bytes=file.size), timeout_s)
+            await self._core.replicate_lfs(news(readable_bytes=file.size), _FINISH_TIMEOUT_S)
         except BaseException:
             self._tasks.spawn(self._abandon(writer, news(abandoned=True)), "abandon an upload")
             raise

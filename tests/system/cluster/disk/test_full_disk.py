@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
+import re
 import threading
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.demo import Demo
 from support.git import WorkTree, clone, git, refs_of
+from support.lfs_http import lfs_at
 from support.nodes.small_disks import SmallDisks, can_mount
 from support.waiting import PATIENCE_S, eventually
 
@@ -210,3 +213,27 @@ def test_all_disks_fill_under_pushes_and_nothing_acknowledged_is_lost(
     assert {ref: refs.get(ref) for ref in acknowledged} == acknowledged
     assert not refused.keys() & refs.keys()
     _check_equal(disks, path, tmp_path)
+
+
+def test_an_lfs_file_that_does_not_fit_is_refused_and_leaves_nothing(disks: SmallDisks) -> None:
+    roomy, content = disks.leader(STORAGE), os.urandom(40 * MIB)
+    others = [name for name in disks.nodes if name != roomy]
+    link = lfs_at(disks, roomy, "full/lfs").link("upload", content)
+    for name in others:
+        disks.fill(name, RESERVE + 2 * MIB)
+    for name in others:
+        eventually(lambda n=name: _free_bytes_told(disks, n) <= RESERVE + 2 * MIB)
+    for name, status in ((others[0], 507), (roomy, 429)):  # git-lfs retries after 429
+        connection = lfs_at(disks, name, "full/lfs").begin(link, len(content))
+        with contextlib.closing(connection):
+            connection.send(content)
+            answer = connection.getresponse()
+            assert (answer.status, b"storage.reserve_bytes" in answer.read()) == (status, True)
+    for name in disks.nodes:
+        group = disks.disk(name) / "groups" / str(STORAGE)
+        eventually(lambda g=group: not [*g.glob("lfs/*/*"), *g.glob("quarantine/[us][pt]*.tmp")])
+
+
+def _free_bytes_told(demo: Demo, name: str) -> float:
+    (line,) = re.findall(r"^quorepo_disk_free_bytes (.+)", demo.metrics(name), re.MULTILINE)
+    return float(line)

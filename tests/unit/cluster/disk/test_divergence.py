@@ -40,3 +40,13 @@ def test_a_node_that_tells_a_thing_twice_counts_once() -> None:
     faults = diverged([node("n1", "a"), node("n2", "a"), node("n3", "b", "b")], 3)
     assert {name: len(of) for name, of in faults.items()} == {"n3": 1}
     assert not diverged([node("n1", "a"), node("n2", "b", "b")], 3)
+
+
+def test_lfs_files_are_compared_at_their_own_counter() -> None:
+    nodes = [node(name, "a") for name in ("n1", "n2", "n3")]
+    for one, digest in zip(nodes, (b"x", b"x", b"y"), strict=True):
+        one.fingerprints[0].lfs_counter, one.fingerprints[0].lfs_digest = 4, digest
+    (fault,) = diverged(nodes, 3)["n3"]
+    assert fault.problem == "at change 4 of its LFS files it is not as on n1, n2"
+    nodes[2].fingerprints[0].lfs_counter = 3
+    assert not diverged(nodes, 3)
