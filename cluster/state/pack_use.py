@@ -25,7 +25,7 @@ def _pack_use(
 ) -> list[PackUse]:
     rows = connection.execute(
         "SELECT repository_id, count(*), sum(pack_bytes),"  # noqa: S608
-        " sum(max(0, pack_bytes - thin_bytes - 32)), counter FROM packs"
+        " sum(max(0, pack_bytes - thin_bytes - 32)), counter, min(arrived_ms) FROM packs"
         " JOIN repositories USING (repository_id)"
         f" WHERE {condition} AND deleted_ms IS NULL"
         " GROUP BY repository_id ORDER BY repository_id LIMIT ?",

@@ -38,6 +38,7 @@ class PackUse(NamedTuple):
     pack_bytes: int
     repeated_bytes: int  # of objects that are in another pack too: bases of completed thin packs
     counter: int  # of the repository's revision
+    oldest_ms: int  # log time at which the oldest pack arrived
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -60,6 +60,7 @@ class Directory:
         self._reader = StateReader(layout, busy_timeout_s=_BUSY_TIMEOUT_S)
         self._changes = reads.changes
         self._number: int | None = None
+        self._watched_number: int | None = None  # of `_changes`, when `watch` last read the state
         self._moment: Moment | None = None
         self._remembered: dict[Hashable, Any] = {}
         self._remembered_bytes = 0
@@ -170,10 +171,12 @@ class Directory:
 
     async def _is_in_use_by_now(self) -> bool:
         """Reads in a thread: on a disk that hangs, the event loop must still answer for health."""
-        if not self._was_in_use:
+        number = None if self._changes is None else self._changes.number
+        if not self._was_in_use and (number is None or number != self._watched_number):
             with contextlib.suppress(Unavailable):  # no state yet
                 found = await asyncio.to_thread(self._reader.read, uses_access)
                 self._was_in_use |= found
+                self._watched_number = number
         return self._was_in_use
 
     def _tell_staleness(self) -> None:

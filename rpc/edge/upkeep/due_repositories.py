@@ -74,13 +74,15 @@ class DueRepositories:
                 self._note(use)
 
     async def search(self, forget: Callable[[Container[str]], None]) -> AsyncIterator[PackUse]:
-        """The next repositories of the round; updates `to_merge`. When the round ends, `forget`
-        gets the ids that still exist.
+        """The next repositories of the round that have a pack old enough for a prune; updates
+        `to_merge`. When the round ends, `forget` gets the ids that still exist.
 
         A search takes so many repositories that a round lasts half of storage.prune_interval_s at
         most.
         """
         searched = 0
+        log_time_ms = await asyncio.to_thread(self._storage.log_time_ms)
+        old_ms = log_time_ms - 1000 * self._storage_config.prune_grace_s
         while searched < self._searched_max:
             page = await self._read(lambda state: pack_use_after(state, self._after, _PAGE))
             for use in page:
@@ -88,7 +90,8 @@ class DueRepositories:
             for use in page:
                 self._seen.add(use.repository_id)
                 self._after = use.repository_id
-                yield use
+                if use.oldest_ms < old_ms:
+                    yield use
             if len(page) < _PAGE:
                 settings = self._storage_config
                 part = 2 * settings.consolidation_interval_s / settings.prune_interval_s

@@ -189,7 +189,7 @@ def test_leader_prunes_by_itself_what_is_dead_for_long_enough(
             pruned = [c for c in server.core.commands if c.WhichOneof("kind") == "prune"]
             assert {command.actor for command in pruned} == {"node:n1"}
             return
-        if settings["prune"] if "prune" in settings else settings["prune_interval_s"] < 1:
+        if storage.keys() & {"dead_fraction_max", "consolidation_bytes_max"}:
             done = 'quorepo_upkeep_runs_total{kind="prune",result="nothing"}'
             eventually(lambda: done in metrics(server), timeout_s=60, what="looked at")
         else:  # by the time that another one is consolidated this one was passed by

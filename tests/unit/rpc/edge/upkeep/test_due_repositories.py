@@ -78,7 +78,7 @@ async def test_the_first_search_reads_all_and_later_ones_share_a_round(
     state, prune_interval_s, searches
 ):
     state.push(IDS[-1], 3)  # before the start
-    settings = StorageSection(packs_max=3, prune_interval_s=prune_interval_s)
+    settings = StorageSection(packs_max=3, prune_interval_s=prune_interval_s, prune_grace_s=0)
     due, rounds = DueRepositories(state.reader, settings), []
 
     async def search():
@@ -90,3 +90,12 @@ async def test_the_first_search_reads_all_and_later_ones_share_a_round(
     assert [len(ids) for ids in found] == searches
     assert [one for ids in found for one in ids] == IDS
     assert rounds == [set(IDS), set(IDS)]
+
+
+async def test_a_search_passes_by_repositories_whose_packs_are_too_young_for_a_prune(state):
+    state.log.now_ms += 7_200_000
+    state.push(IDS[0], 1)
+    state.push("young", 4)
+    due = DueRepositories(state.reader, StorageSection(packs_max=3, prune_grace_s=3600))
+    assert [use.repository_id async for use in due.search(lambda known: None)] == IDS
+    assert list(due.to_merge) == ["young"]
