@@ -5,6 +5,7 @@ from quorepo.rpc.client import (
     audit_types,
     backup_types,
     cluster_types,
+    lfs_types,
     literals,
     types,
     undo_types,
@@ -13,6 +14,7 @@ from quorepo.rpc.client.access_types import *  # noqa: F403
 from quorepo.rpc.client.audit_types import *  # noqa: F403
 from quorepo.rpc.client.backup_types import *  # noqa: F403
 from quorepo.rpc.client.cluster_types import *  # noqa: F403
+from quorepo.rpc.client.lfs_types import *  # noqa: F403
 from quorepo.rpc.client.literals import *  # noqa: F403
 from quorepo.rpc.client.types import *  # noqa: F403
 from quorepo.rpc.client.undo_types import *  # noqa: F403
@@ -23,6 +25,7 @@ __all__ = [
     *audit_types.__all__,
     *backup_types.__all__,
     *cluster_types.__all__,
+    *lfs_types.__all__,
     *literals.__all__,
     *undo_types.__all__,
 ]

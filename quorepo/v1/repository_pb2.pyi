@@ -1040,12 +1040,17 @@ class GetRepositorySizeResponse(_message.Message):
     PACK_COUNT_FIELD_NUMBER: _builtins.int
     REF_COUNT_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
+    LFS_BYTES_FIELD_NUMBER: _builtins.int
+    LFS_FILE_COUNT_FIELD_NUMBER: _builtins.int
     pack_bytes: _builtins.int
     """of all packs, without their indexes"""
     objects: _builtins.int
     """in all packs; an object in two packs counts twice"""
     pack_count: _builtins.int
     ref_count: _builtins.int
+    lfs_bytes: _builtins.int
+    """of all files of Git LFS, also those shared with forks"""
+    lfs_file_count: _builtins.int
     @_builtins.property
     def revision(self) -> _common_pb2.Revision: ...
     def __init__(
@@ -1056,10 +1061,12 @@ class GetRepositorySizeResponse(_message.Message):
         pack_count: _builtins.int = ...,
         ref_count: _builtins.int = ...,
         revision: _common_pb2.Revision | None = ...,
+        lfs_bytes: _builtins.int = ...,
+        lfs_file_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["objects", b"objects", "pack_bytes", b"pack_bytes", "pack_count", b"pack_count", "ref_count", b"ref_count", "revision", b"revision"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["lfs_bytes", b"lfs_bytes", "lfs_file_count", b"lfs_file_count", "objects", b"objects", "pack_bytes", b"pack_bytes", "pack_count", b"pack_count", "ref_count", b"ref_count", "revision", b"revision"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -48,6 +48,7 @@ _COMMANDS = {
     "repo": ("quorepo.rpc.cli.repo.command", "Create, list, inspect and delete repositories."),
     "ref": ("quorepo.rpc.cli.ref", "List, look up, move, delete and restore refs."),
     "file": ("quorepo.rpc.cli.file", "Read and write single files without a clone."),
+    "lfs": ("quorepo.rpc.cli.lfs", "Inspect a repository's Git LFS."),
     "log": ("quorepo.rpc.cli.log", "Show the history of a repository without a clone."),
     "diff": ("quorepo.rpc.cli.diff", "Show what changed between two revisions."),
     "api": ("quorepo.rpc.cli.api", "Call any method of the gRPC API with JSON."),

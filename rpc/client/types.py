@@ -197,6 +197,7 @@ class DeletedRepository:
     revision: Revision
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class RepositorySize:
     """`pack_bytes` without indexes; an object that is in two packs counts twice."""
@@ -206,6 +207,8 @@ class RepositorySize:
     pack_count: int
     ref_count: int
     revision: Revision
+    lfs_bytes: int = added(0)
+    lfs_file_count: int = added(0)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

@@ -123,6 +123,7 @@ from quorepo.rpc.edge.grpc.event_service import EventService
 from quorepo.rpc.edge.grpc.grpc_server import GrpcServer
 from quorepo.rpc.edge.grpc.import_service import ImportService
 from quorepo.rpc.edge.grpc.interceptor import Methods
+from quorepo.rpc.edge.grpc.lfs_service import LfsService
 from quorepo.rpc.edge.grpc.operation_service import OperationService
 from quorepo.rpc.edge.grpc.ref_log import RefLog
 from quorepo.rpc.edge.grpc.ref_restore import RefRestores
@@ -424,6 +425,7 @@ class Edge:
             CommitService(self.guard, self.history, self.views, config.api),
             BlobService(self.guard, self.history, self.reads, self.views, config.api),
             DiffService(self.guard, self.history, self.views, config.api),
+            LfsService(self.guard, self.reads, self.views, config.api),
             EventService(
                 event_paths, self.guard, self.reads, self.visible_refs, self.visible_repositories,
                 self.stopping, self.metrics, config.api,

@@ -26,7 +26,8 @@ _READY_TIMEOUT_S = 30.0
 Figures = dict[str, Any]  # calls, seconds, p50_ms, p99_ms
 
 
-def _cache() -> Path:
+def cache_folder() -> Path:
+    """Where the programs of comparisons are kept between runs."""
     path = Path(os.environ.get("QUOREPO_BENCH_CACHE", Path.home() / ".cache/quorepo-bench"))
     path.mkdir(parents=True, exist_ok=True)
     return path
@@ -34,17 +35,17 @@ def _cache() -> Path:
 
 def _server() -> Path:
     """Debian's etcd, unpacked beside the system, not installed."""
-    binary = _cache() / "etcd/usr/bin/etcd"
+    binary = cache_folder() / "etcd/usr/bin/etcd"
     if not binary.exists():
-        subprocess.run(["apt-get", "download", "etcd-server"], cwd=_cache(), check=True)
-        package = max(_cache().glob("etcd-server_*.deb"))
-        subprocess.run(["dpkg", "-x", str(package), str(_cache() / "etcd")], check=True)
+        subprocess.run(["apt-get", "download", "etcd-server"], cwd=cache_folder(), check=True)
+        package = max(cache_folder().glob("etcd-server_*.deb"))
+        subprocess.run(["dpkg", "-x", str(package), str(cache_folder() / "etcd")], check=True)
     return binary
 
 
 def _client() -> Path:
     """The load generator over etcd's own Go client."""
-    folder = _cache() / "etcd_load"
+    folder = cache_folder() / "etcd_load"
     binary, source = folder / "etcdload", Path(__file__).parent / "etcd_load"
     stale = not (folder / "main.go").exists() or (
         (folder / "main.go").read_bytes() != (source / "main.go").read_bytes()

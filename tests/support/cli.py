@@ -90,6 +90,11 @@ class Stub(repository_pb2_grpc.RepositoryServiceServicer, cluster_pb2_grpc.Clust
         self._admit(request, context)
         return repository_pb2.GetRepositoryResponse(repository=self.repositories[0])
 
+    def GetRepositorySize(
+        self, request: repository_pb2.GetRepositorySizeRequest, context: grpc.ServicerContext
+    ) -> repository_pb2.GetRepositorySizeResponse:
+        return repository_pb2.GetRepositorySizeResponse()
+
     def ListRepositories(
         self, request: repository_pb2.ListRepositoriesRequest, context: grpc.ServicerContext
     ) -> repository_pb2.ListRepositoriesResponse:

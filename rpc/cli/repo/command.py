@@ -195,8 +195,12 @@ def info(path: str, settings: Settings) -> None:
       quorepo repo info team/app
     """
     with api_client(settings) as client:
-        repository = client.repositories.get(path)
-    emit_one(_document(repository), settings.output)
+        document = _document(client.repositories.get(path))
+        size = client.repositories.size(path)
+    document.update(
+        pack_bytes=size.pack_bytes, lfs_bytes=size.lfs_bytes, lfs_file_count=size.lfs_file_count
+    )
+    emit_one(document, settings.output)
 
 
 @command.command("delete")

@@ -19,6 +19,7 @@ from quorepo.rpc.client.asynchronous.commits import Commits
 from quorepo.rpc.client.asynchronous.diffs import Diffs
 from quorepo.rpc.client.asynchronous.events import Events
 from quorepo.rpc.client.asynchronous.imports import Imports
+from quorepo.rpc.client.asynchronous.lfs import Lfs
 from quorepo.rpc.client.asynchronous.operations import Operations
 from quorepo.rpc.client.asynchronous.refs import Refs
 from quorepo.rpc.client.asynchronous.repositories import Repositories
@@ -36,8 +37,8 @@ class Client:
     """A client of the gRPC API. Use as a context manager; may be shared. See docs/client.md.
 
     Attributes:
-        repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, rules, callbacks, audit, backup, cluster: the calls.
+        repositories, refs, commits, tags, blobs, lfs, diffs, operations, imports, transfers,
+        events, users, access, rules, callbacks, audit, backup, cluster: the calls.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class Client:
         self.commits = Commits(calls)
         self.tags = Tags(calls)
         self.blobs = Blobs(calls)
+        self.lfs = Lfs(calls)
         self.diffs = Diffs(calls)
         self.operations = Operations(calls)
         self.imports = Imports(calls)

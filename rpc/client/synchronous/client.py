@@ -23,6 +23,7 @@ from quorepo.rpc.client.synchronous.commits import Commits
 from quorepo.rpc.client.synchronous.diffs import Diffs
 from quorepo.rpc.client.synchronous.events import Events
 from quorepo.rpc.client.synchronous.imports import Imports
+from quorepo.rpc.client.synchronous.lfs import Lfs
 from quorepo.rpc.client.synchronous.operations import Operations
 from quorepo.rpc.client.synchronous.refs import Refs
 from quorepo.rpc.client.synchronous.repositories import Repositories
@@ -37,8 +38,8 @@ class Client:
     """A client of the gRPC API. Use as a context manager; may be shared. See docs/client.md.
 
     Attributes:
-        repositories, refs, commits, tags, blobs, diffs, operations, imports, transfers, events,
-        users, access, rules, callbacks, audit, backup, cluster: the calls.
+        repositories, refs, commits, tags, blobs, lfs, diffs, operations, imports, transfers,
+        events, users, access, rules, callbacks, audit, backup, cluster: the calls.
     """
 
     def __init__(
@@ -89,6 +90,7 @@ class Client:
         self.commits = Commits(calls)
         self.tags = Tags(calls)
         self.blobs = Blobs(calls)
+        self.lfs = Lfs(calls)
         self.diffs = Diffs(calls)
         self.operations = Operations(calls)
         self.imports = Imports(calls)

@@ -11,6 +11,7 @@ import hashlib
 from collections.abc import AsyncIterator
 from functools import partial
 
+from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.cluster.state.rows import RepositoryRow
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.sections import ApiSection
@@ -472,12 +473,18 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
         await self._guard.authorize("read", request.path)
         view = await self._views.open(context, request.path, request.consistency)
 
+        lfs = await self._reads.in_group(
+            view.group, lambda state: lfs_totals(state, view.repository_id)
+        )
+
         def read() -> repository_pb2.GetRepositorySizeResponse:
             packs = view.packs.packs
             return repository_pb2.GetRepositorySizeResponse(
                 pack_bytes=sum(pack.pack_bytes for pack in packs),
                 objects=sum(pack.object_count for pack in packs),
                 pack_count=len(packs),
+                lfs_bytes=lfs.bytes,
+                lfs_file_count=lfs.files,
                 ref_count=len(view.refs),
                 revision=revision_message(view),
             )

@@ -13,7 +13,7 @@ from google.protobuf.descriptor import FieldDescriptor, MethodDescriptor
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
-SERVICES = ("blob", "commit", "diff", "ref", "repository")
+SERVICES = ("blob", "commit", "diff", "lfs", "ref", "repository")
 REVISIONS = ("commit", "revisions", "exclusions", "ancestor", "descendant", "left", "right",
              "commits", "pointing_at", "containing", "head", "base")  # fmt: skip
 

@@ -1,0 +1,98 @@
+"""One Gitea on loopback with SQLite and its defaults, which keep LFS files in a folder.
+
+Nothing of Gitea is in this repository: `micromamba` gets it from conda-forge, once.
+"""
+
+from __future__ import annotations
+
+import getpass
+import secrets
+import subprocess
+import urllib.request
+from pathlib import Path
+
+from support.demo import free_base_port
+from support.git import ENVIRONMENT
+from support.waiting import eventually
+
+from bench.etcd import cache_folder
+
+VERSION = "1.25.5"
+_USER = "bench"
+_SETTINGS = """\
+RUN_USER = {user}
+I_AM_BEING_UNSAFE_RUNNING_AS_ROOT = true
+[server]
+HTTP_ADDR = 127.0.0.1
+HTTP_PORT = {port}
+ROOT_URL = http://127.0.0.1:{port}/
+DISABLE_SSH = true
+LFS_START_SERVER = true
+[database]
+DB_TYPE = sqlite3
+[security]
+INSTALL_LOCK = true
+[repository]
+ENABLE_PUSH_CREATE_USER = true
+[cron.update_checker]
+ENABLED = false
+"""
+
+
+def _program() -> Path:
+    prefix = cache_folder() / f"gitea-{VERSION}"
+    if not (prefix / "bin/gitea").exists():
+        channel = "--override-channels", "--channel", "conda-forge"
+        create = "micromamba", "create", "--yes", "--no-deps", "--prefix", str(prefix)
+        subprocess.run([*create, *channel, f"gitea=={VERSION}"], check=True)
+    return prefix / "bin/gitea"
+
+
+class Gitea:
+    """A context manager."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._port = free_base_port(1)
+        self._token = ""
+
+    def __enter__(self) -> Gitea:
+        self._directory.mkdir()
+        settings = self._directory / "app.ini"
+        settings.write_text(_SETTINGS.format(user=getpass.getuser(), port=self._port))
+        gitea = [str(_program()), "--work-path", str(self._directory), "--config", str(settings)]
+        environment = {"PATH": ENVIRONMENT["PATH"], "HOME": str(self._directory)}
+        environment["USER"] = getpass.getuser()
+
+        def run(*arguments: str) -> str:
+            return subprocess.check_output([*gitea, *arguments], env=environment, text=True)
+
+        run("migrate")
+        user = "--username", _USER
+        account = "--email", "bench@example.org", "--password", secrets.token_hex()
+        run("admin", "user", "create", *user, *account, "--must-change-password=false")
+        # A password would cost Gitea a slow hash in each request.
+        self._token = run("admin", "user", "generate-access-token", *user, "--raw").split()[-1]
+        with (self._directory / "log").open("wb") as log:
+            self._process = subprocess.Popen(
+                [*gitea, "web"], env=environment, stdout=log, stderr=subprocess.STDOUT
+            )
+        try:
+            eventually(self._serves, what="Gitea serves")
+        except BaseException:
+            self.__exit__()
+            raise
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._process.kill()
+        self._process.wait()
+
+    def url(self, name: str) -> str:
+        """The first push creates the repository."""
+        return f"http://{_USER}:{self._token}@127.0.0.1:{self._port}/{_USER}/{name}.git"
+
+    def _serves(self) -> bool:
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        with direct.open(f"http://127.0.0.1:{self._port}/api/healthz") as answer:
+            return bool(answer.status == 200)
