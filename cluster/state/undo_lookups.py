@@ -5,9 +5,12 @@ Their cost grows with the distance from the present, not with the repository's a
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from sqlite3 import Connection, Cursor
 
 from quorepo.cluster.state.recovery_schema import repository_cut
+
+_OIDS_AT_ONCE = 10_000  # variables of one statement
 
 
 def log_time_ms(connection: Connection) -> int:
@@ -49,6 +52,27 @@ def former_values(
         (repository_id, then, now),
     )
     return {name: oid for name, oid, _ in rows}
+
+
+def tips_since_prune(
+    connection: Connection, repository_id: str, oids: Sequence[bytes]
+) -> set[bytes]:
+    """Those of `oids` that a ref has left since the last prune, so that all they need is stored."""
+    (pruned,) = connection.execute(
+        "SELECT counter FROM transactions WHERE repository_id = ? AND kind = 'prune'"
+        " ORDER BY counter DESC LIMIT 1",
+        (repository_id,),
+    ).fetchone() or (0,)
+    found: set[bytes] = set()
+    for start in range(0, len(oids), _OIDS_AT_ONCE):
+        some = oids[start : start + _OIDS_AT_ONCE]
+        rows = connection.execute(
+            "SELECT old_oid FROM ref_changes WHERE repository_id = ? AND counter > ?"  # noqa: S608
+            f" AND old_oid IN ({', '.join('?' * len(some))})",
+            (repository_id, pruned, *some),
+        )
+        found.update(oid for (oid,) in rows)
+    return found
 
 
 def changes_before(

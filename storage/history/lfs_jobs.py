@@ -151,8 +151,8 @@ def _changed_files(
     history: History, root: _Folder, tree: bytes, bases: list[bytes]
 ) -> Iterator[bytes]:
     """Reads only folders that are in `root` and differ from all bases."""
-    pending: list[tuple[bytes, _Folder, Sequence[bytes | None]]]
-    pending = [(b"", root, [tree, *(bases or [None])])]
+    roots: list[bytes | None] = [tree, *bases] if bases else [tree, None]
+    pending = [(b"", root, roots)]
     while pending:
         prefix, folder, trees = pending.pop()
         if trees[0] in trees[1:]:

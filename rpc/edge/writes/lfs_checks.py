@@ -13,6 +13,7 @@ from typing import TypeVar
 
 from quorepo.cluster.state.lfs_lookups import lfs_files_among, lfs_totals
 from quorepo.cluster.state.lock_lookups import locks_from, uses_lfs
+from quorepo.cluster.state.undo_lookups import tips_since_prune
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.config.listener_config import AdvertiseSection
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -90,6 +91,12 @@ class LfsChecker:
             every = await self.reads.in_thread(lambda: set(refs.values()))
             if every != near:
                 reasons = await check(tips, [*every])
+        if refused := [tip for tip, reason in zip(tips, reasons, strict=True) if reason]:
+            # To undo a forced push or a deletion must stay possible.
+            former = await self.reads.in_group(
+                view.group, lambda db: tips_since_prune(db, view.repository_id, refused)
+            )
+            reasons = ["" if tip in former else why for tip, why in zip(tips, reasons, strict=True)]
         return reasons
 
     async def _locked(
@@ -124,7 +131,8 @@ class LfsChecker:
         for some, words in ((wrong, _WRONG_SIZE), (absent, _ABSENT)):
             if some:
                 job = FindUses(packs, tips, accepted, some, self.advertise.base_url)
-                for place, paths in enumerate(await self._run(view, job)):
+                uses = await self._run(view, job)
+                for place, paths in enumerate(uses):
                     if paths.count:
                         reasons[place] = words.format(_listed(paths))
         return reasons

@@ -96,6 +96,18 @@ def test_from_the_first_file_on_new_pointers_need_their_files(repository, work):
     assert "another size than their files have: 'c.bin'" in repository.push("main")
 
 
+def test_a_deleted_branch_comes_back_as_it_was_unless_a_prune_took_its_files(api, path, repository):
+    repository.commit("main", b"on another server")
+    repository.commit("early", b"there too")
+    assert repository.push("main", "early") == ""
+    repository.add("gone", b"gone")
+    assert repository.push(":early", ":gone") == ""
+    assert repository.push("early") == ""
+    repository.wait_hours(1)
+    assert run_upkeep(api, path, "prune", grace_s=60.0).lfs_files_dropped == 1
+    assert "LFS files are missing here: 'gone/0.bin'" in repository.push("gone")
+
+
 def test_a_file_goes_with_the_last_commit_that_names_it(api, client, path, repository):
     repository.commit("main", b"late")
     assert repository.push("main") == ""
