@@ -204,14 +204,16 @@ class CoreService(core_pb2_grpc.CoreServicer):
         deadline = time.monotonic() + timeout_s
         try:
             asked = self._ask_together(request.groups, timeout_s)
-            positions = await asyncio.gather(
-                *(self._read_index(group, deadline, asked.get(group)) for group in request.groups)
-            )
+            # The storage group first: it mostly answers last, and then this task wakes only once.
+            positions = [
+                await self._read_index(group, deadline, asked.get(group))
+                for group in reversed(request.groups)
+            ]
         except Unavailable as error:
             if is_full and self._has_leaders_elsewhere():
                 await context.abort(grpc.StatusCode.OUT_OF_RANGE, _FULL_DISK)
             await context.abort(grpc.StatusCode.UNAVAILABLE, str(error))
-        return core_pb2.CoreReadIndexResponse(positions=positions)
+        return core_pb2.CoreReadIndexResponse(positions=positions[::-1])
 
     def _has_leaders_elsewhere(self) -> bool:
         groups = [self._host.status(group) for group in self._stores] if self._host else []
@@ -235,7 +237,9 @@ class CoreService(core_pb2_grpc.CoreServicer):
                 try:
                     attempt = asked or self._host.read_index(group, left)
                     asked = None
-                    index = await asyncio.wrap_future(attempt)
+                    index = (
+                        attempt.result() if attempt.done() else await asyncio.wrap_future(attempt)
+                    )
                     generation = self._stores[group].generation
                     return core_pb2.GroupPosition(group=group, generation=generation, index=index)
                 except (Unavailable, TimeoutError) as error:

@@ -58,7 +58,7 @@ from quorepo.cluster.raft.interface import (
 from quorepo.cluster.raft.log_time import LogTime
 from quorepo.cluster.raft.promises import Promised, Promises
 from quorepo.cluster.raft.proposing import Commands
-from quorepo.cluster.raft.read_index import ReadIndex
+from quorepo.cluster.raft.read_index import Read, ReadIndex
 from quorepo.cluster.raft.reconfiguration import Membership
 from quorepo.cluster.raft.replication import Flow, Replication
 from quorepo.cluster.raft.snapshots import Snapshots
@@ -66,6 +66,11 @@ from quorepo.cluster.raft.wire import Message
 from quorepo.storage.errors import FatalError
 
 log = logging.getLogger(__name__)
+
+# In the current term, these messages change neither the log nor the leadership.
+_READ_MESSAGES = frozenset(
+    ("read_index_request", "read_index_reply", "leadership_ping", "leadership_pong")
+)
 
 
 class LeaderWait(Wait[str]):
@@ -157,6 +162,7 @@ class RaftGroup:
             hand_over=self.commands.hand_over,
             take_commands=self.commands.take_commands,
         )
+        self.has_read_news = False  # `serve_reads` or a turn has to follow
         self._connection_changes = 0
         self._transfer: Transfer | None = None
         self.due_at = engine.now  # the next turn, if nothing happens; on the monotonic clock
@@ -197,8 +203,15 @@ class RaftGroup:
         if message["type"] == "append_entries" and self.appending.answers_at_once(node, message):
             self._set_due()  # the next election is later now
             return False
+        is_read = message["type"] in _READ_MESSAGES and message["term"] == self.engine.current_term
         self._handlers[message["type"]](node, message)
-        return True
+        self.has_read_news |= is_read
+        return not is_read
+
+    def submit_read(self, read: Read) -> None:
+        """Takes a read of this node; `serve_reads` or a turn has to follow."""
+        self.reads.submit_read(read)
+        self.has_read_news = True
 
     def peer_connected(self, node: Node, now: float) -> None:
         self.engine.now = now
@@ -245,6 +258,13 @@ class RaftGroup:
         self._set_due()
         return True
 
+    def serve_reads(self, now: float) -> None:
+        """Replaces the turn if only reads have happened to the group since its last turn. Under
+        load, that is half of all turns."""
+        self.engine.now = now
+        self._send_news()
+        self._hand_over()
+
     def turn(self, now: float) -> None:
         """Does everything that is due. The host then syncs the journal and calls `after_sync`."""
         engine = self.engine
@@ -262,14 +282,22 @@ class RaftGroup:
             self.elections.note_election()
         engine.history.commit(engine.commit_index)
         self._note_leadership()
+        self._send_news()
+
+    def _send_news(self) -> None:
+        self.has_read_news = False
         self.reads.advance_reads()
-        if engine.is_leader:
+        if self.engine.is_leader:
             self.replication.replicate()
 
     def after_sync(self, now: float) -> None:
         """Sends the answers and hands over the entries that waited for the journal's sync."""
         self.engine.now = now
         self.appending.release_answers()
+        self._hand_over()
+
+    def _hand_over(self) -> None:
+        """Ends a turn: hands over the durable entries, and finds when the next turn is due."""
         self.commands.hand_over()
         self._more_due_at = self._find_due()
         self._set_due()

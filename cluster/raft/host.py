@@ -168,6 +168,9 @@ class RaftHost:
         due = self._due(now)
         for group in due:
             self._groups[group].turn(now)
+        for raft in self._groups.values():
+            if raft.has_read_news:
+                raft.serve_reads(now)
         # Followers write what they are sent while this node's own write is under way
         # (dissertation, 10.2.1).
         self._flush()
@@ -338,8 +341,7 @@ class RaftHost:
 
     def _submit_reads(self, reads: Reads) -> None:
         for group, read in reads.by_group.items():
-            self._touched.add(group)
-            self._groups[group].reads.submit_read(read)
+            self._groups[group].submit_read(read)
 
     def wait_for_leader(self, group: int, timeout_s: float) -> Future[str]:
         """The replica id of the leader; the future raises Unavailable after `timeout_s`."""
