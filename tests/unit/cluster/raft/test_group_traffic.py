@@ -85,8 +85,7 @@ def test_a_read_at_the_leader_soon_asks_the_others_when_one_is_silent(number: in
     assert cluster.now - started < 0.05
 
 
-def test_an_idle_group_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster, leader, _ = at_rest(7)
+def count_turns(monkeypatch: pytest.MonkeyPatch) -> list[float]:
     turns: list[float] = []
     turn = RaftGroup.turn
 
@@ -95,6 +94,21 @@ def test_an_idle_group_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -
         turn(group, now)
 
     monkeypatch.setattr(RaftGroup, "turn", counted)
+    return turns
+
+
+def test_a_read_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, followers = at_rest(12)
+    index = cluster.apply(leader, "first").index
+    cluster.run(0.5)
+    turns = count_turns(monkeypatch)
+    assert [cluster.result(cluster.read(node)) for node in (leader, *followers)] == [index] * 3
+    assert not turns
+
+
+def test_an_idle_group_needs_no_turn_anywhere(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster, leader, _ = at_rest(7)
+    turns = count_turns(monkeypatch)
     before = cluster.messages
     cluster.run(3 * cluster.config.leader_fallback_timeout_s)
     assert not turns
