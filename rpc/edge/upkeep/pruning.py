@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import dataclasses
+import hashlib
 import logging
 import random
 from collections.abc import Callable, Container, Sequence
@@ -48,13 +49,14 @@ from quorepo.storage.errors import NotFound, Unavailable
 from quorepo.storage.lfs_pointer import Pointer
 from quorepo.storage.logs import fields
 from quorepo.storage.packs.pack_set import describe
-from quorepo.storage.upkeep.upkeep_jobs import Prune, Retain
+from quorepo.storage.upkeep.upkeep_jobs import Prune, Pruned, Retain
 from quorepo.storage.upkeep.upkeep_plan import turn_of
 from quorepo.storage.verify.ingest import IngestResult
 
 log = logging.getLogger(__name__)
 
 _BUILDS_MAX = 3
+_WALKS_KEPT = 1000
 _PAUSE_S_MAX = 0.1  # between two attempts to order it; of random length, as pushes come
 _FILES_MAX = 20_000  # in one command; other entries wait while it is applied
 _FILE_BYTES = 34  # of one file in the command
@@ -84,6 +86,13 @@ class _Built:
     files_left: Sequence[bytes]  # do not fit into the command
 
 
+def _walk_key(job: Prune, digests: Sequence[bytes]) -> bytes:
+    """Equal for two repositories in which the job finds the same dead bytes."""
+    files = [file.oid for file in job.old_files]
+    lists = job.retain.tips, job.retain.recent, sorted(digests), sorted(job.old), files, job.unnamed
+    return b"".join(hashlib.sha256(b"".join(ids)).digest() for ids in lists)
+
+
 class Pruning:
     """Prunes repositories, on demand and by themselves."""
 
@@ -108,8 +117,11 @@ class Pruning:
         self._storage_config = storage_config
         self._storage = reads.reader(GROUP_STORAGE)
         self._looked_s: dict[str, float] = {}  # when repositories were looked at, Unix time
-        # Revisions at which everything was old and nothing dead: they stay that way.
+        # Revisions at which everything was old and too little dead: they stay that way.
         self._clean: dict[str, int] = {}
+        # The dead bytes that walks found, by `_walk_key`, the last used last. The forks of a
+        # template would otherwise walk the same history, one after the other.
+        self._walked: dict[bytes, int] = {}
 
     async def prune(
         self,
@@ -243,23 +255,32 @@ class Pruning:
             old_files=old_files,
             unnamed=unnamed,
         )
-        answer = await self._pack_switch.build(job, repository, new_bytes, progress)
-        dead_bytes = answer.dead_bytes
-        self._metrics.upkeep_dead_bytes.inc(dead_bytes)
-        log.info(
-            "looked for dead objects",
-            extra=fields(
-                repository=repository_id, dead_bytes=dead_bytes, of_bytes=all_bytes,
-                worth_it=bool(answer.removed),
-            ),
-        )  # fmt: skip
-        if not dead_bytes and not roots.recent and len(old) == len(roots.packs):
+        key = await asyncio.to_thread(_walk_key, job, digests)
+        answer = Pruned(self._walked.pop(key, job.dead_bytes_min))
+        if not wish.dead_part or answer.dead_bytes >= job.dead_bytes_min:
+            answer = await self._pack_switch.build(job, repository, new_bytes, progress)
+            self._tell(repository_id, answer, all_bytes)
+        self._walked[key] = answer.dead_bytes
+        if len(self._walked) > _WALKS_KEPT:
+            del self._walked[next(iter(self._walked))]
+        is_old = not roots.recent and (len(old), len(old_files)) == (len(roots.packs), len(files))
+        if is_old and answer.dead_bytes < job.dead_bytes_min:
             self._clean[repository_id] = roots.counter
         if not answer.removed and not answer.files:
             return None
         rows = [row for row in old if row.digest in answer.removed]
         now, later = answer.files[: self._files_max], answer.files[self._files_max :]
         return _Built(roots, before_ms, rows, answer.pack, answer.dropped, now, later)
+
+    def _tell(self, repository_id: str, answer: Pruned, all_bytes: int) -> None:
+        self._metrics.upkeep_dead_bytes.inc(answer.dead_bytes)
+        log.info(
+            "looked for dead objects",
+            extra=fields(
+                repository=repository_id, dead_bytes=answer.dead_bytes, of_bytes=all_bytes,
+                worth_it=bool(answer.removed),
+            ),
+        )  # fmt: skip
 
     async def _prove(
         self, view: RepositoryView, built: _Built, origin: Origin, progress: Progress

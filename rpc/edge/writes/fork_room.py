@@ -20,7 +20,7 @@ from quorepo.storage.disk.disk_space import INODES_KEY, RESERVE_KEY
 from quorepo.storage.disk.links import needs_copy
 from quorepo.storage.errors import StorageFull
 
-_FOLDER_BYTES, _FOLDER_INODES = 40 * 1024, 9  # of a bare repository
+_FOLDER_BYTES, _FOLDER_INODES = 32 * 1024, 7  # of a bare repository
 _ROW_BYTES = 120  # without a ref's name
 _WRITES = 2  # SQLite writes a row into its write-ahead log first
 _NODES = 5  # that may let as many forks pass at the same time

@@ -7,6 +7,7 @@ import random
 import threading
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 from support.edge import EdgeUnderTest
@@ -18,6 +19,7 @@ from support.waiting import eventually
 
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.storage.errors import Unavailable
+from quorepo.v1.repository_pb2 import ForkRepositoryRequest
 
 pytestmark = pytest.mark.thorough
 
@@ -199,6 +201,28 @@ def test_leader_prunes_by_itself_what_is_dead_for_long_enough(
             eventually(lambda: len(packs_of(server, "s")) <= 50, timeout_s=60, what="the other")
             assert 'kind="prune"' not in metrics(server)
         assert not is_gone()
+
+
+def test_forks_with_the_same_refs_and_packs_share_one_walk(work: WorkTree, tmp_path: Path) -> None:
+    with serving_api(tmp_path / "data", storage={"prune_grace_s": 0.0}) as api:
+        server, edge = api.under_test, api.under_test.edge
+        force_away(api, work, "r")  # too little for a prune
+        large = work.commit("large", {"noise": noise(20_000, 1)})
+        work.git("push", "--quiet", server.url("r"), "HEAD:refs/heads/large")
+        forks = ["same", "same-again", "shrunk"]
+        for fork in forks:
+            api.call(
+                api.repositories.ForkRepository, ForkRepositoryRequest(path="r", new_path=fork)
+            )
+        work.git("push", "--quiet", server.url("shrunk"), ":refs/heads/large")
+        work.git("push", "--quiet", server.url("r"), "HEAD:refs/heads/later")  # for log time
+        with mock.patch.object(edge.pack_switch, "build", wraps=edge.pack_switch.build) as walks:
+            for fork in forks:
+                use = mock.Mock(repository_id=view_of(api, fork).repository_id)
+                server.do(edge.pruning.look_after(use, fork, edge.origins.new("node:n1")))
+        assert walks.call_count == 2
+        kept = [bytes.fromhex(large) in view_of(api, fork).packs for fork in forks]
+        assert kept == [True, True, False]
 
 
 def test_leader_prunes_a_repository_that_is_pushed_to_all_the_time(
