@@ -4,7 +4,8 @@
     <target>/deleted/<id>/<path>.git     a deleted repository whose packs are still there
     <target>/unnamed/<id>.git            a repository whose path is unknown or fits no folder
 
-Needs no cluster. Repositories that shared a pack share its exported file.
+LFS files lie in each repository's `lfs/objects`, where git-lfs looks for them. Needs no cluster.
+Repositories that shared a pack or an LFS file share its exported file.
 """
 
 from __future__ import annotations
@@ -25,9 +26,11 @@ from dulwich.repo import Repo
 from quorepo.cluster.disk.stopped_disk import StoppedDisk, kept_stopped
 from quorepo.cluster.state import machine_repositories
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.lfs_lookups import lfs_files_page
 from quorepo.cluster.state.machine import load_position
 from quorepo.cluster.state.repository_row import Repository
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
+from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.errors import NO_ROOM, FatalError, Rejected
@@ -164,6 +167,7 @@ class _Writer:
             tips = [*refs, (b"HEAD", detached)] if detached else refs
             self.verdicts[content] = first_fault(folder, tips, object_format)
         faults = [self.verdicts[content], lacking and f"pack {lacking[0]} is missing or damaged"]
+        faults.append(self._write_lfs_files(repository.repository_id, folder / "lfs"))
         fault = "; ".join(str(one) for one in faults if one)
         return Exported(path, *key, is_deleted, str(folder), len(refs), fault)
 
@@ -186,6 +190,27 @@ class _Writer:
                     raise
         (folder := self.target / "unnamed" / f"{repository.repository_id}.git").mkdir(parents=True)
         return folder
+
+    def _write_lfs_files(self, repository_id: str, folder: Path) -> str:
+        """Returns the fault, if any. A damaged file goes to `bad`, as in git-lfs's own check."""
+        lacking, after = [], b""
+        while page := lfs_files_page(self.state, repository_id, after):
+            after = page[-1].oid
+            for oid in (row.oid for row in page):
+                name = oid.hex()
+                target = folder / "objects" / name[:2] / name[2:4] / name
+                target.parent.mkdir(parents=True, exist_ok=True)
+                if written := self.written.get(lfs_name(oid)):
+                    share(written, target, self.scratch / "copies")
+                elif _copied_whole(self.layout.lfs_path(oid), target, oid):
+                    self.written[lfs_name(oid)] = target
+                else:
+                    lacking.append(name)
+                    if target.exists():
+                        (folder / "bad").mkdir(exist_ok=True)
+                        target.rename(folder / "bad" / name)
+        more = f", and {len(lacking) - 1} more" if len(lacking) > 1 else ""
+        return f"LFS file {lacking[0]} is missing or damaged{more}" if lacking else ""
 
     def _write_pack(self, repository_id: str, digests: tuple[bytes, bytes], folder: Path) -> bool:
         """Whether pack and index are whole. A damaged file stays: most of it may be good."""

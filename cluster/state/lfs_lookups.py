@@ -111,6 +111,21 @@ def live_lfs_files(connection: Connection) -> Iterator[PackPlace]:
         after = page[-1].digest[1:]
 
 
+def live_lfs_rows(
+    connection: Connection, repository_id: str | None = None
+) -> Iterator[tuple[str, LfsRow]]:
+    """The files of all living or undeletable repositories, or of one, by oid; a shared file comes
+    with each of its repositories."""
+    if not has_lfs_tables(connection):
+        return
+    only, values = (
+        ("", ()) if repository_id is None else ("AND repository_id = ?", (repository_id,))
+    )
+    query = f"SELECT repository_id, oid, size, arrived_ms {_HOLDERS} WHERE {_LIVE} {only}"
+    for holder, *row in connection.execute(f"{query} ORDER BY oid, repository_id", values):
+        yield holder, LfsRow._make(row)
+
+
 def live_lfs_totals(connection: Connection) -> tuple[int, int]:
     """How many files `live_lfs_files` gives, and their bytes. SQLite reads the whole table."""
     if not has_lfs_tables(connection):

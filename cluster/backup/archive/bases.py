@@ -16,16 +16,23 @@ from pathlib import Path
 from typing import NamedTuple
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
-from quorepo.cluster.backup.archive.blob_copies import PACKS, Blob, download, upload
+from quorepo.cluster.backup.archive.blob_copies import (
+    LFS,
+    PACKS,
+    Blob,
+    PackPlaces,
+    download,
+    upload,
+    upload_packs,
+)
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
-from quorepo.cluster.backup.archive.chain import PackPlaces
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.needed_files import holdings, needed_files
 from quorepo.cluster.backup.archive.timelines import timeline_numbers
-from quorepo.cluster.backup.archive.vault import Archive, side_by_side
+from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.cluster.state.database import connect_reader
 from quorepo.cluster.state.machine import load_position
-from quorepo.cluster.state.pack_table import live_additions, live_packs
-from quorepo.internal.v1 import archive_pb2
+from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.failpoints import failpoint
 from quorepo.storage.logs import fields
 
@@ -51,7 +58,8 @@ class Stock:
         self._log = log
         self.purged = log.archive.purged()
         self._marks = log.archive.marks()
-        self._pieces = {one.name for one in log.archive.bucket.listing(PACKS)}
+        listing = log.archive.bucket.listing
+        self._pieces = {one.name for kind in (PACKS, LFS) for one in listing(kind)}
         self._segments: dict[int, set[int]] = {}
 
     def has(self, source: Source) -> bool:
@@ -83,10 +91,10 @@ def write_base(log: ArchivedLog, state: Path, places: PackPlaces, parts_max: int
                 catalog.unlink(missing_ok=True)
                 with contextlib.closing(Catalog(catalog)) as own:
                     lacking = _fill(own, known, Stock(log), connection, parts_max)
-                lost = _upload_packs(log.archive, lacking, places)
-                for _, source in lacking:
-                    known.add(source)
-        base.pack_bytes = sum(p.pack_bytes + p.index_bytes for _, p in live_additions(connection))
+                lost = upload_packs(log.archive, lacking, places)
+                for _, pack in lacking:
+                    known.add(Source(pack))
+        base.pack_bytes = sum(p.pack_bytes + p.index_bytes for _, p in needed_files(connection))
     failpoint("archive.base.after_packs")
     base.state.CopyFrom(_upload_file(log.archive, state))
     base.catalog.CopyFrom(_upload_file(log.archive, catalog))
@@ -144,32 +152,22 @@ def _fetch_newest_catalog(
 
 def _fill(
     own: Catalog, known: Catalog, stock: Stock, state: sqlite3.Connection, parts_max: int
-) -> list[tuple[str, Source]]:
+) -> list[tuple[str, log_pb2.PackAddition]]:
     """Enters the state's packs; returns those to upload, each with a repository that has it."""
     lacking = []
     # The cluster may still have a repository that was purged only from the archive.
-    wanted = {one.digest for one in live_packs(state) if one.repository_id not in stock.purged}
-    for repository_id, pack in live_additions(state):
+    wanted = {digest for holder, digest in holdings(state) if holder not in stock.purged}
+    for repository_id, pack in needed_files(state):
         if pack.digest not in wanted:
             continue
         sources = known.sources(pack.digest)
         if not 0 < len(sources) <= parts_max or not all(map(stock.has, sources)):
             sources = [Source(pack)]
-            lacking.append((repository_id, sources[0]))
+            lacking.append((repository_id, pack))
         for source in sources:
             own.add(source)
         own.add_merge(pack.digest, [source.pack.digest for source in sources])
     return lacking
-
-
-def _upload_packs(
-    archive: Archive, packs: list[tuple[str, Source]], places: PackPlaces
-) -> list[tuple[str, bytes]]:
-    def lost(item: tuple[str, Source]) -> tuple[str, bytes] | None:
-        key = item[0], item[1].pack.digest
-        return None if upload(archive, Blob.of_pack(item[1].pack), places(*key)) else key
-
-    return [key for key in side_by_side(lost, packs, 4) if key]
 
 
 def _upload_file(archive: Archive, path: Path) -> archive_pb2.BaseFile:

@@ -1,6 +1,6 @@
 """Blobs: large files in the archive, named by their digest.
 
-A blob is a pack with its index behind it, or a file of a base. It is stored in pieces,
+A blob is a pack with its index behind it, an LFS file, or a file of a base. It is stored in pieces,
 `<kind>/<2 hex>/<digest>.<copy>.<piece>`, because a conditional write must fit into one request. So
 an interrupted upload also goes on where it stopped. Nothing is overwritten: if a copy is marked,
 the writer makes the next copy.
@@ -13,7 +13,7 @@ import dataclasses
 import hashlib
 import itertools
 import os
-from collections.abc import Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
@@ -21,10 +21,15 @@ from quorepo.cluster.backup.archive.derived_piece import upload_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.vault import Archive, side_by_side
 from quorepo.internal.v1 import archive_pb2, log_pb2
+from quorepo.storage.disk.lfs_files import lfs_oid
 
-PACKS, STATES = "packs", "states"
+PACKS, LFS, STATES = "packs", "lfs", "states"
 PIECE_BYTES = 8 * 1024**2  # part of the format
 _PIECES_AT_ONCE = 4
+_SMALL_BYTES = 1024**2
+
+# Where this disk may have the files of a pack's blob, given a repository id and a digest.
+PackPlaces = Callable[[str, bytes], Iterable[Sequence[Path]]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -36,6 +41,8 @@ class Blob:
 
     @classmethod
     def of_pack(cls, pack: log_pb2.PackAddition) -> Blob:
+        if oid := lfs_oid(pack.digest):
+            return cls(LFS, ((oid, pack.pack_bytes),))
         return cls(PACKS, ((pack.digest, pack.pack_bytes), (pack.index_digest, pack.index_bytes)))
 
     @classmethod
@@ -90,10 +97,25 @@ def upload(archive: Archive, blob: Blob, places: Iterable[Sequence[Path]]) -> bo
 
         def send(number: int) -> bool:
             piece = _read_piece(blob, files, number * PIECE_BYTES)
-            return archive.create(pieces[number], piece, compress=blob.kind != PACKS)
+            return archive.create(pieces[number], piece, compress=blob.kind == STATES)
 
         list(side_by_side(send, lacking, _PIECES_AT_ONCE))
     return True
+
+
+def upload_packs(
+    archive: Archive, packs: Sequence[tuple[str, log_pb2.PackAddition]], places: PackPlaces
+) -> list[tuple[str, bytes]]:
+    """Uploads each pack of a repository. Returns those that neither disk nor archive has."""
+
+    def lost(item: tuple[str, log_pb2.PackAddition]) -> tuple[str, bytes] | None:
+        key = item[0], item[1].digest
+        return None if upload(archive, Blob.of_pack(item[1]), places(*key)) else key
+
+    small = (item for item in packs if item[1].pack_bytes <= _SMALL_BYTES)
+    large = (item for item in packs if item[1].pack_bytes > _SMALL_BYTES)
+    done = itertools.chain(side_by_side(lost, small), side_by_side(lost, large, 4))
+    return [key for key in done if key]
 
 
 def has_content(blob: Blob, paths: Sequence[Path]) -> bool:

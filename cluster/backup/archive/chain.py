@@ -6,26 +6,22 @@ the next segment; the others read that segment and go on behind it.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
-from pathlib import Path
+from collections.abc import Sequence
 
 from quorepo.cluster.backup.archive.archived_log import (
     SEGMENT_ENTRIES_MAX,
     ArchivedLog,
     segment_digest,
 )
-from quorepo.cluster.backup.archive.blob_copies import Blob, upload
+from quorepo.cluster.backup.archive.blob_copies import PackPlaces, upload_packs
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
-from quorepo.cluster.backup.archive.vault import side_by_side
+from quorepo.cluster.backup.archive.needed_files import lfs_addition
 from quorepo.cluster.raft.interface import Entry
 from quorepo.cluster.state.commands import command_scope, decode_command
 from quorepo.cluster.state.machine_packs import pack_problem
 from quorepo.cluster.state.shared_entries import commands_in
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.failpoints import failpoint
-
-# Where this disk may have the pack and the index, given a repository id and a digest.
-PackPlaces = Callable[[str, bytes], Iterable[Sequence[Path]]]
 
 
 def is_blob(archived: archive_pb2.ArchivedPack) -> bool:
@@ -70,15 +66,11 @@ class Chain:
         """
         assert entries[0].index == self.last_index + 1
         segment = _segment_of(entries[:SEGMENT_ENTRIES_MAX])
-        blobs = {one.pack.digest: one for one in segment.packs if is_blob(one)}
-        kept = list(side_by_side(self._upload, blobs.values(), 4))
+        blobs = {p.pack.digest: (p.repository_id, p.pack) for p in segment.packs if is_blob(p)}
+        lost = upload_packs(self.log.archive, list(blobs.values()), self._places)
         failpoint("archive.segment.after_packs")
         self._write(segment)
-        return [digest for digest, is_kept in zip(blobs, kept, strict=True) if not is_kept]
-
-    def _upload(self, archived: archive_pb2.ArchivedPack) -> bool:
-        places = self._places(archived.repository_id, archived.pack.digest)
-        return upload(self.log.archive, Blob.of_pack(archived.pack), places)
+        return [digest for _, digest in lost]
 
     def _write(self, segment: archive_pb2.Segment) -> None:
         segment.first_index, segment.previous_digest = self.last_index + 1, self._digest
@@ -114,6 +106,7 @@ def _move_packs(data: bytes, segment: archive_pb2.Segment) -> bytes:
     lists += [(merge.added, False), (command.prune.added, False)]
     # Apply judges each list by itself, and must refuse a faulty list again.
     packs = [pack for one, inline in lists if not pack_problem(one, inline=inline) for pack in one]
+    packs += [lfs_addition(file.oid, file.size) for file in command.add_lfs_files.files]
     if not packs:
         return data
     # Only a single result holds exactly the objects of its parts.

@@ -1,4 +1,4 @@
-"""Fetches the packs of a rebuilt state. A merged pack comes back as its parts."""
+"""Fetches the packs and LFS files of a rebuilt state. A merged pack comes back as its parts."""
 
 from __future__ import annotations
 
@@ -20,14 +20,17 @@ from quorepo.cluster.backup.archive.blob_copies import (
 from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.derived_piece import fetch_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.replay import Rebuilt
 from quorepo.cluster.backup.archive.vault import side_by_side
 from quorepo.cluster.state.machine_packs import add_packs
-from quorepo.cluster.state.pack_table import live_additions
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.packs.pack_roots import ROOTS_OBJECTS_MIN
 
 _LARGE_AT_ONCE = 8  # each has several pieces under way
+_BATCH_BYTES = 64 * 1024**2
+_BLOCK_BYTES = 4096
 
 
 class Fetched(NamedTuple):
@@ -48,7 +51,7 @@ def plan_packs(
     """
     state, wanted = rebuilt.state, {}
     state.execute("BEGIN")
-    for _, pack in list(live_additions(state, repository_id)):
+    for _, pack in list(needed_files(state, repository_id)):
         if is_held(pack.digest):
             continue
         # A later base may have uploaded a pack that this catalog does not know.
@@ -66,8 +69,10 @@ def plan_packs(
     return list(wanted.values())
 
 
-def fetched_paths(folder: Path, digest: bytes) -> tuple[Path, Path]:
-    """The pack and its index. They have the same names in a node's quarantine."""
+def fetched_paths(folder: Path, digest: bytes) -> tuple[Path, ...]:
+    """The LFS file, or the pack and its index under their names in a node's quarantine."""
+    if oid := lfs_oid(digest):
+        return (folder / f"{oid.hex()}.lfs",)
     return folder / f"{digest.hex()}.pack", folder / f"{digest.hex()}.idx"
 
 
@@ -83,6 +88,28 @@ def fetch_packs(log: ArchivedLog, sources: Iterable[Source], folder: Path) -> It
     fetch = functools.partial(_fetch, log, folder)
     for fetched in chain(side_by_side(fetch, large, _LARGE_AT_ONCE), side_by_side(fetch, small)):
         yield from fetched
+
+
+def disk_bytes(source: Source) -> int:
+    """The room that the fetched files take."""
+    return source.pack.pack_bytes + source.pack.index_bytes + 2 * _BLOCK_BYTES
+
+
+def batches_of(sources: Iterable[Source]) -> Iterator[list[Source]]:
+    """For a caller that drops each batch before it fetches the next.
+
+    Two sources of one pack never share a batch, because their files have the same name.
+    """
+    batch: dict[bytes, Source] = {}
+    size_bytes = 0
+    for source in sorted(sources, key=lambda one: (one.timeline, one.segment)):
+        if size_bytes >= _BATCH_BYTES or source.pack.digest in batch:
+            yield list(batch.values())
+            batch, size_bytes = {}, 0
+        batch[source.pack.digest] = source
+        size_bytes += disk_bytes(source)
+    if batch:
+        yield list(batch.values())
 
 
 def _has_many_pieces(source: Source) -> bool:

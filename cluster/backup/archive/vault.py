@@ -17,7 +17,7 @@ from quorepo.cluster.backup.archive.sealing import Sealer, read_keys
 
 MARKS = "marks"
 _PURGES = "purges"
-_FOLDERS = ("timelines", "log", "packs", "states", "verifications", "leases", MARKS, _PURGES)
+_FOLDERS = ("timelines", "log", "packs", "lfs", "states", "verifications", "leases", MARKS, _PURGES)
 
 M = TypeVar("M", bound=Message)
 A = TypeVar("A")

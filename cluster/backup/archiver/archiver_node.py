@@ -21,6 +21,7 @@ from quorepo.cluster.state.machine import load_position
 from quorepo.internal.v1 import archiver_pb2, core_pb2, core_pb2_grpc
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout, pack_copies
+from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import Unavailable
 
 _CALL_TIMEOUT_S = 30.0
@@ -111,8 +112,11 @@ class OwnNode:
             return load_position(copied).applied_index
 
     def places(self, group: int, repository_id: str, digest: bytes) -> Iterator[Sequence[Path]]:
-        """Where a pack and its index may be. Apply moves them meanwhile, one after the other."""
+        """Where an LFS file, or a pack and its index, may be. Apply moves those two meanwhile."""
         layout = GroupLayout(self._data_dir, group)
+        if oid := lfs_oid(digest):
+            yield [layout.lfs_path(oid)]
+            return
         known = [
             layout.pack_paths(repository_id, digest),
             *layout.pack_paths_elsewhere(repository_id, digest),

@@ -12,7 +12,7 @@ from collections.abc import Container
 from pathlib import Path
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
-from quorepo.cluster.backup.archive.blob_copies import PACKS, Blob, download
+from quorepo.cluster.backup.archive.blob_copies import LFS, PACKS, Blob, download
 from quorepo.cluster.backup.archive.catalog import Catalog
 from quorepo.cluster.backup.archive.chain import is_blob
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
@@ -73,7 +73,7 @@ class NeededObjects:
         count = len(self._seen) if is_full else min(_SAMPLE, len(self._seen))
         unlisted, listed = self._unseen.union(random.sample(list(self._seen), count)), 0
         if len(unlisted) > _SINGLE_LOOKS_MAX and is_full:
-            for folder in (PACKS, f"{self._log.folder}/segments"):
+            for folder in (PACKS, LFS, f"{self._log.folder}/segments"):
                 if any(name.startswith(folder) for name in unlisted):
                     for one in bucket.listing(folder):
                         unlisted.discard(one.name)

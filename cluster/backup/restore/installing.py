@@ -18,6 +18,7 @@ from quorepo.cluster.raft.entries import NO_OP, encode_entry
 from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.generations import install
+from quorepo.cluster.state.lfs_lookups import live_lfs_files, live_lfs_page
 from quorepo.cluster.state.machine import Position
 from quorepo.cluster.state.pack_table import live_packs
 from quorepo.storage.disk.layout import (
@@ -27,6 +28,7 @@ from quorepo.storage.disk.layout import (
     fsync_dir,
     promote_packs,
 )
+from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.disk.links import share
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.failpoints import failpoint
@@ -47,7 +49,7 @@ class Installable(Protocol):
 def install_packs(
     data_dir: Path, rebuilt: Installable, fetched: Path, lost: Container[bytes] = ()
 ) -> None:
-    """Links the state's packs into their repositories, durably, except the `lost` packs.
+    """Links the state's packs and LFS files into their places, durably, except the `lost`.
 
     `fetched` is the folder of `fetch_packs`, on the same file system. It must not be the
     quarantine, where a node trusts every file. It keeps its files, for a second run. A pack that is
@@ -55,6 +57,7 @@ def install_packs(
     """
     layout = GroupLayout(data_dir, rebuilt.position.group)
     layout.create()
+    _install_lfs_files(layout, rebuilt.state, fetched, lost)
     places = list(live_packs(rebuilt.state))
     if not places:
         return
@@ -74,6 +77,23 @@ def install_packs(
         if place.digest.hex() in with_derived:
             link_derived(fetched, targets[0], place.digest, layout.copies)
     promote_packs(layout, held)
+    sync_file_system(layout.state_dir)
+
+
+def _install_lfs_files(
+    layout: GroupLayout, state: Connection, fetched: Path, lost: Container[bytes]
+) -> None:
+    if not live_lfs_page(state):
+        return
+    sync_file_system(layout.state_dir)  # a node trusts a file that has its final name
+    layout.lfs.mkdir(mode=0o700, exist_ok=True)
+    for place in live_lfs_files(state):
+        oid = lfs_oid(place.digest)
+        assert oid is not None
+        if place.digest not in lost and not (target := layout.lfs_path(oid)).exists():
+            failpoint("restore.install.before_link")
+            target.parent.mkdir(mode=0o700, exist_ok=True)
+            share(fetched_paths(fetched, place.digest)[0], target, layout.copies)
     sync_file_system(layout.state_dir)
 
 

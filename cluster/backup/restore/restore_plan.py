@@ -12,6 +12,7 @@ from pathlib import Path
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.needed_files import holdings
 from quorepo.cluster.backup.archive.replay import (
     LATEST,
     Moment,
@@ -29,6 +30,8 @@ from quorepo.cluster.backup.restore.draft import Draft
 from quorepo.cluster.backup.restore.revocations import Narrowing, carry_revocations
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.commands import DIRECTORY_GROUP
+from quorepo.cluster.state.lfs_lookups import live_lfs_rows
+from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.errors import NotFound
 
 CAUSE = "restore"
@@ -89,15 +92,18 @@ class Plan:
     def damaged(self, lost: Mapping[bytes, str]) -> dict[str, str]:
         """The paths of the repositories that need a lost pack, each with a pack's fault."""
         query = (
-            "SELECT repository_id, coalesce(deleted_path, repository_id) || ' (deleted)'"
-            " FROM packs JOIN repositories USING (repository_id) WHERE digest = ?"
+            "SELECT coalesce(deleted_path, repository_id) || ' (deleted)' FROM repositories"
+            " WHERE repository_id = ?"
         )
-        return {
-            min(paths_of(self.draft.directory, key), default=deleted): fault
-            for state in self.draft.storage.values()
-            for digest, fault in lost.items()
-            for key, deleted in state.execute(query, (digest,))
-        }
+        damaged = {}
+        for state in self.draft.storage.values() if lost else ():
+            for key, digest in holdings(state):
+                if digest in lost:
+                    (deleted,) = state.execute(query, (key,)).fetchone()
+                    damaged[min(paths_of(self.draft.directory, key), default=deleted)] = lost[
+                        digest
+                    ]
+        return damaged
 
     def last_whole_ms(self, lost: Mapping[bytes, str]) -> int | None:
         """The last moment before the missing entries and packs, if the archive reaches that far."""
@@ -110,6 +116,7 @@ class Plan:
                     " ON t.repository_id = p.repository_id AND counter = added_counter"
                 )
                 ends += [time_ms for digest, time_ms in rows if digest in lost]
+            ends += [r.arrived_ms for _, r in live_lfs_rows(state) if lfs_name(r.oid) in lost]
         last_ms = min(ends, default=0) - 1
         reaches = (any(s.time_ms <= last_ms for s in starts(g.log)) for g in self.groups.values())
         return last_ms if all(reaches) else None

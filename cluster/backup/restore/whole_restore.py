@@ -21,7 +21,7 @@ from typing import Any
 from quorepo.cluster.backup.archive.bases import Stock
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.cluster.backup.archive.replay import LATEST, Moment, time_text
-from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths
+from quorepo.cluster.backup.archive.unpacking import disk_bytes, fetch_packs, fetched_paths
 from quorepo.cluster.backup.archive.vault import side_by_side
 from quorepo.cluster.backup.restore.installing import install_packs, install_state
 from quorepo.cluster.backup.restore.own_archive import OwnArchive
@@ -225,9 +225,9 @@ class _Run:
             folder = self._scratch(group).quarantine
             present = set(os.listdir(folder)) if folder.exists() else ()
             total += sum(
-                pack.pack_bytes + pack.index_bytes + 2 * _BLOCK_BYTES
-                for pack, _, _ in sources
-                if f"{pack.digest.hex()}.pack" not in present
+                disk_bytes(source)
+                for source in sources
+                if fetched_paths(folder, source.pack.digest)[0].name not in present
             )
         return total
 

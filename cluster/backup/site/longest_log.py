@@ -15,6 +15,7 @@ from pathlib import Path
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.needed_files import needed_files
 from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, time_text
 from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
 from quorepo.cluster.packs.gate import packs_inside
@@ -167,7 +168,7 @@ class LongestLog(ScratchState):
         # Only a base's catalog knows where the archive has an old pack that this disk lost.
         if self._log and not self._fetch(self._catalog, have, folder) and self._rebuilt:
             self._fetch(self._rebuilt.catalog, have, folder)
-        return {pack.digest for _, pack in live_additions(self.state)} - have
+        return {pack.digest for _, pack in needed_files(self.state)} - have
 
     def _fetch(self, catalog: Catalog, have: set[bytes], folder: Path) -> bool:
         """Adds to `have`. Returns whether every pack came."""

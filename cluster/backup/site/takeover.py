@@ -19,6 +19,7 @@ from typing import Any
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable, ArchiveUnusable
+from quorepo.cluster.backup.archive.needed_files import holdings
 from quorepo.cluster.backup.archive.succession import longest_lease_s, supersede
 from quorepo.cluster.backup.archive.timelines import owner_of
 from quorepo.cluster.backup.archive.vault import Archive
@@ -35,10 +36,10 @@ from quorepo.cluster.members.lost_majority import Recovering, Survivor, copy_sta
 from quorepo.cluster.raft.votes import VoteFile
 from quorepo.cluster.state.access_lookups import paths_of
 from quorepo.cluster.state.machine_membership import CANCELLED, CANCELLING, RUNNING
-from quorepo.cluster.state.pack_table import live_packs
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.disk.inventory import packs_anywhere
 from quorepo.storage.disk.layout import GroupLayout, write_durably
+from quorepo.storage.disk.lfs_files import lfs_folders, lfs_name, lfs_oids_in
 from quorepo.storage.disk.syncing import sync_file_system
 from quorepo.storage.empty_disk_advice import advice_to_empty
 from quorepo.storage.errors import Rejected
@@ -218,11 +219,11 @@ class Takeover:
             for group, log in logs.items():
                 scratch = GroupLayout(self._scratch, group)
                 scratch.quarantine.mkdir(mode=0o700, parents=True, exist_ok=True)
-                held = packs_anywhere(GroupLayout(self._data_dir, group))
+                held = _held(GroupLayout(self._data_dir, group))
                 lost = log.gather_packs(held, scratch.quarantine)
                 merge_smallest_packs(log.state, scratch, self._settings.limits, lost | held)
                 install_packs(self._data_dir, log, scratch.quarantine, lost)
-                damaged.update(p.repository_id for p in live_packs(log.state) if p.digest in lost)
+                damaged.update(key for key, digest in holdings(log.state) if digest in lost)
             paths = (min(paths_of(draft.directory, key), default=key) for key in damaged)
             return report | {"damaged": sorted(paths)}
 
@@ -254,6 +255,11 @@ def _missing(gain: Gain, committed: Committed) -> str:
     if not missing and known > gain.log_ends_at:
         missing = f"entries {gain.log_ends_at + 1} to {known}, which another old member knows of"
     return missing and f"group {gain.group}: {missing}"
+
+
+def _held(layout: GroupLayout) -> set[bytes]:
+    files = (oid for folder in lfs_folders(layout) for oid in lfs_oids_in(folder))
+    return packs_anywhere(layout).union(map(lfs_name, files))
 
 
 def _state_in(folder: Path, group: int) -> Path:

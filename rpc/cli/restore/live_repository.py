@@ -24,6 +24,14 @@ def live_refs(client: Client, path: str) -> dict[bytes, str]:
     return {ref.name: ref.oid for ref in client.refs.list(path)}
 
 
+def live_lfs_files(client: Client, path: str) -> set[bytes]:
+    """Empty for a caller who may not list the files: a second upload of a file does no harm."""
+    try:
+        return {bytes.fromhex(one.oid_sha256) for one in client.lfs.files(path)}
+    except errors.PermissionDenied:
+        return set()
+
+
 def head_of(live: Repository) -> bytes:
     """In the form of `ArchivedRepository.head`."""
     return live.detached_head_oid.encode() or live.head

@@ -7,15 +7,19 @@ from typing import Literal
 
 from quorepo import Client
 from quorepo.cluster.backup.archive.catalog import Source
+from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.unpacking import plan_packs
+from quorepo.cluster.state.lfs_lookups import lfs_totals
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.live_repository import (
     head_of,
     lacking_objects,
+    live_lfs_files,
     live_refs,
     live_repository,
 )
+from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import AlreadyExists, Rejected
 from quorepo.types import RefChange, Repository
 
@@ -33,8 +37,12 @@ class Plan:
     live: Repository | None  # None: the path is free
     changes: list[RefChange]
     lacking: set[str]  # the values of refs and HEAD whose objects are not there
-    sources: list[Source]  # the packs to fetch
+    sources: list[Source]  # the packs and LFS files to fetch
     notes: list[str] = dataclasses.field(default_factory=list)
+
+    @property
+    def lfs_files(self) -> list[Source]:
+        return [one for one in self.sources if is_lfs(one.pack)]
 
     @property
     def moves_head(self) -> bool:
@@ -54,7 +62,7 @@ class Plan:
     def action(self) -> Literal["create", "update", "none"]:
         if self.live is None:
             return "create"
-        return "update" if self.changes or self.moves_head else "none"
+        return "update" if self.changes or self.moves_head or self.lfs_files else "none"
 
     @property
     def fetch_bytes(self) -> int:
@@ -82,7 +90,14 @@ def compare(client: Client, former: ArchivedRepository, path: str) -> Plan:
     lacking = {*then.values(), former.detached_head} - {*now.values(), ""}
     if live and live.pack_count:
         lacking = lacking_objects(client, path, lacking)
-    sources = plan_packs(former.group, former.row.repository_id) if lacking else []
+    key = former.row.repository_id
+    has_files = live and lfs_totals(former.group.state, key).files
+    files = live_lfs_files(client, path) if has_files else set()
+
+    def is_held(digest: bytes) -> bool:
+        return oid in files if (oid := lfs_oid(digest)) else not lacking
+
+    sources = plan_packs(former.group, key, is_held)
     return Plan(former, path, live, changes, lacking, sources)
 
 

@@ -13,15 +13,20 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from quorepo import Client, errors
+from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.derived_piece import link_derived
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import time_text
-from quorepo.cluster.backup.archive.unpacking import Fetched, fetch_packs
+from quorepo.cluster.backup.archive.unpacking import Fetched, batches_of, fetch_packs, fetched_paths
+from quorepo.cluster.backup.archive.vault import side_by_side
+from quorepo.cluster.state.lfs_lookups import lfs_files_among
 from quorepo.rpc.cli.restore.archived_state import ArchivedRepository
 from quorepo.rpc.cli.restore.live_repository import in_batches, live_repository
 from quorepo.rpc.cli.restore.object_push import ObjectPush
 from quorepo.rpc.cli.restore.repository_plan import Plan, compare
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.storage.errors import Rejected, Unavailable
 from quorepo.storage.git.refnames import check_new_name
 from quorepo.storage.packs.pack_set import PackSet
@@ -34,6 +39,7 @@ _BREAKS = (Unavailable, errors.Unavailable, errors.OutcomeUnknown, errors.Unauth
 # An open pack takes up to two file descriptors, and a lookup may ask every pack.
 _OPEN_PACKS_MAX = 48
 _NAMED_MAX = 5
+_UPLOADS_AT_ONCE, _UPLOAD_S = 8, 6 * 3600.0
 
 
 @dataclasses.dataclass(slots=True)
@@ -59,6 +65,9 @@ class Restorer:
         now = self.client.repositories.get(plan.path)
         if now.repository_id != plan.former.row.repository_id:
             raise Rejected(f"another repository took the path {plan.path!r} meanwhile")
+        self._send_lfs_files(
+            plan, folder
+        )  # first, because a push must find the files that it names
         if plan.lacking:
             left = ObjectPush(self.client, plan, objects, folder).send(atomic=True)
         if left:
@@ -101,12 +110,28 @@ class Restorer:
         if plan.lacking:
             left = ObjectPush(client, plan, objects, folder).send(atomic=False)
         in_batches(lambda batch: self._set_refs(path, batch), left)
+        # Last: once a repository has files, a push may name none that another LFS server has.
+        self._send_lfs_files(plan, folder)
         plan.live = client.repositories.get(path)  # an open HEAD has followed the branches
         self._set_head(plan)
         if not plan.has_settings:
             client.repositories.update(path, description=row.description, read_only=row.read_only)
-        if compare(client, former, path).action != "none":
+        if (left_over := compare(client, former, path)).changes or left_over.moves_head:
             raise Rejected(f"another writer changed {path!r} meanwhile")
+
+    def _send_lfs_files(self, plan: Plan, folder: Path) -> None:
+        """Raises ArchiveDamaged."""
+
+        def send(source: Source) -> None:
+            (file,) = fetched_paths(folder, source.pack.digest)
+            self.client.lfs.upload(plan.path, file, oid_sha256=file.stem, timeout_s=_UPLOAD_S)
+            file.unlink()
+
+        for batch in batches_of(plan.lfs_files):
+            if lost := [f for f in fetch_packs(plan.former.group.log, batch, folder) if f.fault]:
+                raise _damage(plan.former, lost)
+            list(side_by_side(send, batch, _UPLOADS_AT_ONCE))
+            self.on_bytes(sum(one.pack.pack_bytes for one in batch))
 
     def _drop(self, path: str) -> None:
         try:
@@ -141,7 +166,8 @@ def fetch_objects(plan: Plan, folder: Path, on_bytes: Callable[[int], None]) -> 
     layout.quarantine.mkdir(parents=True)
     layout.quarantine.with_name("info").mkdir()  # for derived files, as in a repository
     sizes, lost = {}, []
-    for fetched in fetch_packs(log, plan.sources, layout.quarantine):
+    packs = [one for one in plan.sources if not is_lfs(one.pack)]
+    for fetched in fetch_packs(log, packs, layout.quarantine):
         pack = fetched.source.pack
         sizes[pack.digest] = pack.pack_bytes
         on_bytes(pack.pack_bytes + pack.index_bytes)
@@ -176,14 +202,17 @@ def _damage(former: ArchivedRepository, lost: Sequence[Fetched]) -> ArchiveDamag
     step = "no earlier moment is known to work; try a moment after the next base"
     if since_ms > former.row.created_ms:
         step = f"the last moment before the damage is --at {time_text(since_ms - 1)}"
+    kind = "LFS files" if is_lfs(lost[0].source.pack) else "packs"
     return ArchiveDamaged(
-        f"the archive lacks packs of {former.path!r}: {'; '.join(faults[:_NAMED_MAX])}{more}",
+        f"the archive lacks {kind} of {former.path!r}: {'; '.join(faults[:_NAMED_MAX])}{more}",
         next_step=step,
     )
 
 
 def _added_ms(former: ArchivedRepository, digest: bytes) -> int:
     """When the repository first got the pack; 0 if its history does not tell."""
+    if oid := lfs_oid(digest):
+        return lfs_files_among(former.group.state, former.row.repository_id, [oid])[oid].arrived_ms
     row = former.group.state.execute(
         "SELECT time_ms FROM transactions WHERE repository_id = :id AND counter = ("
         " SELECT added_counter FROM packs WHERE repository_id = :id AND digest = :digest UNION"

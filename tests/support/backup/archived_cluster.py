@@ -16,6 +16,7 @@ from quorepo.cluster.backup.archive.upkeep.trial_report import record_report
 from quorepo.cluster.backup.archive.upkeep.trial_restore import Scope, verify
 from quorepo.cluster.state.pack_table import live_additions
 from quorepo.internal.v1 import log_pb2
+from quorepo.storage.disk.lfs_files import lfs_name
 from quorepo.storage.packs.packfile import BLOB
 from support.backup.archives import ArchivedGroup
 from support.repositories.packing import PackWriter, object_id
@@ -83,6 +84,12 @@ class ArchivedCluster:
             members.append(transaction(tag, repository_id=id_of(path)))
         packs = [self.pack(*contents, inline=True)]
         self.storage.apply_entry(self.storage.log.shared(*members, packs=packs))
+        return self.flush()
+
+    def upload(self, path, content):
+        """An LFS file, compressed like a blob, so that `holds` and `restored` know it."""
+        oid = self.storage.upload(id_of(path), zlib.compress(content))
+        self._contents[lfs_name(oid)] = (content,)
         return self.flush()
 
     def merge(self, path):
@@ -171,11 +178,13 @@ class ArchivedCluster:
         self.push("gone", b"old and large", inline=False)
         self.push("app", b"small")
         self.push("gone", b"old and small")
+        self.upload("gone", b"old LFS file")
         self.base()
         self.delete("gone")
         self.pass_days(40)
         self.push("app", b"large", inline=False)
         self.merge("app")
+        self.upload("app", b"large")
         self.base()
         self.pass_days(20)
         moment = self.push("brief", b"brief", inline=False)

@@ -15,6 +15,7 @@ from quorepo.cluster.backup.archive.replay import LATEST, rebuild
 from quorepo.cluster.backup.archive.timelines import claim, timeline_name
 from quorepo.cluster.backup.archive.unpacking import fetched_paths
 from quorepo.internal.v1 import archive_pb2, log_pb2
+from quorepo.storage.disk.lfs_files import lfs_name
 from support.state.state_log import START_MS, Machine
 
 
@@ -49,6 +50,14 @@ class ArchivedGroup(Machine):
         pack_path.write_bytes(data)
         index_path.write_bytes(index)
         return pack
+
+    def upload(self, repository_id, data):
+        """Gives the repository an LFS file; returns its oid."""
+        oid = hashlib.sha256(data).digest()
+        fetched_paths(self.folder, lfs_name(oid))[0].write_bytes(data)
+        files = [{"oid": oid, "size": len(data)}]
+        assert not self.rejection(log_pb2.AddLfsFiles(repository_id=repository_id, files=files))
+        return oid
 
     def write_segment(self):
         """Archives the new entries; returns the name of the last segment."""

@@ -13,17 +13,25 @@ import itertools
 from pathlib import Path
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
-from quorepo.cluster.backup.archive.blob_copies import PACKS, STATES, Blob, download, stored_copies
+from quorepo.cluster.backup.archive.blob_copies import (
+    LFS,
+    PACKS,
+    STATES,
+    Blob,
+    download,
+    stored_copies,
+)
 from quorepo.cluster.backup.archive.bucket import INCOMING, Listed
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.needed_files import holdings
 from quorepo.cluster.backup.archive.replay import EMPTY, Moment, fetch_base, starts, timeline_at
 from quorepo.cluster.backup.archive.upkeep.base_intervals import all_logs, segments_between
 from quorepo.cluster.backup.archive.upkeep.marked_objects import COPY, delete_pieces, listed_copies
 from quorepo.cluster.backup.archive.upkeep.trial_report import verification_times
 from quorepo.cluster.backup.archive.vault import MARKS, Archive, side_by_side
 from quorepo.cluster.state.database import connect_writer
-from quorepo.cluster.state.pack_table import live_packs
+from quorepo.storage.disk.lfs_files import described
 
 WAIT_MS = 86_400_000
 
@@ -101,7 +109,7 @@ class _Planner:
         self._files = scratch / "state.sqlite3", scratch / "catalog.sqlite3"
         self.marks, self.logs = archive.marks(), all_logs(archive)
         # The candidates are listed before the needs are read, so a newer object is no candidate.
-        objects = listed_copies(archive, PACKS) | listed_copies(archive, STATES)
+        objects = listed_copies(archive, PACKS, LFS, STATES)
         for log in self.logs:
             for one in archive.bucket.listing(f"{log.folder}/segments"):
                 if one.name.rpartition("/")[2].isdecimal():
@@ -224,9 +232,9 @@ class _Planner:
             contextlib.closing(connect_writer(self._files[0])) as state,
             contextlib.closing(Catalog(self._files[1])) as catalog,
         ):
-            for digest in {p.digest for p in live_packs(state) if p.repository_id not in purged}:
+            for digest in {digest for holder, digest in holdings(state) if holder not in purged}:
                 if not all(self._exists(log, source) for source in catalog.sources(digest)):
-                    raise ArchiveDamaged(f"{log.base_name(stamp)} lacks the pack {digest.hex()}")
+                    raise ArchiveDamaged(f"{log.base_name(stamp)} lacks the {described(digest)}")
 
     def _exists(self, log: ArchivedLog, source: Source) -> bool:
         def has(name: str, pieces: list[str]) -> bool:

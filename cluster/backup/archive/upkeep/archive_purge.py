@@ -11,7 +11,7 @@ import dataclasses
 from pathlib import Path
 
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole
-from quorepo.cluster.backup.archive.blob_copies import PACKS
+from quorepo.cluster.backup.archive.blob_copies import LFS, PACKS, Blob
 from quorepo.cluster.backup.archive.bucket import Listed
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
 from quorepo.cluster.backup.archive.replay import rebuild, starts, timeline_at
@@ -19,7 +19,7 @@ from quorepo.cluster.backup.archive.upkeep.base_intervals import all_logs
 from quorepo.cluster.backup.archive.upkeep.marked_objects import delete_pieces, listed_copies
 from quorepo.cluster.backup.archive.upkeep.read_once import ReadOnce, read_once
 from quorepo.cluster.backup.archive.vault import Archive, side_by_side
-from quorepo.internal.v1 import archive_pb2
+from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.errors import InvalidArgument, NotFound, Rejected
 
 
@@ -136,8 +136,8 @@ def purge(archive: Archive, repository_id: str, scratch: Path) -> Purge:
 
 
 def _copies_of(archive: Archive, digests: set[bytes]) -> dict[str, list[Listed]]:
-    blobs = {f"{PACKS}/{digest.hex()[:2]}/{digest.hex()}" for digest in digests}
-    listed = listed_copies(archive, PACKS)
+    blobs = {Blob.of_pack(log_pb2.PackAddition(digest=digest)).name for digest in digests}
+    listed = listed_copies(archive, PACKS, LFS)
     copies = {copy: pieces for copy, pieces in listed.items() if copy.partition(".")[0] in blobs}
     unlisted = [f"{blob}.0" for blob in blobs if f"{blob}.0" not in copies]
     found = side_by_side(lambda copy: archive.bucket.exists(f"{copy}.0"), unlisted)

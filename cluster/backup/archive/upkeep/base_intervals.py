@@ -14,13 +14,17 @@ from typing import NamedTuple
 from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Hole, Stamp
 from quorepo.cluster.backup.archive.catalog import Catalog, Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged, ArchiveUnusable
+from quorepo.cluster.backup.archive.needed_files import holdings, lfs_addition, needed_files
 from quorepo.cluster.backup.archive.replay import EMPTY, fetch_base
 from quorepo.cluster.backup.archive.timelines import groups_of, timeline_numbers
 from quorepo.cluster.backup.archive.vault import Archive
+from quorepo.cluster.raft.interface import Entry
+from quorepo.cluster.state.commands import decode_command
 from quorepo.cluster.state.database import check_format, connect_writer
+from quorepo.cluster.state.effects import Applied
 from quorepo.cluster.state.export import export_lines
-from quorepo.cluster.state.machine import apply_entries
-from quorepo.cluster.state.pack_table import live_additions, live_packs
+from quorepo.cluster.state.lfs_lookups import live_lfs_rows
+from quorepo.cluster.state.machine import apply_entry
 from quorepo.internal.v1 import archive_pb2, log_pb2
 from quorepo.storage.errors import FatalError
 
@@ -125,9 +129,9 @@ class _Replayer:
             interval.base_fault, interval.is_bridged = str(fault), self._open is not None
         if self._open:
             state, catalog = self._open
-            packs = {pack.digest: pack for _, pack in live_additions(state)}
-            for place in live_packs(state):
-                _use(interval, catalog, place.repository_id, place.digest, packs.get(place.digest))
+            packs = {pack.digest: pack for _, pack in needed_files(state)}
+            for repository_id, digest in holdings(state):
+                _use(interval, catalog, repository_id, digest, packs.get(digest))
         for segment in segments_between(
             self._log, self._listed, interval.start, interval.end, hint
         ):
@@ -170,12 +174,28 @@ class _Replayer:
         entries = [entry for entry in self._log.entries(segment) if entry.index <= last]
         catalog.add_segment(self._log.timeline, segment)
         packs = {one.pack.digest: one.pack for one in segment.packs}
-        for entry, applied in zip(entries, apply_entries(state, entries), strict=True):
+        for entry in entries:
+            applied = apply_entry(state, entry)
             interval.reached_ms = max(interval.reached_ms, entry.time_ms)
             if applied.differs:
                 interval.differing.add(applied.differs)
             for repository_id, digest, _ in applied.promote:
                 _use(interval, catalog, repository_id, digest, packs.get(digest))
+            for repository_id, file in _lfs_files_given(state, entry, applied):
+                _use(interval, catalog, repository_id, file.digest, file)
+
+
+def _lfs_files_given(
+    state: sqlite3.Connection, entry: Entry, applied: Applied
+) -> Iterator[tuple[str, log_pb2.PackAddition]]:
+    """The LFS files that the last applied entry gave to a repository, by an upload or a fork."""
+    if applied.lfs_oids:
+        added = decode_command(entry.data).add_lfs_files
+        yield from ((added.repository_id, lfs_addition(f.oid, f.size)) for f in added.files)
+    elif applied.source:
+        fork_id = decode_command(entry.data).fork_repository.repository_id
+        rows = live_lfs_rows(state, fork_id)
+        yield from ((fork_id, lfs_addition(row.oid, row.size)) for _, row in rows)
 
 
 def _use(

@@ -2,18 +2,19 @@
 
 from __future__ import annotations
 
+import itertools
 import re
 
 from quorepo.cluster.backup.archive.bucket import Listed
 from quorepo.cluster.backup.archive.vault import Archive
 
-COPY = re.compile(r"(?:packs|states)/[0-9a-f]{2}/(?P<digest>[0-9a-f]{64})\.[0-9]+")
+COPY = re.compile(r"(?:packs|lfs|states)/[0-9a-f]{2}/(?P<digest>[0-9a-f]{64})\.[0-9]+")
 
 
-def listed_copies(archive: Archive, kind: str) -> dict[str, list[Listed]]:
+def listed_copies(archive: Archive, *kinds: str) -> dict[str, list[Listed]]:
     """The pieces of each copy. Objects with foreign names are left out."""
     copies: dict[str, list[Listed]] = {}
-    for one in archive.bucket.listing(kind):
+    for one in itertools.chain.from_iterable(map(archive.bucket.listing, kinds)):
         copy, _, piece = one.name.rpartition(".")
         if COPY.fullmatch(copy) and piece.isdecimal():
             copies.setdefault(copy, []).append(one)

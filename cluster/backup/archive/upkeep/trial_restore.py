@@ -17,9 +17,16 @@ from quorepo.cluster.backup.archive.archived_log import ArchivedLog, Stamp
 from quorepo.cluster.backup.archive.blob_copies import Blob, download, stored_copies
 from quorepo.cluster.backup.archive.catalog import Source
 from quorepo.cluster.backup.archive.faults import ArchiveDamaged
+from quorepo.cluster.backup.archive.needed_files import is_lfs
 from quorepo.cluster.backup.archive.replay import Rebuilt, rebuild, starts, timeline_at
 from quorepo.cluster.backup.archive.timelines import timeline_name, timeline_numbers
-from quorepo.cluster.backup.archive.unpacking import fetch_packs, fetched_paths, plan_packs
+from quorepo.cluster.backup.archive.unpacking import (
+    batches_of,
+    disk_bytes,
+    fetch_packs,
+    fetched_paths,
+    plan_packs,
+)
 from quorepo.cluster.backup.archive.upkeep.base_intervals import (
     BaseInterval,
     Room,
@@ -35,8 +42,6 @@ from quorepo.storage.packs.pack_set import PackSet
 from quorepo.storage.packs.packfile import PackFile
 from quorepo.storage.upkeep.retention import retained_objects
 
-_BATCH_BYTES = 64 * 1024**2
-_BLOCK_BYTES = 4096
 _CLOCK_SKEW_MS = 60_000  # between the store and the nodes
 
 
@@ -147,18 +152,27 @@ class _Trial:
 
     def _check_repository(self, rebuilt: Rebuilt, repository_id: str) -> None:
         log, sources = rebuilt.log, plan_packs(rebuilt, repository_id)
+        packs = [one for one in sources if not is_lfs(one.pack)]
         with self._folder() as folder:
-            faults = self._fetch(log, sources, folder)
-            if not faults and (fault := _unreachable(rebuilt, repository_id, sources, folder)):
+            faults = self._fetch(log, packs, folder)
+            if not faults and (fault := _unreachable(rebuilt, repository_id, packs, folder)):
                 faults = [fault]
+        faults += self._read(log, [one for one in sources if is_lfs(one.pack)])
         for text in faults:
             from_ms, names = rebuilt.position.log_time_ms, self._names([repository_id])
             self._add(Finding(text, True, log.timeline, from_ms, None, names))
         self.report.repositories += not faults
 
+    def _read(self, log: ArchivedLog, sources: list[Source]) -> list[str]:
+        """Returns the faults. It keeps no file, and reads none that this trial has read."""
+        for batch in batches_of(one for one in sources if _key(log, one) not in self._faults):
+            with self._folder() as folder:
+                self._fetch(log, batch, folder)
+        return [fault for one in sources if (fault := self._faults[_key(log, one)])]
+
     def _fetch(self, log: ArchivedLog, sources: list[Source], folder: Path) -> list[str]:
         """Returns the faults."""
-        self._room(sum(map(_disk_bytes, sources)))
+        self._room(sum(map(disk_bytes, sources)))
         faults = []
         for source, fault in fetch_packs(log, sources, folder):
             self._room(0)  # the node writes to this disk too
@@ -225,10 +239,7 @@ class _Trial:
         uses = [
             use for use in interval.uses.values() if use.repository_ids.difference(self._purged)
         ]
-        new = [use.source for use in uses if _key(log, use.source) not in self._faults]
-        for batch in _batches(new):
-            with self._folder() as folder:
-                self._fetch(log, batch, folder)
+        self._read(log, [use.source for use in uses])
         until_ms = interval.end.time_ms if interval.end else None
         for use in uses:
             if fault := self._faults[_key(log, use.source)]:
@@ -302,23 +313,6 @@ def _key(log: ArchivedLog, source: Source) -> tuple[int, bytes, int, int]:
     return log.group, source.pack.digest, source.timeline, source.segment
 
 
-def _disk_bytes(source: Source) -> int:
-    return source.pack.pack_bytes + source.pack.index_bytes + 2 * _BLOCK_BYTES
-
-
-def _batches(sources: list[Source]) -> Iterator[list[Source]]:
-    """Two sources of one pack never share a batch, because their files have the same name."""
-    batch: dict[bytes, Source] = {}
-    size_bytes = 0
-    for source in sorted(sources, key=lambda one: (one.timeline, one.segment)):
-        if size_bytes >= _BATCH_BYTES or source.pack.digest in batch:
-            yield list(batch.values())
-            batch, size_bytes = {}, 0
-        batch[source.pack.digest] = source
-        size_bytes += _disk_bytes(source)
-    yield list(batch.values())
-
-
 def _unreachable(rebuilt: Rebuilt, repository_id: str, sources: list[Source], folder: Path) -> str:
     """Names an object that a ref reaches and the packs lack; empty if there is none."""
     state, key = rebuilt.state, (repository_id,)
@@ -327,7 +321,10 @@ def _unreachable(rebuilt: Rebuilt, repository_id: str, sources: list[Source], fo
     tips = [oid for (oid,) in state.execute("SELECT oid FROM refs WHERE repository_id = ?", key)]
     kind, digests = ObjectFormat.from_number(number), (one.pack.digest for one in sources)
     try:
-        packs = PackSet([PackFile(*fetched_paths(folder, d), d, kind) for d in digests], kind)
+        paths = {digest: fetched_paths(folder, digest) for digest in digests}
+        packs = PackSet(
+            [PackFile(pack, index, d, kind) for d, (pack, index) in paths.items()], kind
+        )
         retained_objects(packs, filter(None, [detached, *tips]), (), PackSet((), kind))
     except (CorruptPack, DamagedPack) as fault:
         return fault.message

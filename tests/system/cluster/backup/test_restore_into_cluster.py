@@ -6,7 +6,8 @@ from datetime import UTC, datetime
 
 import pytest
 from support.demo import Demo
-from support.git import clone, refs_of
+from support.git import refs_of
+from support.git_lfs import LfsTree
 from support.waiting import eventually
 
 pytestmark = pytest.mark.system
@@ -14,13 +15,14 @@ pytestmark = pytest.mark.system
 PATH = "team/app"
 
 
-def test_a_moment_comes_back_after_a_consolidation_and_a_prune(tmp_path, work):
+def test_a_moment_comes_back_after_a_consolidation_and_a_prune(tmp_path):
+    work = LfsTree(tmp_path / "work")
     archive = (tmp_path / "archive").as_uri()
     options = f"--set=backup.url={archive}", "--set=storage.sweep_interval_s=1"
     with Demo(tmp_path / "demo", *options) as demo:
         url = demo.url("n1", PATH)
         for content in ("small", os.urandom(200_000), "small again"):
-            work.commit("change", {"file": content})
+            work.commit("change", {"file": content, "file.bin": content})
             work.git("push", url, "main")
         demo.cli("repo", "optimize", PATH)
         demo.cli("backup", "now")
@@ -38,7 +40,9 @@ def test_a_moment_comes_back_after_a_consolidation_and_a_prune(tmp_path, work):
         assert json.loads(demo.cli(*restore, "--at", at, "-o", "json").stdout)["fetch_bytes"]
         for path, refs in (("team/old", then), ("team/pruned", now), (PATH, then)):
             assert refs_of(demo.url("n2", path)) == refs
-            clone(demo.url("n3", path), tmp_path / path)
+            cloned = LfsTree(tmp_path / path, url=demo.url("n3", path))
+            cloned.git("lfs", "fetch", "--all")
+            assert (cloned.path / "file.bin").read_bytes() == (cloned.path / "file").read_bytes()
 
         # A purge that is the log's last entry frees the disks too, and binds restores.
         demo.cli("repo", "delete", PATH, "--yes")

@@ -9,6 +9,7 @@ import pytest
 from support.commands import run_quorepo
 from support.demo import Demo
 from support.git import WorkTree, git, refs_in
+from support.git_lfs import LfsTree
 
 import quorepo
 
@@ -30,10 +31,10 @@ def content_of(folder):
 def cut(tmp_path_factory):
     """The state has forgotten the last pushes, and the files of small packs are torn."""
     folder = tmp_path_factory.mktemp("export")
-    work, sha256 = WorkTree(folder / "work"), WorkTree(folder / "sha256", object_format="sha256")
+    work, sha256 = LfsTree(folder / "work"), WorkTree(folder / "sha256", object_format="sha256")
     with Demo(folder / "demo", "--set", 'git.hidden_refs=["refs/keep"]', nodes=1) as demo:
         node, config = demo.nodes["n1"], demo.directory / "config/n1.toml"
-        first = work.commit("large", {"large": random.Random(0).randbytes(300_000)})
+        first = work.commit("large", {"large": random.Random(0).randbytes(300_000), "a.bin": "a"})
         work.git("tag", "--annotate", "--message=Release", "v1")
         sha256.commit("longer ids")
         sha256.git("push", "-q", demo.url("n1", "other/sha256"), "main")
@@ -49,7 +50,7 @@ def cut(tmp_path_factory):
         states.mkdir()
         for path in node.data_dir.glob("groups/1/state.*"):
             shutil.copy(path, states)
-        last = work.commit("only in the journal")
+        last = work.commit("only in the journal", {"b.bin": "b"})
         work.git("push", "-q", demo.url("n1", "team/app"), "main")
         demo.kill("n1")
         assert export(config, folder / "first").returncode == 0
@@ -84,6 +85,8 @@ def test_every_acknowledged_push_is_exported_and_the_disk_stays_as_it_is(cut, tm
     for folder in folders.values():
         git("--git-dir", folder, "fsck", "--strict")
         git("--git-dir", folder, "rev-parse", "--verify", "HEAD")
+    cloned = LfsTree(tmp_path / "clone", url=(tmp_path / "out/team/app.git").as_uri()).path
+    assert [(cloned / name).read_text() for name in ("a.bin", "b.bin")] == ["a", "b"]
     assert sorted(path.name for path in (tmp_path / "out").iterdir()) == [
         "deleted", "other", "team", "unnamed",
     ]  # fmt: skip
@@ -111,6 +114,14 @@ def test_each_repository_that_is_not_whole_is_named(cut, copied, tmp_path):
     assert {line.split()[2] for line in named} == {"team/app", "team/gone", LONG}
     assert all("is unreadable" in line for line in named)
     assert "keep the data directory" in done.stderr
+
+
+def test_a_damaged_lfs_file_is_named_and_set_aside(cut, copied, tmp_path):
+    oid = hashlib.sha256(b"b").hexdigest()
+    next(copied.rglob(oid)).write_text("c")
+    done = export(cut[0], tmp_path / "out")
+    assert (done.returncode, done.stdout.count(f"LFS file {oid} is missing or")) == (6, 1)
+    assert [path.parent.name for path in (tmp_path / "out").rglob(oid)] == ["bad"]
 
 
 def test_a_damaged_journal_leaves_what_the_state_has(cut, copied, tmp_path):

@@ -35,7 +35,9 @@ def test_it_marks_and_deletes_a_day_later(site, root):
     run(site)
     assert site.restored("app", first)
     assert site.holds(b"old and large")
+    assert site.holds(b"old LFS file")
     run(site, in_days=2)
+    assert not site.holds(b"old LFS file")
     assert not site.holds(b"old and large")
     assert not site.holds(b"old and small")
     assert site.restored("brief", kept) == {b"brief"}

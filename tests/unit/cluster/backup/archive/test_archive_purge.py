@@ -65,6 +65,35 @@ def test_shared_packs_stay_until_their_last_repository_is_purged(site, inline):
     assert not site.verify().findings
 
 
+def test_lfs_files_go_with_their_last_repository(site):
+    site.push("leak", b"pointers")
+    site.upload("leak", b"shared")
+    forked = site.fork("leak", "fork")  # it lives between two bases
+    site.delete("fork")
+    site.upload("leak", b"secret")
+    site.delete("leak")
+    site.base()
+    assert purged(site, "leak").sharing == {id_of("fork")}
+    assert not site.holds(b"secret")
+    assert site.restored("fork", forked) == {b"pointers", b"shared"}
+    purged(site, "fork")
+    assert not site.holds(b"shared")
+    assert not site.verify().findings
+
+
+def test_an_lfs_file_with_the_bytes_of_a_pack_is_another_object(site):
+    site.push("leak", b"secret", inline=False)
+    (pack,) = site.folder.glob("*.pack")
+    site.push("app", b"pointers")
+    site.storage.upload(id_of("app"), pack.read_bytes())
+    site.delete("leak")
+    site.base()
+    assert [path.name for path in site.files("packs/*/*")] == [f"{pack.stem}.0.0"]
+    assert not purged(site, "leak").sharing
+    assert [path.parts[-3] for path in site.files(f"{pack.stem}.0.0")] == ["lfs"]
+    assert not site.verify().findings
+
+
 def test_a_segment_that_cannot_be_rewritten_is_named(site):
     site.push("leak", b"secret")
     site.delete("leak")

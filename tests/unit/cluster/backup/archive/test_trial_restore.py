@@ -55,18 +55,25 @@ def test_a_base_heals_the_present_and_lost_moments_are_still_told(site, harm, se
         harm(path)
     assert not site.verify(record=True).passed
     site.base()
+    # A trial misses a file that only damaged records name. The next trial finds it.
+    if not (report := site.verify(Scope(), record=True)).passed:
+        assert all(one.text.startswith("lfs/") for one in report.findings if one.fails)
+        site.base()
     assert site.verify(Scope()).passed
     assert site.restored("app") == {b"small", b"large", b"last"}
     report = site.verify()
     assert (report.passed, report.present_is_sound) == (False, True)
 
 
-def test_a_finding_names_repositories_and_moments(site):
+@pytest.mark.parametrize("kind", ["packs", "lfs"])
+def test_a_finding_names_repositories_and_moments(site, kind):
     site.push("other", b"other")
     pushed = site.push("app", b"large", inline=False)
+    if kind == "lfs":
+        pushed = site.upload("app", b"file")
     site.fork("app", "fork")
     site.base()
-    flip_byte(*site.files("packs/*/*"))
+    flip_byte(*site.files(f"{kind}/*/*"))
     (finding,) = site.verify(record=True).findings
     assert finding.repositories == {"app", "fork"}
     assert finding.moments == f"timeline 1 from {time_text(pushed.time_ms)} until its end"

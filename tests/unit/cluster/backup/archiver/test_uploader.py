@@ -39,6 +39,7 @@ from quorepo.cluster.state.generations import create_first, state_path
 from quorepo.internal.v1 import archiver_pb2, log_pb2
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import store_lfs_files
 from quorepo.storage.errors import StorageFull
 
 
@@ -72,6 +73,12 @@ class Node(OwnNode):
         change = update("refs/heads/main", self.read_index(1) + 1, any_old=True)
         self.machine.push(change, packs=[pack])
         return digest
+
+    def upload(self):
+        oid = hashlib.sha256(data := os.urandom(20)).digest()
+        store_lfs_files(self.layout, {oid: data})
+        added = log_pb2.AddLfsFiles(repository_id=REPOSITORY, files=[{"oid": oid, "size": 20}])
+        assert not self.machine.rejection(added)
 
     def lead(self, cluster_id="own", **config):
         """As a new process, or the next leader."""
@@ -162,13 +169,14 @@ def test_two_uploaders_write_one_log(node, log):
     node.check_restores()
 
 
-@pytest.mark.parametrize("kind", ["segments", "packs", "bases", "states", "timelines", "*"])
+@pytest.mark.parametrize("kind", ["segments", "packs", "lfs", "bases", "states", "timelines", "*"])
 @pytest.mark.parametrize("leader", ["same", "lists", "next"])
 def test_backup_now_replaces_what_the_store_lost(node, root, kind, leader, monkeypatch):
     if leader == "lists":
         monkeypatch.setattr(needed_objects, "_SINGLE_LOOKS_MAX", 0)
     led = back_up(node.lead())
     node.push()
+    node.upload()
     back_up(led)
     for folder in [path for path in root.rglob(kind) if path.is_dir()]:
         shutil.rmtree(folder, ignore_errors=True)

@@ -12,6 +12,7 @@ from support.backup.lost_cluster import LostCluster, NewNode, contents, id_of
 from support.every_failpoint import at_every_failpoint
 from support.state.state_log import command, oid
 
+from quorepo.cluster.backup.archive.blob_copies import PIECE_BYTES
 from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.timelines import read_timeline, timeline_numbers
 from quorepo.cluster.disk.identity import NodeIdentity
@@ -21,6 +22,7 @@ from quorepo.cluster.raft.journal import Journal
 from quorepo.cluster.state.levels import LEVEL
 from quorepo.internal.v1 import log_pb2
 from quorepo.rpc.cli.main import root
+from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.errors import FatalError
 
 
@@ -72,6 +74,21 @@ def test_a_moment_comes_back_as_a_new_cluster(lost, node, app):
     assert not node.rows("SELECT name FROM nodes UNION SELECT name FROM node_marks")
     assert node.restore("--at", moment) == report
     assert "holds repositories or users" in node.refusal("--yes")
+
+
+def test_lfs_files_come_back_and_a_lost_file_is_named(lost, node, app):
+    files = [b"", b"app 1", bytes(PIECE_BYTES + 1)]  # the second has the bytes of the pack
+    oids = [lost.storage.upload(id_of("app"), one) for one in files]
+    moment = lost.save()
+    last = lost.storage.upload(id_of("app"), b"last")
+    lost.save()
+    next(lost.root.glob(f"lfs/*/{last.hex()}*")).unlink()
+    told = node.refusal("--yes")
+    assert f"app: lfs/{last.hex()[:2]}/{last.hex()}" in told
+    assert (advised := re.search(r"--at (\S+)", told)[1]) >= moment
+    assert node.restore("--at", advised)["whole"]
+    assert [GroupLayout(node.data, 1).lfs_path(one).read_bytes() for one in oids] == files
+    assert packs_of(node) == [b"app 1"]
 
 
 def test_a_moment_before_the_archive_is_refused_and_the_named_one_works(node, app):

@@ -31,6 +31,7 @@ from quorepo.rpc.cli.main import root
 from quorepo.rpc.config import node_config
 from quorepo.storage import failpoints
 from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import store_lfs_files
 from quorepo.storage.errors import Rejected
 from quorepo.storage.limits import StorageLimits
 
@@ -160,6 +161,18 @@ def test_a_pack_that_the_disk_lost_comes_from_the_archive(lost):
     shutil.rmtree(GroupLayout(disk, 1).repository(REPOSITORY))
     lost.recover(disk)
     assert pushes(disk) == "ab"
+
+
+def test_lfs_files_come_from_the_disk_or_the_archive(lost, root):
+    lost.push("a")
+    held = lost.group.upload(REPOSITORY, b"held")
+    layout = GroupLayout(disk := lost.survivor(), 1)
+    store_lfs_files(layout, {held: b"held"})
+    later = lost.group.upload(REPOSITORY, b"later")
+    lost.group.write_segment()
+    next(root.glob(f"lfs/*/{held.hex()}*")).unlink()
+    assert lost.recover(disk)["damaged"] == []
+    assert [layout.lfs_path(oid).read_bytes() for oid in (held, later)] == [b"held", b"later"]
 
 
 def test_a_pack_that_is_nowhere_is_reported_and_stops_a_planned_switch(lost, root):
