@@ -39,6 +39,11 @@ class LfsServiceStub:
                 request_serializer=quorepo_dot_v1_dot_lfs__pb2.ListLfsFilesRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_lfs__pb2.ListLfsFilesResponse.FromString,
                 _registered_method=True)
+        self.UploadLfsFile = channel.stream_unary(
+                '/quorepo.v1.LfsService/UploadLfsFile',
+                request_serializer=quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileResponse.FromString,
+                _registered_method=True)
 
 
 class LfsServiceServicer:
@@ -52,6 +57,15 @@ class LfsServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def UploadLfsFile(self, request_iterator, context):
+        """Gives an existing repository a file, under the rights and limits of an upload by git-lfs. It is
+        answered when a majority has the file. The content names the file, so a repeat needs no request
+        id. An upload makes no revision.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LfsServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -59,6 +73,11 @@ def add_LfsServiceServicer_to_server(servicer, server):
                     servicer.ListLfsFiles,
                     request_deserializer=quorepo_dot_v1_dot_lfs__pb2.ListLfsFilesRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_lfs__pb2.ListLfsFilesResponse.SerializeToString,
+            ),
+            'UploadLfsFile': grpc.stream_unary_rpc_method_handler(
+                    servicer.UploadLfsFile,
+                    request_deserializer=quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -88,6 +107,33 @@ class LfsService:
             '/quorepo.v1.LfsService/ListLfsFiles',
             quorepo_dot_v1_dot_lfs__pb2.ListLfsFilesRequest.SerializeToString,
             quorepo_dot_v1_dot_lfs__pb2.ListLfsFilesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def UploadLfsFile(request_iterator,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.stream_unary(
+            request_iterator,
+            target,
+            '/quorepo.v1.LfsService/UploadLfsFile',
+            quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileRequest.SerializeToString,
+            quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -35,6 +35,11 @@ class LfsServiceStub:
     """The files that a repository stores, in the order of their ids. A file has no path of its own:
     BlobService.ListBlobs tells which paths of a commit point to it.
     """
+    UploadLfsFile: _grpc.StreamUnaryMultiCallable[_lfs_pb2.UploadLfsFileRequest, _lfs_pb2.UploadLfsFileResponse]
+    """Gives an existing repository a file, under the rights and limits of an upload by git-lfs. It is
+    answered when a majority has the file. The content names the file, so a repeat needs no request
+    id. An upload makes no revision.
+    """
 
 @_typing.type_check_only
 class LfsServiceAsyncStub(LfsServiceStub):
@@ -42,6 +47,11 @@ class LfsServiceAsyncStub(LfsServiceStub):
     ListLfsFiles: _aio.UnaryUnaryMultiCallable[_lfs_pb2.ListLfsFilesRequest, _lfs_pb2.ListLfsFilesResponse]  # type: ignore[assignment]
     """The files that a repository stores, in the order of their ids. A file has no path of its own:
     BlobService.ListBlobs tells which paths of a commit point to it.
+    """
+    UploadLfsFile: _aio.StreamUnaryMultiCallable[_lfs_pb2.UploadLfsFileRequest, _lfs_pb2.UploadLfsFileResponse]  # type: ignore[assignment]
+    """Gives an existing repository a file, under the rights and limits of an upload by git-lfs. It is
+    answered when a majority has the file. The content names the file, so a repeat needs no request
+    id. An upload makes no revision.
     """
 
 class LfsServiceServicer(metaclass=_abc_1.ABCMeta):
@@ -53,6 +63,17 @@ class LfsServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_lfs_pb2.ListLfsFilesResponse, _abc.Awaitable[_lfs_pb2.ListLfsFilesResponse]]:
         """The files that a repository stores, in the order of their ids. A file has no path of its own:
         BlobService.ListBlobs tells which paths of a commit point to it.
+        """
+
+    @_abc_1.abstractmethod
+    def UploadLfsFile(
+        self,
+        request_iterator: _MaybeAsyncIterator[_lfs_pb2.UploadLfsFileRequest],
+        context: _ServicerContext,
+    ) -> _typing.Union[_lfs_pb2.UploadLfsFileResponse, _abc.Awaitable[_lfs_pb2.UploadLfsFileResponse]]:
+        """Gives an existing repository a file, under the rights and limits of an upload by git-lfs. It is
+        answered when a majority has the file. The content names the file, so a repeat needs no request
+        id. An upload makes no revision.
         """
 
 def add_LfsServiceServicer_to_server(servicer: LfsServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -425,7 +425,10 @@ class Edge:
             CommitService(self.guard, self.history, self.views, config.api),
             BlobService(self.guard, self.history, self.reads, self.views, config.api),
             DiffService(self.guard, self.history, self.views, config.api),
-            LfsService(self.guard, self.reads, self.views, config.api),
+            LfsService(
+                self.guard, self.lfs_files, self.reads, self.views, self.metrics, config.api,
+                config.limits,
+            ),
             EventService(
                 event_paths, self.guard, self.reads, self.visible_refs, self.visible_repositories,
                 self.stopping, self.metrics, config.api,

@@ -39,7 +39,7 @@ _BREAKS = (Unavailable, errors.Unavailable, errors.OutcomeUnknown, errors.Unauth
 # An open pack takes up to two file descriptors, and a lookup may ask every pack.
 _OPEN_PACKS_MAX = 48
 _NAMED_MAX = 5
-_UPLOADS_AT_ONCE, _UPLOAD_S = 8, 6 * 3600.0
+_UPLOADS_AT_ONCE = 8
 
 
 @dataclasses.dataclass(slots=True)
@@ -124,7 +124,7 @@ class Restorer:
 
         def send(source: Source) -> None:
             (file,) = fetched_paths(folder, source.pack.digest)
-            self.client.lfs.upload(plan.path, file, oid_sha256=file.stem, timeout_s=_UPLOAD_S)
+            self.client.lfs.upload(plan.path, file, oid_sha256=file.stem)
             file.unlink()
 
         for batch in batches_of(plan.lfs_files):

@@ -2,12 +2,19 @@
 
 from __future__ import annotations
 
+import hashlib
+import os
+from collections.abc import Iterator
+from pathlib import Path
+
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.by_name import taken
 from quorepo.rpc.client.lfs_types import LfsFile
 from quorepo.rpc.client.literals import Consistency
 from quorepo.v1 import lfs_pb2 as pb
+
+_CHUNK_BYTES = 256 * 1024
 
 
 class Lfs:
@@ -28,3 +35,32 @@ class Lfs:
             consistency,
         )
         return Listing(call)
+
+    async def upload(
+        self,
+        repository: str,
+        file: str | os.PathLike[str],
+        *,
+        oid_sha256: str,
+        timeout_s: float | None = None,
+    ) -> None:
+        """Gives a repository the file whose content has this SHA-256, in hex. A repeat is harmless.
+
+        Raises:
+            InvalidArgument: the content has another SHA-256; nothing was stored.
+            OSError: the file cannot be read.
+        """
+        first = pb.UploadLfsFileRequest()
+        first.header.repository, first.header.oid_sha256 = repository, oid_sha256
+        first.header.size = os.stat(file).st_size
+
+        def messages() -> Iterator[pb.UploadLfsFileRequest]:
+            yield first
+            digest = hashlib.sha256()
+            with Path(file).open("rb") as content:
+                while chunk := content.read(_CHUNK_BYTES):
+                    digest.update(chunk)
+                    yield pb.UploadLfsFileRequest(chunk=chunk)
+            yield pb.UploadLfsFileRequest(sha256=digest.digest())
+
+        await self._calls.upload(first, messages, timeout_s=timeout_s)

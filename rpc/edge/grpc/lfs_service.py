@@ -3,15 +3,23 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import AsyncIterator
 
 from quorepo.cluster.state.lfs_lookups import lfs_files_page
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
+from quorepo.rpc.edge.grpc.byte_streams import ByteRequest
 from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, revision_message, timestamp
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.views import Views
+from quorepo.rpc.edge.lfs.content import LfsFile
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
+from quorepo.rpc.edge.request.uploads import Incoming
 from quorepo.storage.errors import PermissionDenied
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.names import normalize_path
 from quorepo.v1 import lfs_pb2, lfs_pb2_grpc
 
 _PAGE_SIZE = 100
@@ -22,9 +30,12 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
     """See protos/quorepo/v1/lfs.proto."""
 
     guard: Guard
+    lfs_files: LfsFiles
     reads: Reads
     views: Views
+    metrics: EdgeMetrics
     api: ApiSection
+    limits: StorageLimits
 
     async def ListLfsFiles(
         self, request: lfs_pb2.ListLfsFilesRequest, context: Context
@@ -53,3 +64,18 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
             next_page_token=key.token(rows[size - 1].oid) if len(rows) > size else "",
             revision=revision_message(view),
         )
+
+    async def UploadLfsFile(
+        self, requests: AsyncIterator[lfs_pb2.UploadLfsFileRequest], context: Context
+    ) -> lfs_pb2.UploadLfsFileResponse:
+        """The same upload as over HTTP."""
+        request = ByteRequest(requests, "UploadLfsFile")
+        header = await request.header()
+        path = normalize_path(header.repository)
+        await self.guard.authorize("write", path)
+        file = LfsFile.checked(header.oid_sha256, header.size)
+        received = self.metrics.bytes_received.labels("lfs").inc
+        incoming = Incoming(request.chunks(), self.limits.request_idle_s, received)
+        incoming.expect(self.limits.request_bytes_per_s_min)
+        await self.lfs_files.receive(path, file, incoming)
+        return lfs_pb2.UploadLfsFileResponse()

@@ -10,7 +10,15 @@ from typing import Any
 import grpc
 from google.protobuf.descriptor import MethodDescriptor
 
-from quorepo.v1 import commit_pb2, import_pb2, operation_pb2, ref_pb2, repository_pb2, transfer_pb2
+from quorepo.v1 import (
+    commit_pb2,
+    import_pb2,
+    lfs_pb2,
+    operation_pb2,
+    ref_pb2,
+    repository_pb2,
+    transfer_pb2,
+)
 from support.edge import TOKEN
 from support.grpc_api import Api, Refused
 
@@ -77,6 +85,7 @@ def good_writes(path: str, oid: str) -> dict[str, Any]:
         "ImportRepository": import_pb2.ImportRepositoryRequest(
             path="new/import", url="https://git.example.org/app.git"
         ),
+        "UploadLfsFile": lfs_pb2.UploadLfsFileRequest.Header(repository=path, oid_sha256="1" * 64),
         "UploadPack": transfer_pb2.TransferHeader(repository=path),
         "ReceivePack": transfer_pb2.TransferHeader(repository=path),
     }

@@ -8,6 +8,7 @@ import pytest
 from support import cli
 from support.edge import TOKEN
 from support.grpc_api import serving_api
+from support.levels import raise_level
 from support.waiting import eventually
 
 import quorepo
@@ -17,6 +18,7 @@ from quorepo.cluster.backup.archive.replay import time_text
 from quorepo.cluster.backup.archive.timelines import claim
 from quorepo.cluster.backup.archive.vault import Archive
 from quorepo.internal.v1 import archive_pb2
+from quorepo.storage.disk.lfs_files import lfs_oid
 from quorepo.types import RefUpdate
 
 
@@ -37,6 +39,8 @@ class ArchivedEdge:
 
     def places(self, repository_id, digest):
         layout = self.api.under_test.edge.reads.layout(1)
+        if oid := lfs_oid(digest):
+            return [[layout.lfs_path(oid)]]
         elsewhere = layout.pack_paths_elsewhere(repository_id, digest)
         return [layout.pack_paths(repository_id, digest), *elsewhere]
 
@@ -107,4 +111,5 @@ def site(tmp_path_factory):
         ) as api,
         quorepo.Client(api.under_test.edge.config.listen.grpc, token=TOKEN) as client,
     ):
+        raise_level(api.under_test)
         yield ArchivedEdge(api, client, folder)

@@ -10,7 +10,9 @@ from types import SimpleNamespace
 import pytest
 from support.access import add_user
 from support.git import WorkTree, clone
+from support.lfs_http import Lfs, named
 
+from quorepo import errors
 from quorepo.cluster.backup.archive.blob_copies import Blob
 from quorepo.rpc.cli.backup.archive_options import ArchiveOptions
 from quorepo.rpc.cli.restore import repositories as restore_repositories
@@ -403,3 +405,31 @@ def test_a_recent_moment_waits_for_the_archive(site, app, oids, monkeypatch):
     monkeypatch.setattr(Backup, "status", lambda _: status)
     monkeypatch.setattr(Backup, "now", lambda _, timeout_s: site.moment())
     assert site.restore(app, "now")["changes"] == []
+
+
+def test_a_copy_gets_the_lfs_files_of_its_moment(site, work, app, oids):
+    elsewhere = "version https://git-lfs.github.com/spec/v1\noid sha256:{oid}\nsize {size}\n"
+    work.commit("of another server", {"old.bin": elsewhere.format(**named(b"not here"))})
+    site.push(work, app)
+    files, address = [b"", b"small", os.urandom(600_000)], site.api.under_test.address
+    for content in files:
+        Lfs(address, app).upload(content)
+    moment = site.moment()
+    Lfs(address, app).upload(b"later")
+    site.moment()
+    assert site.restore(app, moment, "--as", f"{app}2")["lfs_files"] == 3
+    assert [Lfs(address, f"{app}2").download(one) for one in files] == files
+    assert len(list(site.client.lfs.files(f"{app}2"))) == 3
+    assert site.restore(app, moment, "--as", f"{app}2")["action"] == "none"
+    oid = named(b"small")["oid"]
+    with site.without(f"lfs/{oid[:2]}/{oid}.0.0"):
+        told = site.refusal(app, moment, "--as", f"{app}3")
+    assert "lacks LFS files" in told
+    assert site.restore(app, advised_moment(told), "--as", f"{app}3")["lfs_files"] == 1
+
+
+def test_an_upload_through_the_api_with_another_hash_leaves_nothing(site, app, oids, tmp_path):
+    (file := tmp_path / "file").write_bytes(b"one")
+    with pytest.raises(errors.InvalidArgument, match="have the SHA-256"):
+        site.client.lfs.upload(app, file, oid_sha256=named(b"two")["oid"])
+    assert not list(site.client.lfs.files(app))

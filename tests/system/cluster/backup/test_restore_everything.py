@@ -11,6 +11,7 @@ from support.backup.lost_cluster import LostCluster, NewNode, contents
 from support.commands import run_quorepo
 from support.demo import Demo, free_base_port
 from support.git import WorkTree, clone, git, refs_in, refs_of
+from support.lfs_http import lfs_at
 from support.nodes.demo_access import PATH, git_status, new_user, push_app
 from support.waiting import eventually
 
@@ -19,11 +20,18 @@ pytestmark = pytest.mark.system
 QUOREPO = [sys.executable, "-m", "quorepo"]
 
 
+def lock(demo, node):
+    lfs = lfs_at(demo, node, PATH)
+    return lfs.ask("POST", f"/{PATH}.git/info/lfs/locks", '{"path": "a.bin"}', lfs.headers).status
+
+
 def test_the_rehearsal(tmp_path):
     archive = tmp_path / "archive"
     backup = ["--set", f'backup.url="{archive.as_uri()}"']
     with Demo(tmp_path / "old", *backup, nodes=1) as old:
         push_app(old, tmp_path / "work")
+        lfs_at(old, "n1", PATH).upload(b"content")
+        assert lock(old, "n1") == 201
         kept, gone = new_user(old), new_user(old)
         refs = refs_of(old.url("n1", PATH))
         moment = datetime.datetime.now(datetime.UTC).isoformat()
@@ -42,6 +50,8 @@ def test_the_rehearsal(tmp_path):
             assert sorted(one["role"] for one in group["replicas"]) == ["leader", "voter", "voter"]
         assert refs_of(new.url("n2", PATH)) == refs
         git("fsck", cwd=clone(new.url("n3", PATH), tmp_path / "clone"))
+        assert lfs_at(new, "n3", PATH).download(b"content") == b"content"
+        assert lock(new, "n2") == 409
         assert [git_status(new, "n2", user.token) for user in (kept, gone)] == [200, 401]
         work = WorkTree(tmp_path / "more", "more")
         work.commit("after the restore")
