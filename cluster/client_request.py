@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
-from quorepo.cluster.state.shared_entries import commands_in
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.logs import request_text
 
@@ -21,7 +20,8 @@ def requests_in(payload: bytes) -> list[str]:
     """`asked_as` of each request in a serialized command, as text for log lines. A command that
     does not parse gives one empty text."""
     try:
-        commands = commands_in(log_pb2.Command.FromString(payload))
+        command = log_pb2.Command.FromString(payload)
     except DecodeError:
         return [""]
-    return [request_text(asked_as(command)) for command in commands]
+    members = [member.command for member in command.shared_entry.members]
+    return [request_text(asked_as(one)) for one in members or [command]]
