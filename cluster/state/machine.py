@@ -258,9 +258,8 @@ def _apply_once(
             problem = "the request id is that of another caller's request"
             return Applied(result=rejection(log_pb2.REJECTION_REASON_FOREIGN_REQUEST, problem))
         return Applied(result=first)
-    problem = _outside_window(command, position.log_time_ms)
-    if problem is not None:
-        return Applied(result=rejection(log_pb2.REJECTION_REASON_REQUEST_EXPIRED, problem))
+    if (expired := _outside_window(command, position.log_time_ms)) is not None:
+        return Applied(result=rejection(log_pb2.REJECTION_REASON_REQUEST_EXPIRED, expired))
     context = Context(
         connection=connection,
         batch=batch,

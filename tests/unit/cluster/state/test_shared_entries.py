@@ -16,11 +16,13 @@ from support.state.state_log import (
     update,
 )
 
+from quorepo.cluster import apply
 from quorepo.cluster.state.commands import REQUEST_WINDOW_MS, check_command
 from quorepo.cluster.state.levels import level_of
 from quorepo.cluster.state.shared_entries import MEMBERS_MAX, results_in, share_entry
 from quorepo.internal.v1 import log_pb2
 from quorepo.storage.errors import InvalidArgument
+from quorepo.storage.logs import request_text
 
 
 @pytest.fixture
@@ -119,6 +121,14 @@ def test_old_answers_are_forgotten_faster_than_shared_entries_add_new_ones(machi
     machine.log.now_ms += 2 * REQUEST_WINDOW_MS
     share(machine, *(push(number, 1) for number in range(100)))
     assert rows(machine, "SELECT count(*) FROM requests") == [(100,)]
+
+
+def test_the_log_of_a_node_names_each_member_with_its_own_refusal(machine, caplog):
+    entry = machine.log.shared(push("a", 1), push("b", 2, must_create=True), requests=[1, 2])
+    with caplog.at_level("DEBUG", apply.log.name):
+        apply._tell([entry], [machine.apply_entry(entry).result])
+    told = [(line.fields["request"], bool(line.fields["refused"])) for line in caplog.records]
+    assert told == [(request_text(request_id(1)), False), (request_text(request_id(2)), True)]
 
 
 def member(body, in_packs=False, **changes):
