@@ -36,7 +36,8 @@ class StorageLimits:
         le=1 * MIB,
         description="A pack up to this size, including its index, travels in the log entry that "
         "adds it: one sync on each node makes both durable. A larger pack is copied to a majority "
-        "first. 0: every pack is copied first.",
+        "first. Small packs that wait together are joined, up to 1 MiB. 0: every pack is copied "
+        "first, and none is joined.",
     )
     push_objects_max: int = _limit(
         5_000_000,

@@ -7,11 +7,11 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support.access import add_user
+from support.access import add_user, revoke
 from support.edge import edge_config, running_edge
 from support.git import WorkTree, clone, git, refs_of
 from support.levels import raise_level
-from support.raw_http import ZERO, blob_entry, blob_id, commands, pack, push
+from support.raw_http import PUSH_TYPE, ZERO, blob_entry, blob_id, commands, pack, push, request
 from support.repositories.packing import PackWriter, copy, delta, insert, object_id, tag
 
 from quorepo.internal.v1 import log_pb2
@@ -201,6 +201,28 @@ def test_a_push_that_the_gate_refuses_leaves_no_object(server, client, app, toge
     assert "over 100" in refused
     assert members(server) == [3]
     assert not is_stored(server, app, bytes(101))
+
+
+def test_a_push_that_loses_its_right_in_a_shared_job_harms_no_other(
+    api, server, app, together, monkeypatch
+):
+    user, run = add_user(api, "write", app), server.edge.workers.run
+
+    async def revoking(job, *arguments):
+        assert len(job.jobs) == 3
+        await asyncio.to_thread(revoke, api, user.user, app)
+        return await run(job, *arguments)
+
+    def revoked():
+        body = commands(f"{ZERO} {blob_id(b'c')} refs/tags/c") + pack(blob_entry(b"c"))
+        headers = {"Content-Type": PUSH_TYPE, "Authorization": f"Bearer {user.token}"}
+        return request(server, "POST", f"/{app}/git-receive-pack", body, headers).body
+
+    monkeypatch.setattr(server.edge.workers, "run", revoking)
+    told = together(server, revoked, blob(server, app, "a"), blob(server, app, "b"), proposed=2)
+    assert b"ok refs/tags/c" not in told[0]
+    assert told[1:] == ["ok refs/tags/a", "ok refs/tags/b"]
+    assert not is_stored(server, app, b"c")
 
 
 def test_a_stale_push_harms_no_other(server, app, together):
