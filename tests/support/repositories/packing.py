@@ -208,7 +208,7 @@ class PackStore:
     def fsck(self, *tips: bytes) -> None:
         """git's own verdict on what is stored."""
         for number, oid in enumerate(tips):
-            (self.path / "refs" / "heads" / f"tip{number}").write_text(oid.hex() + "\n")
+            (self.path / "refs" / f"tip{number}").write_text(oid.hex() + "\n")
         git_bytes("fsck", "--full", "--strict", cwd=self.path)
         for index in self.path.glob("objects/pack/*.idx"):
             git_bytes("verify-pack", str(index), cwd=self.path)
