@@ -81,8 +81,11 @@ class ReadBlobRequest(_message.Message):
     REPOSITORY_FIELD_NUMBER: _builtins.int
     OID_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    LFS_FIELD_NUMBER: _builtins.int
     repository: _builtins.str
     oid: _builtins.str
+    lfs: _builtins.bool
+    """If the blob is a pointer of Git LFS, send its file instead; NOT_FOUND if the repository lacks it."""
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
     def __init__(
@@ -91,10 +94,11 @@ class ReadBlobRequest(_message.Message):
         repository: _builtins.str = ...,
         oid: _builtins.str = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        lfs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "oid", b"oid", "repository", b"repository"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "lfs", b"lfs", "oid", b"oid", "repository", b"repository"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -111,8 +115,12 @@ class ReadBlobResponse(_message.Message):
         OID_FIELD_NUMBER: _builtins.int
         SIZE_FIELD_NUMBER: _builtins.int
         REVISION_FIELD_NUMBER: _builtins.int
+        LFS_FIELD_NUMBER: _builtins.int
         oid: _builtins.str
         size: _builtins.int
+        """of all chunks"""
+        lfs: _builtins.bool
+        """the request's; a node before 0.4.0 leaves it false, and sends the pointer"""
         @_builtins.property
         def revision(self) -> _common_pb2.Revision: ...
         def __init__(
@@ -121,10 +129,11 @@ class ReadBlobResponse(_message.Message):
             oid: _builtins.str = ...,
             size: _builtins.int = ...,
             revision: _common_pb2.Revision | None = ...,
+            lfs: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["oid", b"oid", "revision", b"revision", "size", b"size"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["lfs", b"lfs", "oid", b"oid", "revision", b"revision", "size", b"size"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

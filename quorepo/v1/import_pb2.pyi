@@ -21,6 +21,30 @@ else:
 
 DESCRIPTOR: _descriptor.FileDescriptor
 
+class _LfsImportMode:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _LfsImportModeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LfsImportMode.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    LFS_IMPORT_MODE_UNSPECIFIED: _LfsImportMode.ValueType  # 0
+    """it brings the files that it can get, and warns of the others"""
+    LFS_IMPORT_MODE_REQUIRE: _LfsImportMode.ValueType  # 1
+    """it fails unless it gets every file"""
+    LFS_IMPORT_MODE_SKIP: _LfsImportMode.ValueType  # 2
+    """it looks for none"""
+
+class LfsImportMode(_LfsImportMode, metaclass=_LfsImportModeEnumTypeWrapper):
+    """What an import does about the files of Git LFS that the history points to."""
+
+LFS_IMPORT_MODE_UNSPECIFIED: LfsImportMode.ValueType  # 0
+"""it brings the files that it can get, and warns of the others"""
+LFS_IMPORT_MODE_REQUIRE: LfsImportMode.ValueType  # 1
+"""it fails unless it gets every file"""
+LFS_IMPORT_MODE_SKIP: LfsImportMode.ValueType  # 2
+"""it looks for none"""
+Global___LfsImportMode: _TypeAlias = LfsImportMode  # noqa: Y015
+
 @_typing.final
 class CreateRepositoryFromBundleRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
@@ -106,6 +130,7 @@ class ImportRepositoryRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     URL_FIELD_NUMBER: _builtins.int
     AUTHORIZATION_FIELD_NUMBER: _builtins.int
+    LFS_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     path: _builtins.str
@@ -113,6 +138,8 @@ class ImportRepositoryRequest(_message.Message):
     """https://, or http:// with `imports.allow_http`; without user, password and query."""
     authorization: _builtins.str
     """Value of the Authorization header, for the origin of `url` only; never logged or stored."""
+    lfs: Global___LfsImportMode.ValueType
+    """a node before 0.4.0 ignores it, and leaves the operation's `lfs` unset"""
     def __init__(
         self,
         *,
@@ -120,14 +147,44 @@ class ImportRepositoryRequest(_message.Message):
         path: _builtins.str = ...,
         url: _builtins.str = ...,
         authorization: _builtins.str = ...,
+        lfs: Global___LfsImportMode.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization", b"authorization", "path", b"path", "request_id", b"request_id", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["authorization", b"authorization", "lfs", b"lfs", "path", b"path", "request_id", b"request_id", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ImportRepositoryRequest: _TypeAlias = ImportRepositoryRequest  # noqa: Y015
+
+@_typing.final
+class LfsImport(_message.Message):
+    """What became of the files of Git LFS in an import."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FILES_FIELD_NUMBER: _builtins.int
+    FILES_MISSING_FIELD_NUMBER: _builtins.int
+    WARNING_FIELD_NUMBER: _builtins.int
+    files: _builtins.int
+    """stored so far"""
+    files_missing: _builtins.int
+    warning: _builtins.str
+    """for people; not empty: files are or may be missing, or clones use another server"""
+    def __init__(
+        self,
+        *,
+        files: _builtins.int = ...,
+        files_missing: _builtins.int = ...,
+        warning: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["files", b"files", "files_missing", b"files_missing", "warning", b"warning"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LfsImport: _TypeAlias = LfsImport  # noqa: Y015
 
 @_typing.final
 class ImportRepositoryResponse(_message.Message):
@@ -192,11 +249,12 @@ class LongRunningOperation(_message.Message):
     END_TIME_FIELD_NUMBER: _builtins.int
     OBJECTS_FIELD_NUMBER: _builtins.int
     REQUEST_ID_FIELD_NUMBER: _builtins.int
+    LFS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """<node>/<start of the node>/<request id>"""
     state: Global___LongRunningOperation.State.ValueType
     phase: _builtins.str
-    """for people: "receiving", "verifying", "copying", "committing" """
+    """for people: "receiving", "verifying", "copying", "committing", "fetching LFS files" """
     bytes_done: _builtins.int
     """received so far"""
     error_reason: _builtins.str
@@ -215,6 +273,10 @@ class LongRunningOperation(_message.Message):
     def start_time(self) -> _timestamp_pb2.Timestamp: ...
     @_builtins.property
     def end_time(self) -> _timestamp_pb2.Timestamp: ...
+    @_builtins.property
+    def lfs(self) -> Global___LfsImport:
+        """not set: the node brings no LFS files, because it is older than 0.4.0"""
+
     def __init__(
         self,
         *,
@@ -230,10 +292,11 @@ class LongRunningOperation(_message.Message):
         end_time: _timestamp_pb2.Timestamp | None = ...,
         objects: _builtins.int = ...,
         request_id: _builtins.str = ...,
+        lfs: Global___LfsImport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "revision", b"revision", "start_time", b"start_time"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "lfs", b"lfs", "revision", b"revision", "start_time", b"start_time"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_done", b"bytes_done", "end_time", b"end_time", "error_message", b"error_message", "error_reason", b"error_reason", "name", b"name", "objects", b"objects", "path", b"path", "phase", b"phase", "request_id", b"request_id", "revision", b"revision", "start_time", b"start_time", "state", b"state"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["bytes_done", b"bytes_done", "end_time", b"end_time", "error_message", b"error_message", "error_reason", b"error_reason", "lfs", b"lfs", "name", b"name", "objects", b"objects", "path", b"path", "phase", b"phase", "request_id", b"request_id", "revision", b"revision", "start_time", b"start_time", "state", b"state"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

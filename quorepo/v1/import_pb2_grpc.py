@@ -82,9 +82,10 @@ class ImportServiceServicer:
 
     def ImportRepository(self, request, context):
         """Creates a repository, in the background, from the branches and tags of another git server (HTTP
-        or HTTPS). It runs on the node that is asked; the repository is made with all of them or not at
-        all, whatever becomes of that node. A repeat with the same request id starts nothing while the
-        import runs or after it succeeded; after a failure it tries again.
+        or HTTPS), with their files of Git LFS. It runs on the node that is asked; the repository is
+        made with all these refs or not at all, whatever becomes of that node.
+        A repeat with the same request id starts nothing while the import runs or after it succeeded;
+        after a failure it tries again.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -40,9 +40,10 @@ class ImportServiceStub:
     """
     ImportRepository: _grpc.UnaryUnaryMultiCallable[_import_pb2.ImportRepositoryRequest, _import_pb2.ImportRepositoryResponse]
     """Creates a repository, in the background, from the branches and tags of another git server (HTTP
-    or HTTPS). It runs on the node that is asked; the repository is made with all of them or not at
-    all, whatever becomes of that node. A repeat with the same request id starts nothing while the
-    import runs or after it succeeded; after a failure it tries again.
+    or HTTPS), with their files of Git LFS. It runs on the node that is asked; the repository is
+    made with all these refs or not at all, whatever becomes of that node.
+    A repeat with the same request id starts nothing while the import runs or after it succeeded;
+    after a failure it tries again.
     """
     GetOperation: _grpc.UnaryUnaryMultiCallable[_import_pb2.GetOperationRequest, _import_pb2.GetOperationResponse]
     """Reports the progress of a background operation. Any node answers, by asking the node in the
@@ -75,9 +76,10 @@ class ImportServiceAsyncStub(ImportServiceStub):
     """
     ImportRepository: _aio.UnaryUnaryMultiCallable[_import_pb2.ImportRepositoryRequest, _import_pb2.ImportRepositoryResponse]  # type: ignore[assignment]
     """Creates a repository, in the background, from the branches and tags of another git server (HTTP
-    or HTTPS). It runs on the node that is asked; the repository is made with all of them or not at
-    all, whatever becomes of that node. A repeat with the same request id starts nothing while the
-    import runs or after it succeeded; after a failure it tries again.
+    or HTTPS), with their files of Git LFS. It runs on the node that is asked; the repository is
+    made with all these refs or not at all, whatever becomes of that node.
+    A repeat with the same request id starts nothing while the import runs or after it succeeded;
+    after a failure it tries again.
     """
     GetOperation: _aio.UnaryUnaryMultiCallable[_import_pb2.GetOperationRequest, _import_pb2.GetOperationResponse]  # type: ignore[assignment]
     """Reports the progress of a background operation. Any node answers, by asking the node in the
@@ -119,9 +121,10 @@ class ImportServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_import_pb2.ImportRepositoryResponse, _abc.Awaitable[_import_pb2.ImportRepositoryResponse]]:
         """Creates a repository, in the background, from the branches and tags of another git server (HTTP
-        or HTTPS). It runs on the node that is asked; the repository is made with all of them or not at
-        all, whatever becomes of that node. A repeat with the same request id starts nothing while the
-        import runs or after it succeeded; after a failure it tries again.
+        or HTTPS), with their files of Git LFS. It runs on the node that is asked; the repository is
+        made with all these refs or not at all, whatever becomes of that node.
+        A repeat with the same request id starts nothing while the import runs or after it succeeded;
+        after a failure it tries again.
         """
 
     @_abc_1.abstractmethod

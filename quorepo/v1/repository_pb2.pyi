@@ -1218,6 +1218,7 @@ class GetArchiveRequest(_message.Message):
     FOLDER_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    LFS_FIELD_NUMBER: _builtins.int
     path: _builtins.str
     """of the repository"""
     commit: _builtins.bytes
@@ -1227,6 +1228,10 @@ class GetArchiveRequest(_message.Message):
     """only what is below this folder; empty: all"""
     prefix: _builtins.bytes
     """before every path in the archive, such as "project-1.0/" """
+    lfs: _builtins.bool
+    """A path with the attribute `filter=lfs` gets its file of Git LFS in the place of the pointer.
+    NOT_FOUND ends the stream if the repository lacks such a file.
+    """
     @_builtins.property
     def consistency(self) -> _common_pb2.Consistency: ...
     def __init__(
@@ -1238,10 +1243,11 @@ class GetArchiveRequest(_message.Message):
         folder: _builtins.bytes = ...,
         prefix: _builtins.bytes = ...,
         consistency: _common_pb2.Consistency | None = ...,
+        lfs: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "consistency", b"consistency", "folder", b"folder", "format", b"format", "path", b"path", "prefix", b"prefix"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commit", b"commit", "consistency", b"consistency", "folder", b"folder", "format", b"format", "lfs", b"lfs", "path", b"path", "prefix", b"prefix"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1258,9 +1264,12 @@ class GetArchiveResponse(_message.Message):
         COMMIT_OID_FIELD_NUMBER: _builtins.int
         TREE_OID_FIELD_NUMBER: _builtins.int
         REVISION_FIELD_NUMBER: _builtins.int
+        LFS_FIELD_NUMBER: _builtins.int
         commit_oid: _builtins.str
         """empty for a tree"""
         tree_oid: _builtins.str
+        lfs: _builtins.bool
+        """the request's; a node before 0.4.0 leaves it false, and sends the pointers"""
         @_builtins.property
         def revision(self) -> _common_pb2.Revision: ...
         def __init__(
@@ -1269,10 +1278,11 @@ class GetArchiveResponse(_message.Message):
             commit_oid: _builtins.str = ...,
             tree_oid: _builtins.str = ...,
             revision: _common_pb2.Revision | None = ...,
+            lfs: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _typing.Literal["revision", b"revision"]  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "revision", b"revision", "tree_oid", b"tree_oid"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["commit_oid", b"commit_oid", "lfs", b"lfs", "revision", b"revision", "tree_oid", b"tree_oid"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -55,8 +55,9 @@ def command() -> None:
 @click.argument("repository", shell_complete=complete_repository)
 @click.argument("path")
 @click.option("--revision", default="HEAD", show_default=True, help="A branch, tag or commit.")
+@click.option("--lfs", is_flag=True, help="The file of Git LFS in the place of its pointer.")
 @common_options
-def get(repository: str, path: str, revision: str, settings: Settings) -> None:
+def get(repository: str, path: str, revision: str, lfs: bool, settings: Settings) -> None:
     """Writes a file to standard output; as JSON or YAML its content is in base64.
 
     \b
@@ -64,8 +65,15 @@ def get(repository: str, path: str, revision: str, settings: Settings) -> None:
       quorepo file get team/app README.md
       quorepo file get team/app src/main.py --revision v1 > main.py
     """
+    from quorepo.rpc.client.codecs import blob_oid
+
     with api_client(settings) as client:
-        blob = client.blobs.file(repository, path, revision)
+        if lfs and settings.output == "table":  # the file may not fit into memory
+            oid = blob_oid(client.commits.entry(repository, path, revision))
+            for chunk in client.blobs.read(repository, oid, lfs=True):
+                _write(chunk)
+            return
+        blob = client.blobs.file(repository, path, revision, lfs=lfs)
     document = {
         "path": path,
         "oid": blob.oid,

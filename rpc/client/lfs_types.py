@@ -1,11 +1,11 @@
-"""What `client.lfs` returns."""
+"""The results about Git LFS."""
 
 from __future__ import annotations
 
 import dataclasses
 from datetime import datetime
 
-__all__ = ["LfsFile"]
+__all__ = ["LfsFile", "LfsImport"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -15,3 +15,12 @@ class LfsFile:
     oid_sha256: str
     size: int
     upload_time: datetime
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class LfsImport:
+    """The LFS files of an import. Show the `warning` to a person, unless it is empty."""
+
+    files: int
+    files_missing: int
+    warning: str

@@ -15,6 +15,7 @@ __all__ = [
     "EventKind",
     "FileActionKind",
     "JoinTokenState",
+    "LfsImportMode",
     "MembershipKind",
     "MembershipState",
     "MergeMode",
@@ -54,6 +55,7 @@ EventKind = Literal[
     "repository_renamed",
 ]
 JoinTokenState = Literal["open", "used", "expired"]
+LfsImportMode = Literal["try", "require", "skip"]
 MembershipKind = Literal["add", "promote", "demote", "remove", "replace"]
 MembershipState = Literal["running", "cancelling", "done", "cancelled"]
 MergeOutcome = Literal["up_to_date", "fast_forward", "commit"]

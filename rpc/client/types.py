@@ -31,6 +31,7 @@ from quorepo.rpc.client.content_types import (
     Tag,
     TreeEntry,
 )
+from quorepo.rpc.client.lfs_types import LfsImport
 from quorepo.rpc.client.literals import (
     EventKind,
     FileActionKind,
@@ -388,11 +389,13 @@ class MergeCheck:
     warnings: tuple[str, ...] = added(())
 
 
+@with_added_fields
 @dataclasses.dataclass(frozen=True, slots=True)
 class LongRunningOperation:
     """An import in the background. `state`: "running", "done", "failed" or "cancelled"; a failed
     import created nothing, unless `error_reason` is "OUTCOME_UNKNOWN": then repeat it with
-    `request_id`. Times are None when they are not known."""
+    `request_id`. Times are None when they are not known. `lfs` is None if the node is older than
+    0.4.0, and brings no LFS files."""
 
     name: str
     request_id: str
@@ -406,6 +409,7 @@ class LongRunningOperation:
     revision: Revision | None
     start_time: datetime | None
     end_time: datetime | None
+    lfs: LfsImport | None = added(None)  # noqa: RUF009
 
 
 @dataclasses.dataclass(frozen=True, slots=True)

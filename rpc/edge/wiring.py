@@ -52,8 +52,8 @@ leaves out `metrics`, `clock`, `origins`, `tasks`, `failures` and `stopping`, wh
                                      push_slots, pushes, reads, repositories, rule_checker,
                                      stale_reads
                lfs_locks             core, guard, lfs_files, reads
-    imports    imports               disk, guard, new_repositories, reads, repeats,
-                                     visible_repositories
+    imports    imports               disk, guard, lfs_files, new_repositories, reads, repeats,
+                                     visible_repositories, workers
     upkeep     pack_switch           core, disk, reads
                pruning               core, disk, pack_switch, reads, room
                upkeep                core, pack_switch, pruning, reads
@@ -146,6 +146,7 @@ from quorepo.rpc.edge.http.lfs_door import LfsDoor
 from quorepo.rpc.edge.http.lfs_locking import LfsLocking
 from quorepo.rpc.edge.http.lfs_transfers import LfsTransfers
 from quorepo.rpc.edge.http.smart_http import SmartHttp
+from quorepo.rpc.edge.imports.lfs_import import LfsImports
 from quorepo.rpc.edge.imports.running import Imports
 from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.lfs.locks import LfsLocks
@@ -167,6 +168,7 @@ from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.request.uploads import remove_abandoned_uploads
 from quorepo.rpc.edge.request.visits import user_served
 from quorepo.rpc.edge.ssh.credentials import load_ssh_credentials
+from quorepo.rpc.edge.ssh.lfs_session import LfsCommands
 from quorepo.rpc.edge.ssh.ssh_session import GitCommands
 from quorepo.rpc.edge.upkeep.consolidation import Upkeep
 from quorepo.rpc.edge.upkeep.derivation import Derivation
@@ -222,6 +224,7 @@ class Edge:
         self._wire_fetches(config)
         self._wire_writes(config)
         self._wire_lfs(config)
+        self._wire_imports(config)
         self._wire_upkeep(config)
         self._wire_health(config)
         self.wire_api(config)
@@ -346,11 +349,6 @@ class Edge:
             self.reservations, self.room, self.staged, self.transactions, self.verifier, self.tasks,
             self.metrics, config.git, config.limits,
         )
-        self.imports = Imports(
-            self.disk, self.guard, self.new_repositories, self.reads, self.repeats,
-            self.visible_repositories, self.origins, self.clock, self.failures, self.metrics,
-            config.imports, config.limits, config.node,
-        )
 
     def _wire_lfs(self, config: NodeConfig) -> None:
         self.lfs_tokens = TransferTokens(self.access_changes, self.directory, self.logins)
@@ -361,6 +359,16 @@ class Edge:
             self.stale_reads, slots, self.origins, config.limits,
         )
         self.lfs_locks = LfsLocks(self.core, self.lfs_files, self.guard, self.reads, self.origins)
+
+    def _wire_imports(self, config: NodeConfig) -> None:
+        lfs_imports = LfsImports(
+            self.disk, self.lfs_files, self.reads, self.workers, config.imports, config.limits
+        )
+        self.imports = Imports(
+            self.disk, self.guard, lfs_imports, self.new_repositories, self.reads, self.repeats,
+            self.visible_repositories, self.origins, self.clock, self.failures, self.metrics,
+            config.imports, config.limits, config.node,
+        )
 
     def _wire_upkeep(self, config: NodeConfig) -> None:
         self.pack_switch = PackSwitch(
@@ -423,7 +431,9 @@ class Edge:
         event_paths = EventPaths(self.directory, self.guard, self.visible_repositories)
         return [
             CommitService(self.guard, self.history, self.views, config.api),
-            BlobService(self.guard, self.history, self.reads, self.views, config.api),
+            BlobService(
+                self.guard, self.history, self.lfs_files, self.reads, self.views, config.api
+            ),
             DiffService(self.guard, self.history, self.views, config.api),
             LfsService(
                 self.guard, self.lfs_files, self.reads, self.views, self.metrics, config.api,
@@ -573,9 +583,13 @@ class Edge:
             self.fetches, self.guard, self.history, self.pushes, self.reads, self.stale_reads,
             self.metrics, config.api, config.limits,
         )
+        lfs_commands = LfsCommands(
+            self.auditor, self.lfs_files, self.lfs_locks, self.logins, self.lfs_tokens,
+            self.metrics, config.advertise, config.limits,
+        )
         server = SshServer(
-            self.auditor, commands, self.guard, self.logins, self.refused_logins, self.failures,
-            self.metrics, config.ssh, address, host_key,
+            self.auditor, commands, self.guard, lfs_commands, self.logins, self.refused_logins,
+            self.failures, self.metrics, config.ssh, address, host_key,
         )
         await server.start(len(user_keys))
         return server

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import gzip
 import io
+import shutil
 import tarfile
 import time
 import zipfile
@@ -15,6 +16,7 @@ from collections.abc import Callable, Sequence
 from typing import IO
 
 from quorepo.storage.history.archive_files import ArchiveFiles, Export
+from quorepo.storage.history.archive_lfs import LfsContents
 from quorepo.storage.history.history_source import History
 
 FORMATS = ("tar", "tar.gz", "zip")
@@ -34,13 +36,14 @@ def write_archive(
     bytes_max: int,
     paths: Sequence[bytes] = (),
     export: Export | None = None,
+    lfs: LfsContents | None = None,
 ) -> None:
     """Writes the archive of everything below `tree` to `out`, which need not be seekable.
 
     `moment` in seconds since 1970 for every entry. `comment` is the commit's id, or empty.
     `ArchiveFiles` explains the other arguments, and raises LimitExceeded.
     """
-    entries = ArchiveFiles(history, tree, export, paths, bytes_max)
+    entries = ArchiveFiles(history, tree, export, paths, bytes_max, lfs)
     if kind == "zip":
         _write_zip(entries, out, prefix, moment, comment)
     elif kind == "tar":
@@ -74,7 +77,11 @@ def _write_tar(
             if not entry.is_blob:
                 archive.addfile(info)
                 continue
-            if entry.mode == 0o120000:
+            if not isinstance(content, bytes):
+                info.size = content.size
+                with content:
+                    archive.addfile(info, content)
+            elif entry.mode == 0o120000:
                 info.linkname = content.decode("utf-8", "surrogateescape")
                 archive.addfile(info)
             else:
@@ -109,7 +116,12 @@ def _write_zip(
             archive.writestr(_zip_entry(path, mode, stamp), b"")
         for entry, content in entries:
             info = _zip_entry(prefix + entry.path, entry.mode, stamp)
-            archive.writestr(info, content)
+            if isinstance(content, bytes):
+                archive.writestr(info, content)
+                continue
+            info.file_size = content.size  # tells zipfile whether the entry needs 64 bits
+            with content, archive.open(info, "w") as member:
+                shutil.copyfileobj(content, member)
 
 
 class _ZipEntry(zipfile.ZipInfo):

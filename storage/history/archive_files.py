@@ -7,12 +7,14 @@ from collections.abc import Iterator, Sequence
 from msgspec import Struct, field
 
 from quorepo.storage.errors import LimitExceeded
+from quorepo.storage.history.archive_lfs import LfsContent, LfsContents
 from quorepo.storage.history.attributes import FILE_NAME, Attributes, Values
 from quorepo.storage.history.commit_names import Refs
 from quorepo.storage.history.conversion import Conversion
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.substitution import Substitution
 from quorepo.storage.history.trees import Listed, list_tree
+from quorepo.storage.lfs_pointer import parse_pointer
 
 _FOLDER, _LINK = 0o040000, 0o120000
 _HEADER_BYTES = 512
@@ -41,8 +43,9 @@ def may_substitute(history: History, tree: bytes) -> bool:
 class ArchiveFiles:
     """The entries below `tree`, each with its content; without `export`, exactly as stored.
 
-    With `paths`: only what is there or below, and the folders on the way. Raises LimitExceeded
-    when the files have more than `bytes_max` bytes together.
+    With `lfs`: the files of Git LFS in the place of their pointers. With `paths`: only what is
+    there or below, and the folders on the way. Raises LimitExceeded when the files have more than
+    `bytes_max` bytes together.
     """
 
     def __init__(
@@ -52,7 +55,9 @@ class ArchiveFiles:
         export: Export | None,
         paths: Sequence[bytes],
         bytes_max: int,
+        lfs: LfsContents | None = None,
     ) -> None:
+        self._lfs = lfs
         self._history, self._tree, self._paths = history, tree, paths
         self._bytes_max = self._bytes_left = bytes_max
         self._attributes = Attributes(history, export.root, skips_bom=False) if export else None
@@ -61,7 +66,7 @@ class ArchiveFiles:
         if export and export.commit:
             self._substitution = Substitution(history, export.commit, export.refs, self._count)
 
-    def __iter__(self) -> Iterator[tuple[Listed, bytes]]:
+    def __iter__(self) -> Iterator[tuple[Listed, bytes | LfsContent]]:
         waiting: list[Listed] = []  # git writes a folder when it meets a file in it
         ignored: tuple[bytes, ...] = ()
         attributes = self._attributes
@@ -86,8 +91,17 @@ class ArchiveFiles:
             else:
                 waiting.append(entry)
 
-    def _content(self, entry: Listed, values: Values) -> bytes:
+    def _content(self, entry: Listed, values: Values) -> bytes | LfsContent:
         content = self._history.blob(entry.oid)
+        is_filtered = self._attributes is None or values.get(b"filter") == b"lfs"
+        if (
+            self._lfs
+            and is_filtered
+            and entry.mode != _LINK
+            and (pointer := parse_pointer(content))
+        ):
+            self._count(pointer.size)
+            return self._lfs.of(pointer, self._folder + entry.path)
         is_converted = bool(values) and entry.mode != _LINK
         if is_converted:
             content = Conversion.of(values).to_work_tree(content, entry.oid)

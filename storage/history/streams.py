@@ -17,6 +17,7 @@ from msgspec import Struct
 from quorepo.storage.errors import LimitExceeded, StorageFull
 from quorepo.storage.history.archive import write_archive
 from quorepo.storage.history.archive_files import Export
+from quorepo.storage.history.archive_lfs import LfsContents
 from quorepo.storage.history.blame import BlamedLines, BlameState, blame, count_lines
 from quorepo.storage.history.bundle import write_bundle
 from quorepo.storage.history.changed_paths import Change
@@ -245,6 +246,7 @@ class Archive(Struct, tag=True):
     archive_bytes_max: int
     paths: Sequence[bytes]
     export: Export | None = None
+    lfs: LfsContents | None = None
 
     def write(self, history: History, out: PartWriter) -> None:
         write_archive(
@@ -258,6 +260,7 @@ class Archive(Struct, tag=True):
             bytes_max=self.archive_bytes_max,
             paths=self.paths,
             export=self.export,
+            lfs=self.lfs,
         )
 
 

@@ -4,6 +4,7 @@ out."""
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import hashlib
 import os
 import sys
@@ -23,12 +24,12 @@ from quorepo.rpc.cli.common.options import (
     common_options,
     request_id_option,
 )
-from quorepo.rpc.cli.common.output import emit, emit_done, print_table
+from quorepo.rpc.cli.common.output import emit, emit_done, note, print_table
 from quorepo.rpc.cli.common.progress import progress
 
 if TYPE_CHECKING:
     from quorepo import Client
-    from quorepo.types import ArchiveKind, LongRunningOperation
+    from quorepo.types import ArchiveKind, LfsImportMode, LongRunningOperation
 
 _POLL_INTERVAL_S = 0.5
 _KINDS: tuple[ArchiveKind, ...] = ("tar", "tar.gz", "zip")
@@ -43,6 +44,13 @@ _KINDS: tuple[ArchiveKind, ...] = ("tar", "tar.gz", "zip")
     help="File with the value of the Authorization header for URL, and nothing else.",
 )
 @click.option(
+    "--lfs",
+    type=click.Choice(("try", "require", "skip")),
+    default="try",
+    show_default=True,
+    help="If a file of Git LFS cannot be had, try warns and require fails. skip brings none.",
+)
+@click.option(
     "--no-wait", is_flag=True, help="Start the import and return; quorepo repo imports shows it."
 )
 @request_id_option
@@ -51,11 +59,12 @@ def import_(
     path: str,
     url: str,
     authorization_file: str | None,
+    lfs: LfsImportMode,
     no_wait: bool,
     request_id: str | None,
     settings: Settings,
 ) -> None:
-    """Creates a repository from the branches and tags of another git server.
+    """Creates a repository from the branches, tags and LFS files of another git server.
 
     The node fetches them itself, over https from a public address unless its configuration says
     otherwise. Interrupting this command does not end the import.
@@ -71,12 +80,15 @@ def import_(
             path,
             url,
             authorization=authorization,
+            lfs=lfs,
             request_id=request_id,
         )
         if not no_wait:
             operation = _wait(client, operation)
     if operation.state in ("failed", "cancelled"):
         raise _failure(operation)
+    if lfs != "skip" and (warning := _lfs_warning(operation)):
+        note(f"warning: {warning}")
     done = f"imported {operation.path}" if operation.state == "done" else f"begun {operation.name}"
     emit_done(_document(operation), settings.output, done)
 
@@ -91,7 +103,11 @@ def imports(settings: Settings) -> None:
       quorepo repo imports --endpoint 127.0.0.1:7421
     """
     with api_client(settings) as client:
-        documents = [_document(operation) for operation in client.imports.list()]
+        operations = client.imports.list()
+    documents = [_document(operation) for operation in operations]
+    for operation in operations:
+        if operation.lfs is not None and operation.lfs.warning:
+            note(f"warning: {operation.path}: {operation.lfs.warning}")
     keys = ("path", "state", "phase", "bytes_done", "start_time", "error_message", "name")
     emit(
         documents,
@@ -127,13 +143,18 @@ def cancel_import(name: str, settings: Settings) -> None:
 def bundle(path: str, file: str, refs: tuple[str, ...], settings: Settings) -> None:
     """Writes a repository, or some of its refs, to a git bundle; - is standard output.
 
+    A bundle holds the pointers of Git LFS, and none of their files.
+
     \b
     Examples:
       quorepo repo bundle team/app app.bundle
       quorepo repo bundle team/app main.bundle --ref refs/heads/main
     """
     with api_client(settings) as client:
+        count = client.repositories.size(path).lfs_file_count
         _save(client.repositories.bundle(path, refs), file, path, settings)
+    if count:
+        note(f"warning: the bundle lacks the {count} LFS files; `git lfs fetch --all` gets them")
 
 
 @click.command("unbundle")
@@ -143,6 +164,8 @@ def bundle(path: str, file: str, refs: tuple[str, ...], settings: Settings) -> N
 @common_options
 def unbundle(path: str, file: str, request_id: str | None, settings: Settings) -> None:
     """Makes a repository from a git bundle.
+
+    A bundle holds no files of Git LFS: send them afterwards with `git lfs push --all`.
 
     \b
     Example:
@@ -163,6 +186,7 @@ def unbundle(path: str, file: str, request_id: str | None, settings: Settings) -
 )
 @click.option("--folder", default="", help="Only files below this folder.")
 @click.option("--prefix", default="", help="Prefix for every path, such as project-1.0/.")
+@click.option("--lfs", is_flag=True, help="Files of Git LFS in the place of their pointers.")
 @common_options
 def archive(
     path: str,
@@ -171,6 +195,7 @@ def archive(
     kind: ArchiveKind | None,
     folder: str,
     prefix: str,
+    lfs: bool,
     settings: Settings,
 ) -> None:
     """Writes the files of a commit to an archive; - is standard output.
@@ -182,7 +207,7 @@ def archive(
     kind = kind or kind_of(file, _KINDS)
     with api_client(settings) as client:
         chunks = client.repositories.archive(
-            path, revision, kind=kind, folder=folder, prefix=prefix
+            path, revision, kind=kind, folder=folder, prefix=prefix, lfs=lfs
         )
         _save(chunks, file, path, settings)
 
@@ -201,6 +226,12 @@ def _wait(client: Client, operation: LongRunningOperation) -> LongRunningOperati
             except errors.ApiError as error:  # it goes on without us
                 raise _unknown(operation, f"the import can't be followed: {error}") from None
     return operation
+
+
+def _lfs_warning(operation: LongRunningOperation) -> str:
+    if operation.lfs is None:
+        return "this node is older than 0.4.0, and imports no files of Git LFS"
+    return operation.lfs.warning
 
 
 def _failure(operation: LongRunningOperation) -> Failure:
@@ -268,4 +299,5 @@ def _document(operation: LongRunningOperation) -> dict[str, Any]:
         "revision": None if operation.revision is None else str(operation.revision),
         "start_time": operation.start_time and operation.start_time.isoformat(),
         "end_time": operation.end_time and operation.end_time.isoformat(),
+        "lfs": operation.lfs and dataclasses.asdict(operation.lfs),
     }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 
@@ -10,7 +11,7 @@ from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.commits import Commits
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.client.errors import CutStream, LimitExceeded
+from quorepo.rpc.client.errors import CutStream, LimitExceeded, node_too_old
 from quorepo.rpc.client.literals import Consistency
 from quorepo.rpc.client.types import BatchBlob, Blob, BlobInfo
 from quorepo.v1 import blob_pb2 as pb
@@ -23,38 +24,56 @@ class Blobs:
         self._calls = calls
 
     async def get(
-        self, repository: str, oid: str, *, consistency: Consistency | None = None
+        self,
+        repository: str,
+        oid: str,
+        *,
+        lfs: bool = False,
+        consistency: Consistency | None = None,
     ) -> Blob:
         """A blob of any size, in memory: in one message if it fits into one, else streamed.
+
+        Args:
+            lfs: as for `read`, which a large file needs.
 
         Raises:
             NotFound
             CutStream: it came damaged or in part.
         """
         request = pb.GetBlobRequest(repository=repository, oid=oid)
-        try:
-            answer: pb.GetBlobResponse = await self._calls.unary(request, consistency=consistency)
-        except LimitExceeded:
-            data = bytearray()
-            async for chunk in self.read(repository, oid, consistency=consistency):
-                data += chunk
-            return Blob(oid, len(data), bytes(data))
-        return Blob(answer.oid, answer.size, answer.data)
+        if not lfs:
+            with contextlib.suppress(LimitExceeded):
+                answer = await self._calls.unary(request, consistency=consistency)
+                return Blob(answer.oid, answer.size, answer.data)
+        data = bytearray()
+        async for chunk in self.read(repository, oid, lfs=lfs, consistency=consistency):
+            data += chunk
+        return Blob(oid, len(data), bytes(data))
 
     async def read(
-        self, repository: str, oid: str, *, consistency: Consistency | None = None
+        self,
+        repository: str,
+        oid: str,
+        *,
+        lfs: bool = False,
+        consistency: Consistency | None = None,
     ) -> AsyncIterator[bytes]:
         """The content in chunks. Only a loop that ends without an error has seen all of it.
+
+        Args:
+            lfs: if the blob is a pointer of Git LFS, its file comes instead.
 
         Raises:
             NotFound
             CutStream: it came damaged or in part.
         """
-        request = pb.ReadBlobRequest(repository=repository, oid=oid)
+        request = pb.ReadBlobRequest(repository=repository, oid=oid, lfs=lfs)
         digest = hashlib.sha256()
         told: bytes | None = None
         async for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
+            if part == "header" and lfs and not message.header.lfs:
+                raise node_too_old("the node would send an LFS pointer, not its file", "rejected")
             if part == "chunk":
                 digest.update(message.chunk)
                 yield message.chunk
@@ -149,13 +168,14 @@ class Blobs:
         path: str | bytes,
         commit: str | bytes = b"HEAD",
         *,
+        lfs: bool = False,
         consistency: Consistency | None = None,
     ) -> Blob:
-        """The file at a path of a commit.
+        """The file at a path of a commit; `lfs` as for `read`.
 
         Raises:
             NotFound
         """
         commits = Commits(self._calls)
         entry = await commits.entry(repository, path, commit, consistency=consistency)
-        return await self.get(repository, codecs.blob_oid(entry), consistency=consistency)
+        return await self.get(repository, codecs.blob_oid(entry), lfs=lfs, consistency=consistency)

@@ -12,7 +12,9 @@ from google.protobuf.message import Message
 
 from quorepo.rpc.client import codecs
 from quorepo.rpc.client.asynchronous.calls import Calls
-from quorepo.rpc.client.errors import NotFound
+from quorepo.rpc.client.choices import choice
+from quorepo.rpc.client.errors import NotFound, node_too_old
+from quorepo.rpc.client.literals import LfsImportMode
 from quorepo.rpc.client.requests import method_of
 from quorepo.rpc.client.types import LongRunningOperation, Page, Revision
 from quorepo.v1 import import_pb2 as pb
@@ -20,6 +22,11 @@ from quorepo.v1 import import_pb2 as pb
 _CHUNK_BYTES = 256 * 1024
 _BUNDLE_TIMEOUT_S = 3600.0
 _WAIT_S = 20.0  # one WaitOperation; then the next one
+_LFS_MODES = {
+    "try": pb.LFS_IMPORT_MODE_UNSPECIFIED,
+    "require": pb.LFS_IMPORT_MODE_REQUIRE,
+    "skip": pb.LFS_IMPORT_MODE_SKIP,
+}
 
 
 class Imports:
@@ -52,13 +59,21 @@ class Imports:
         return codecs.revision(answer.revision)
 
     async def start(
-        self, path: str, url: str, *, authorization: str = "", request_id: str | None = None
+        self,
+        path: str,
+        url: str,
+        *,
+        authorization: str = "",
+        lfs: LfsImportMode = "try",
+        request_id: str | None = None,
     ) -> LongRunningOperation:
         """Begins to import a repository from another git server; then look with `wait` or `get`.
 
         Args:
             url: https://…, without user, password and query.
             authorization: value of the Authorization header for it.
+            lfs: "try" brings the LFS files that can be had, and the operation's `lfs.warning` tells
+                of the others; "require" fails without all of them; "skip" brings none.
 
         Raises:
             AlreadyExists, InvalidArgument, SourceNotAllowed
@@ -68,9 +83,15 @@ class Imports:
             path=path,
             url=url,
             authorization=authorization,
+            lfs=choice("lfs", _LFS_MODES, lfs),
         )
         answer: pb.ImportRepositoryResponse = await self._calls.unary(request)
-        return codecs.long_running_operation(answer.operation)
+        operation = codecs.long_running_operation(answer.operation)
+        if lfs == "require" and operation.lfs is None:
+            if (await self.cancel(operation.name)).state == "done":
+                raise node_too_old(f"the node made {path!r} without its LFS files", "applied")
+            raise node_too_old("the node imports no LFS files, and was stopped", "rejected")
+        return operation
 
     async def get(self, name: str) -> LongRunningOperation:
         """How far an operation is; every endpoint is asked until one knows it.

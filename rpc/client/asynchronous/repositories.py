@@ -398,6 +398,7 @@ class Repositories:
         kind: ArchiveKind = "tar",
         folder: str | bytes = b"",
         prefix: str | bytes = b"",
+        lfs: bool = False,
         consistency: Consistency | None = None,
     ) -> AsyncIterator[bytes]:
         """The files of a commit in chunks; only a loop that ends without an error saw all of it.
@@ -406,6 +407,7 @@ class Repositories:
             kind: "tar", "tar.gz" or "zip".
             folder: only what is below it.
             prefix: before every path in the archive, such as "project-1.0/".
+            lfs: paths with `filter=lfs` get their files in the place of the pointers.
 
         Raises:
             NotFound
@@ -417,11 +419,14 @@ class Repositories:
             format=choice("kind", _ARCHIVES, kind),
             folder=codecs.to_bytes(folder),
             prefix=codecs.to_bytes(prefix),
+            lfs=lfs,
         )
         digest = hashlib.sha256()
         told: bytes | None = None
         async for message in self._calls.stream(request, consistency=consistency):
             part = message.WhichOneof("part")
+            if part == "header" and lfs and not message.header.lfs:
+                raise node_too_old("the node would send LFS pointers, not files", "rejected")
             if part == "chunk":
                 digest.update(message.chunk)
                 yield message.chunk

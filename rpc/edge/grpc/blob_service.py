@@ -20,6 +20,7 @@ from quorepo.rpc.edge.grpc.read_messages import (
     tree_start,
 )
 from quorepo.rpc.edge.grpc.views import Views
+from quorepo.rpc.edge.lfs.files import LfsFiles
 from quorepo.rpc.edge.reads import objects
 from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
 from quorepo.rpc.edge.reads.reads import Reads
@@ -27,8 +28,10 @@ from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.visits import user_served
 from quorepo.storage.errors import InvalidArgument, LimitExceeded, NotFound
 from quorepo.storage.history import questions
+from quorepo.storage.history.archive_lfs import damaged_lfs_file
 from quorepo.storage.history.history_source import History
 from quorepo.storage.history.questions import Page
+from quorepo.storage.lfs_pointer import POINTER_BYTES, parse_pointer
 from quorepo.storage.packs.packfile import BLOB
 from quorepo.storage.workers.shares import Places
 from quorepo.v1 import blob_pb2, blob_pb2_grpc
@@ -48,10 +51,17 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
     """See protos/quorepo/v1/blob.proto."""
 
     def __init__(
-        self, guard: Guard, history: HistoryReads, reads: Reads, views: Views, api: ApiSection
+        self,
+        guard: Guard,
+        history: HistoryReads,
+        lfs_files: LfsFiles,
+        reads: Reads,
+        views: Views,
+        api: ApiSection,
     ) -> None:
         self._guard = guard
         self._history = history
+        self._lfs_files = lfs_files
         self._reads = reads
         self._views = views
         self._api = api
@@ -95,15 +105,29 @@ class BlobService(blob_pb2_grpc.BlobServiceServicer):
         view = await self._views.open(context, request.repository, request.consistency)
         oid = objects.parse_oid(view, request.oid, "oid")
         size = await self._reads.in_thread(lambda: objects.blob_size(view, oid))
-        yield blob_pb2.ReadBlobResponse(
-            header=blob_pb2.ReadBlobResponse.Header(
-                oid=oid.hex(), size=size, revision=revision_message(view)
-            )
-        )
+        pointer = None
+        if request.lfs and size in POINTER_BYTES:
+            blob = await self._reads.in_thread(lambda: objects.read_blob(view, oid))
+            pointer = parse_pointer(blob)
         digest = hashlib.sha256()
-        async for chunk in self._chunks(view, oid, size):
-            digest.update(chunk)
-            yield blob_pb2.ReadBlobResponse(chunk=chunk)
+        async with contextlib.AsyncExitStack() as stack:
+            if pointer is None:
+                chunks = self._chunks(view, oid, size)
+            elif pointer.size:
+                file = await stack.enter_async_context(self._lfs_files.open_in(view, pointer.oid))
+                size, chunks = file.size, file.pieces()
+            else:  # git-lfs uploads no empty file
+                size, chunks = 0, self._chunks(view, oid, 0)
+            yield blob_pb2.ReadBlobResponse(
+                header=blob_pb2.ReadBlobResponse.Header(
+                    oid=oid.hex(), size=size, revision=revision_message(view), lfs=request.lfs
+                )
+            )
+            async for chunk in chunks:
+                digest.update(chunk)
+                yield blob_pb2.ReadBlobResponse(chunk=chunk)
+        if pointer and pointer.size and digest.digest() != pointer.oid:
+            raise damaged_lfs_file(self._reads.layout(view.group), pointer.oid)
         yield blob_pb2.ReadBlobResponse(
             trailer=blob_pb2.ReadBlobResponse.Trailer(sha256=digest.digest())
         )

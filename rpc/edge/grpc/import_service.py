@@ -25,6 +25,7 @@ from quorepo.rpc.edge.grpc.conversions import (
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.interceptor import caller
 from quorepo.rpc.edge.imports.fetching import Source
+from quorepo.rpc.edge.imports.lfs_import import LfsMode
 from quorepo.rpc.edge.imports.running import Imports, Operation
 from quorepo.rpc.edge.members.peer_channels import PeerChannels, was_passed_on
 from quorepo.rpc.edge.metrics import EdgeMetrics
@@ -46,6 +47,11 @@ _PACK_HEADER_BYTES = 12
 _MESSAGE_CHARACTERS_MAX = 1000
 _ASK_S = 5.0  # for another node to say what it knows
 _OfOperation = PB.GetOperationRequest | PB.WaitOperationRequest | PB.CancelOperationRequest
+_LFS_MODES: dict[int, LfsMode] = {
+    PB.LFS_IMPORT_MODE_UNSPECIFIED: "try",
+    PB.LFS_IMPORT_MODE_REQUIRE: "require",
+    PB.LFS_IMPORT_MODE_SKIP: "skip",
+}
 _STATES = {
     "running": PB.LongRunningOperation.STATE_RUNNING,
     "done": PB.LongRunningOperation.STATE_DONE,
@@ -138,10 +144,13 @@ class ImportService(import_pb2_grpc.ImportServiceServicer):
         with telling_request_id(request_id := request_uuid(request.request_id)):
             path = normalize_path(request.path)
             await self._guard.authorize("create", path)
+            if request.lfs not in _LFS_MODES:
+                raise InvalidArgument(f"lfs {request.lfs} is unknown")
             operation = await self._imports.start(
                 path,
                 Source(request.url, request.authorization),
                 self._origins.new(identity.user, request_id.bytes),
+                _LFS_MODES[request.lfs],
             )
         return PB.ImportRepositoryResponse(
             operation=_message(operation), revision=_revision(operation)
@@ -237,7 +246,7 @@ def _order(operation: Operation) -> str:
 
 
 def _message(operation: Operation) -> PB.LongRunningOperation:
-    error = operation.error
+    error, lfs = operation.error, operation.lfs
     message = PB.LongRunningOperation(
         name=operation.name,
         state=_STATES[operation.state],
@@ -248,6 +257,7 @@ def _message(operation: Operation) -> PB.LongRunningOperation:
         error_message="" if error is None else str(error)[:_MESSAGE_CHARACTERS_MAX],
         path=operation.path,
         request_id=operation.name.rpartition("/")[2],
+        lfs=PB.LfsImport(files=lfs.files, files_missing=lfs.missing, warning=lfs.warning),
     )
     if (revision := _revision(operation)) is not None:
         message.revision.CopyFrom(revision)

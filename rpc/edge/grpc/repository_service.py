@@ -47,7 +47,7 @@ from quorepo.rpc.edge.grpc.read_messages import check_count, fitting, read_timeo
 from quorepo.rpc.edge.grpc.repository_purge import RepositoryPurges
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.reads import objects
-from quorepo.rpc.edge.reads.archives import Archive
+from quorepo.rpc.edge.reads.archives import Archive, lfs_contents
 from quorepo.rpc.edge.reads.history import HistoryReads, commit_named, head_of
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, READ_INDEX_TIMEOUT_S, Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
@@ -555,10 +555,16 @@ class RepositoryService(repository_pb2_grpc.RepositoryServiceServicer):
             return asked.stream(history, view, api.archive_bytes_max)
 
         stream = await self._history.read(view, prepare)
+        if request.lfs:
+            timeout_s = read_timeout_s(api, context)
+            stream.lfs = await lfs_contents(
+                self._history, self._reads, view, stream.tree, timeout_s
+            )
         yield repository_pb2.GetArchiveResponse(
             header=repository_pb2.GetArchiveResponse.Header(
                 commit_oid=stream.comment,
                 tree_oid=stream.tree.hex(),
+                lfs=request.lfs,
                 revision=revision_message(view),
             )
         )

@@ -12,7 +12,7 @@ import logging
 import os
 import sys
 from collections import deque
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
@@ -36,6 +36,9 @@ _LINES_KEPT, _LINE_CHARACTERS_MAX = 20, 2000
 _CHARACTERS_TOLD = 500
 # What the process may see of this one's environment: nothing secret, nothing that steers it.
 _ENVIRONMENT = ("LANG", "LC_ALL", "LD_LIBRARY_PATH", "PATH", "PYTHONPATH", "TZ", "VIRTUAL_ENV")
+
+# Sends the process a request, passes on its progress, and gives its answer.
+Ask = Callable[[dict[str, Any], Callable[[int, int], None]], Awaitable[dict[str, Any]]]
 
 
 class _EndedError(Exception):
@@ -128,6 +131,19 @@ async def fetch(
     Raises:
         SourceFailed, SourceNotAllowed, LimitExceeded; CancelledError. The process is gone then.
     """
+    async with source_process(source, config, "; nothing was made") as ask:
+        found = await ask({"pack": str(pack), "refs_max": refs_max}, on_progress)
+    return _fetched(found)
+
+
+@contextlib.asynccontextmanager
+async def source_process(
+    source: Source, config: ImportsSection, outcome: str = ""
+) -> AsyncIterator[Ask]:
+    """Runs `source.py` for the block, which may take `imports.timeout_s`. Raises as `fetch`.
+
+    `outcome` ends the messages about the source's failures.
+    """
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-P",  # the working directory never shadows a module
@@ -145,7 +161,9 @@ async def fetch(
     listening = asyncio.create_task(_listen(process, said), name="import's lines")
     try:
         async with asyncio.timeout(config.timeout_s):
-            return await _converse(process, _request(source, pack, config, refs_max), on_progress)
+            yield lambda request, on_progress: _converse(
+                process, _terms(source, config) | request, on_progress, outcome
+            )
     except _EndedError as error:
         await listening  # to the last line, which says why
         last = "\n".join(said)[-_CHARACTERS_TOLD:]
@@ -171,12 +189,10 @@ async def _listen(process: asyncio.subprocess.Process, said: deque[str]) -> None
             pass_on(log, "import process", said[-1], pid=process.pid)
 
 
-def _request(source: Source, pack: Path, config: ImportsSection, refs_max: int) -> dict[str, Any]:
+def _terms(source: Source, config: ImportsSection) -> dict[str, Any]:
     return {
         "url": source.url,
         "authorization": source.authorization,
-        "pack": str(pack),
-        "refs_max": refs_max,
         "allow_http": config.allow_http,
         "allow_private": config.allow_private,
         "ca_file": "" if config.ca_file is None else str(config.ca_file),
@@ -191,21 +207,22 @@ async def _converse(
     process: asyncio.subprocess.Process,
     request: dict[str, Any],
     on_progress: Callable[[int, int], None],
-) -> Fetched:
+    outcome: str,
+) -> dict[str, Any]:
     assert process.stdin is not None
     assert process.stdout is not None
     try:
         process.stdin.write(encode_frame(request))
         await process.stdin.drain()
-        found: dict[str, Any] | None = None
+        found: dict[str, Any] = {}
         while True:
             frame = await _frame(process.stdout)
             if "error" in frame:
-                raise _error(frame)
+                raise _error(frame, outcome)
             if "refs" in frame:
                 found = frame
-            elif "done" in frame and found is not None:
-                return _fetched(found, frame["received"])
+            elif "done" in frame:
+                return found | frame
             else:
                 on_progress(frame["received"], frame["objects"])
     except (asyncio.IncompleteReadError, OSError, ValueError, KeyError) as error:
@@ -221,7 +238,7 @@ async def _frame(stream: asyncio.StreamReader) -> dict[str, Any]:
     return decode_frame(await stream.readexactly(size))
 
 
-def _fetched(found: dict[str, Any], received: int) -> Fetched:
+def _fetched(found: dict[str, Any]) -> Fetched:
     object_format = ObjectFormat.from_name(found["object_format"])
     return Fetched(
         object_format=object_format,
@@ -229,12 +246,12 @@ def _fetched(found: dict[str, Any], received: int) -> Fetched:
         head=bytes.fromhex(found["head"]),
         head_id=bytes.fromhex(found["head_id"]) or None,
         objects=found["objects"],
-        received=received,
+        received=found["received"],
     )
 
 
-def _error(frame: dict[str, Any]) -> QuorepoError:
-    message = f"{frame['message']}; nothing was made"
+def _error(frame: dict[str, Any], outcome: str) -> QuorepoError:
+    message = frame["message"] + outcome
     if frame["error"] == "LimitExceeded":
         return LimitExceeded(message, limit=frame["limit"])
     if frame["error"] == "SourceNotAllowed":

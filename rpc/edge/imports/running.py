@@ -24,6 +24,7 @@ from quorepo.rpc.edge.access.repeats import Repeats
 from quorepo.rpc.edge.access.visible_repositories import VisibleRepositories
 from quorepo.rpc.edge.core_client.rejections import foreign_request
 from quorepo.rpc.edge.imports.fetching import Source, fetch
+from quorepo.rpc.edge.imports.lfs_import import LfsImport, LfsImports, LfsMode, LfsOutcome
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
 from quorepo.rpc.edge.request.failures import Failures
@@ -62,6 +63,8 @@ class Operation:
     phase: str = "waiting"
     bytes_done: int = 0
     objects: int = 0
+    lfs_mode: LfsMode = "try"
+    lfs: LfsOutcome = dataclasses.field(default_factory=LfsOutcome)
     error: QuorepoError | None = None
     revision: log_pb2.Revision | None = None
     end_ms: int = 0
@@ -84,6 +87,7 @@ class Imports:
         self,
         disk: DiskReserve,
         guard: Guard,
+        lfs_imports: LfsImports,
         new_repositories: NewRepositories,
         reads: Reads,
         repeats: Repeats,
@@ -98,6 +102,7 @@ class Imports:
     ) -> None:
         self._disk = disk
         self._guard = guard
+        self._lfs_imports = lfs_imports
         self._reads = reads
         self._repeats = repeats
         self._visible_repositories = visible_repositories
@@ -121,7 +126,7 @@ class Imports:
         if tasks:
             await asyncio.wait(tasks)
 
-    async def start(self, path: str, source: Source, origin: Origin) -> Operation:
+    async def start(self, path: str, source: Source, origin: Origin, lfs: LfsMode) -> Operation:
         """Begins an import, or gives the operation that this same request began.
 
         Args:
@@ -143,7 +148,7 @@ class Imports:
         if known is not None and not known.over:
             return known
         self._forget()
-        operation = Operation(name, path, self._clock.now_ms(), origin.actor)
+        operation = Operation(name, path, self._clock.now_ms(), origin.actor, lfs_mode=lfs)
         operation.request_digest = origin.visit.request_digest if origin.visit else b""
         if made is not None:
             self._done(operation, made)
@@ -244,6 +249,8 @@ class Imports:
                 told["host"] = source.host
                 made = await self._import(operation, source, origin)
                 told["bytes"], told["objects"] = operation.bytes_done, operation.objects
+                if (lfs := operation.lfs) != LfsOutcome():
+                    told["lfs_files"], told["lfs_files_missing"] = lfs.files, lfs.missing
             self._done(operation, made)
         except asyncio.CancelledError:
             if operation.proposed:  # only when this process ends
@@ -271,6 +278,16 @@ class Imports:
             received.inc(count - operation.bytes_done)
             operation.bytes_done, operation.objects = count, objects
 
+        def on_lfs_bytes(count: int) -> None:
+            on_progress(operation.bytes_done + count, operation.objects)
+
+        files = None
+        if operation.lfs_mode != "skip":
+            is_required = operation.lfs_mode == "require"
+            files = LfsImport(
+                self._lfs_imports, operation.path, origin.actor, source, is_required,
+                operation.lfs, on_lfs_bytes,
+            )  # fmt: skip
         async with Upload(layout, self._disk) as upload:
             operation.phase = "receiving"
             refs_max = self._limits.refs_per_push_max
@@ -286,7 +303,7 @@ class Imports:
                 content = dataclasses.replace(content, head=fetched.head)
             operation.phase = "verifying"
             return await self._new.make(
-                operation.path, content, upload.path, origin, self._tell(operation)
+                operation.path, content, upload.path, origin, self._tell(operation), files
             )
 
     @staticmethod
@@ -296,12 +313,16 @@ class Imports:
                 operation.phase = "copying"
             elif text == NewRepositories.COMMITTING:
                 operation.phase, operation.proposed = "committing", True
+            elif text == NewRepositories.ADDING_FILES:
+                operation.phase, operation.proposed = "fetching LFS files", False
 
         return tell
 
     def _done(self, operation: Operation, made: Made) -> None:
         operation.revision, operation.path = made.revision, made.path
         operation.repository_id = made.repository_id
+        if made.has_lfs:
+            operation.lfs = LfsOutcome.forgotten()
         self._end(operation, "done")
 
     def _end(self, operation: Operation, state: State) -> None:

@@ -115,7 +115,7 @@ class LfsFiles:
         Raises as `writable`.
         """
         view = await self.writable(path)
-        verdicts = await self._verdicts(path, view, files)
+        verdicts = await self.verdicts(path, view, files)
         if view is None and True in verdicts:
             view = await self._create(path)
         return view, verdicts
@@ -135,7 +135,7 @@ class LfsFiles:
             view = await self.reads.find(path, consistency="local") or await self.reads.open(path)
             self._check_open(path, view)
             if self._size_rule(path, view) is not None:
-                [verdict] = await self._verdicts(path, view, [file])
+                [verdict] = await self.verdicts(path, view, [file])
                 if isinstance(verdict, QuorepoError):
                     raise verdict
             await self.store(view, file, incoming, _caller().user)
@@ -189,9 +189,10 @@ class LfsFiles:
 
         return await self.reads.in_thread(look)
 
-    async def _verdicts(
+    async def verdicts(
         self, path: str, view: RepositoryView | None, files: Sequence[LfsFile]
     ) -> list[Verdict]:
+        """Whether each file must be uploaded, by the limits and the rules of `path`."""
         sizes = {} if view is None else await self.sizes(view, [file.oid for file in files])
         rule = self._size_rule(path, view)
         total = 0 if rule is None else await self.rule_checker.own_bytes(view, [rule])
@@ -228,15 +229,19 @@ class LfsFiles:
             return error
         return None
 
-    def _check_open(self, path: str, view: RepositoryView | None) -> None:
-        if any(limit.refs == () for limit in _caller().limits):
-            raise PermissionDenied("this token may change no ref, and so no LFS file or lock")
-        self.push_slots.check_open()
+    def check_level(self) -> None:
+        """Raises MembersTooOld."""
         if self.directory.level < SINCE["add_lfs_files"]:
             raise MembersTooOld(
                 "the cluster takes no LFS files while a member runs a quorepo before 0.4.0",
                 next_step="upgrade all nodes; `quorepo status` shows their versions",
             )
+
+    def _check_open(self, path: str, view: RepositoryView | None) -> None:
+        if any(limit.refs == () for limit in _caller().limits):
+            raise PermissionDenied("this token may change no ref, and so no LFS file or lock")
+        self.push_slots.check_open()
+        self.check_level()
         if view is not None and view.row.read_only:
             raise ReadOnlyRepository(f"repository {path!r} is read-only")
 

@@ -9,17 +9,21 @@ import contextlib
 import dataclasses
 from collections.abc import Sequence
 
+from quorepo.cluster.state.lfs_lookups import lfs_files_among
 from quorepo.rpc.edge.reads import objects
-from quorepo.rpc.edge.reads.history import tree_of
+from quorepo.rpc.edge.reads.history import HistoryReads, tree_of
+from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.reads.repository_view import RepositoryView
-from quorepo.storage.history import streams
+from quorepo.storage.history import questions, streams
 from quorepo.storage.history.archive_files import Export, may_substitute
+from quorepo.storage.history.archive_lfs import LfsContents
 from quorepo.storage.history.commit_names import Refs
 from quorepo.storage.history.history_source import History
 from quorepo.storage.packs.read_budget import TooMuchWork
 
 _FEW_REFS = 1000
 _LOOKED_AT_TREES_MAX = 5000
+_ALL = 2**31
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -54,6 +58,22 @@ class Archive:
         return streams.Archive(
             tree, self.kind, self.prefix, int(moment), comment, bytes_max, self.paths, export
         )
+
+
+async def lfs_contents(
+    history: HistoryReads, reads: Reads, view: RepositoryView, tree: bytes, timeout_s: float
+) -> LfsContents:
+    """The repository's LFS files that a tree points to. Raises as `HistoryReads.ask`."""
+    question = questions.Blobs(tree, folder=b"", after=b"", limit=_ALL, lfs_only=True)
+    found = await history.ask(
+        view, questions.Blobs, lambda _: question, lambda _, page: page, timeout_s
+    )
+    oids = {bytes.fromhex(blob.pointer[0]) for blob in found.items if blob.pointer}
+    rows = await reads.in_group(
+        view.group, lambda state: lfs_files_among(state, view.repository_id, oids)
+    )
+    sizes = {oid.hex(): row.size for oid, row in rows.items()}
+    return LfsContents(reads.layout(view.group).data_dir, view.group, sizes)
 
 
 def _refs(view: RepositoryView, tree: bytes) -> Refs:

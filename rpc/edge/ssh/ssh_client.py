@@ -90,7 +90,7 @@ class Client:
     ) -> None:
         """See `limits.request_idle_s` and `limits.fetch_request_bytes_max`."""
         self._idle_timeout_s = idle_timeout_s
-        self._incoming = Incoming(_pieces(streams), idle_timeout_s, on_bytes)
+        self._incoming = Incoming(pieces(streams), idle_timeout_s, on_bytes)
         self._sections = Sections(request_bytes_max)
 
     async def section(self, *, or_done: bool = False) -> bytes:
@@ -156,6 +156,7 @@ class _PackEnd:
         return self._hash.digest() == self._tail
 
 
-async def _pieces(streams: Streams) -> AsyncIterator[bytes]:
+async def pieces(streams: Streams) -> AsyncIterator[bytes]:
+    """What the client sends, to its end."""
     while piece := await streams.read(_READ_BYTES):
         yield piece

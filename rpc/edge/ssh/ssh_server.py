@@ -1,7 +1,7 @@
 """The SSH server of an edge: connections, logins by key, and sessions.
 
 Owns listening, logins and their limits, the log line of each command. Must not know git's protocol.
-Nothing but git's commands is served: no shell, no files, no forwarding.
+Nothing but the commands of git and git-lfs is served: no shell, no files, no forwarding.
 """
 
 from __future__ import annotations
@@ -28,7 +28,8 @@ from quorepo.rpc.edge.request.failures import Failures
 from quorepo.rpc.edge.request.record import Change
 from quorepo.rpc.edge.request.rights import Identity
 from quorepo.rpc.edge.request.visits import Visit
-from quorepo.rpc.edge.ssh.ssh_session import GitCommands
+from quorepo.rpc.edge.ssh.lfs_session import LfsCommand, LfsCommands
+from quorepo.rpc.edge.ssh.ssh_session import GitCommand, GitCommands
 from quorepo.storage.errors import FatalError, QuorepoError, Unauthenticated, Unavailable
 from quorepo.storage.logs import fields
 from quorepo.storage.names import normalize_path
@@ -52,6 +53,7 @@ class SshServer:
         auditor: Auditor,
         git_commands: GitCommands,
         guard: Guard,
+        lfs_commands: LfsCommands,
         logins: Logins,
         refused_logins: RefusedLogins,
         failures: Failures,
@@ -64,6 +66,7 @@ class SshServer:
         self.auditor = auditor
         self.git_commands = git_commands
         self.guard = guard
+        self.lfs_commands = lfs_commands
         self.logins = logins
         self.refused_logins = refused_logins
         self.failures = failures
@@ -248,27 +251,26 @@ class _Connection(asyncssh.SSHServer):
         if asked is None:
             stderr.write(f"Hello {identity.user}: there is no shell here, only git.\n".encode())
             return 1
-        result, command, change = "cancelled", None, None
+        command: GitCommand | LfsCommand | None = None
+        result, change = "cancelled", None
         agent = str(channel.get_extra_info("client_version", ""))[:80]
         try:
-            version = channel.get_environment_bytes().get(b"GIT_PROTOCOL", b"")
-            if identity.voucher is not None:  # a guest's rights depend on the repository
-                _service, path = parse_command(asked, (*TRANSFERS, ARCHIVE))
-                identity = await identity.voucher.renewed(normalize_path(path))
-            command = self._server.git_commands.parse(
-                identity,
-                asked,
-                version.decode("ascii", "replace"),
-                agent,
-                lambda line: stderr.write(line.encode()),
-            )
-            if command.service == RECEIVE_PACK:
-                change = Change("push", "ssh", self._peer, agent)
-                change.identity, change.path = identity, command.path
-            identity = self._server.logins.again(identity)  # the connection may be days old
-            visit = self._server.auditor.visit(identity, command.service, "ssh", self._peer, change)
-            with change or contextlib.nullcontext(), visit:
+            if command := self._server.lfs_commands.parse(identity, asked, self._peer, agent):
                 result = await command.run(_Streams(stdin, stdout))
+            else:
+                identity = await _at_path(identity, asked)
+                version = channel.get_environment_bytes().get(b"GIT_PROTOCOL", b"")
+                command = self._server.git_commands.parse(
+                    identity,
+                    asked,
+                    version.decode("ascii", "replace"),
+                    agent,
+                    lambda line: stderr.write(line.encode()),
+                )
+                if command.service == RECEIVE_PACK:
+                    change = Change("push", "ssh", self._peer, agent)
+                    change.identity, change.path = identity, command.path
+                result = await self._in_visit(identity, command, change, _Streams(stdin, stdout))
         except QuorepoError as error:
             if command is None and isinstance(error, Unauthenticated):  # a guest, at this path
                 self._server.refused_logins.tell("ssh", self._peer)
@@ -303,5 +305,21 @@ class _Connection(asyncssh.SSHServer):
             )
         return 0 if result == "ok" else _FAILED
 
+    async def _in_visit(
+        self, identity: Identity, command: GitCommand, change: Change | None, streams: _Streams
+    ) -> str:
+        identity = self._server.logins.again(identity)  # the connection may be days old
+        visit = self._server.auditor.visit(identity, command.service, "ssh", self._peer, change)
+        with change or contextlib.nullcontext(), visit:
+            return await command.run(streams)
+
     def _count(self, result: str) -> None:
         self._server.metrics.ssh_logins.labels(result).inc()
+
+
+async def _at_path(identity: Identity, command: str) -> Identity:
+    """A guest's rights depend on the repository."""
+    if identity.voucher is None:
+        return identity
+    _service, path = parse_command(command, (*TRANSFERS, ARCHIVE))
+    return await identity.voucher.renewed(normalize_path(path))

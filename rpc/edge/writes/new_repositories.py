@@ -10,8 +10,10 @@ import asyncio
 import contextlib
 import dataclasses
 import json
+import time
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
+from typing import Protocol
 
 from quorepo.cluster.state.machine_repositories import head_problem
 from quorepo.internal.v1 import log_pb2
@@ -21,6 +23,7 @@ from quorepo.rpc.edge.access.repeats import Repeats
 from quorepo.rpc.edge.core_client.batches import beside_the_log
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
 from quorepo.rpc.edge.request.origin import Origin
 from quorepo.rpc.edge.request.record import Change, RefChange, current_change
 from quorepo.rpc.edge.request.rights import Place
@@ -29,7 +32,7 @@ from quorepo.rpc.edge.request.tasks import Tasks
 from quorepo.rpc.edge.writes.push_checks import early_refusals
 from quorepo.rpc.edge.writes.ref_parts import Room, default_branch
 from quorepo.rpc.edge.writes.repository_paths import object_format_message
-from quorepo.rpc.edge.writes.reservations import Reservations
+from quorepo.rpc.edge.writes.reservations import Reservation, Reservations
 from quorepo.rpc.edge.writes.staged_repositories import StagedRepositories
 from quorepo.rpc.edge.writes.transactions import Series, Transactions, refusal_reasons
 from quorepo.rpc.edge.writes.verification import Target, Verification, Verified, Verifier
@@ -75,14 +78,26 @@ class Made:
     path: str
     revision: log_pb2.Revision
     repository_id: str
+    has_lfs: bool = False  # told only by the log: `MoreFiles` were needed
+
+
+class MoreFiles(Protocol):
+    """The LFS files that a new repository gets before anybody sees it."""
+
+    async def are_needed(self, verified: Verified, tips: Sequence[bytes]) -> bool:
+        """Looks at the history."""
+
+    async def add_to(self, view: RepositoryView) -> None:
+        """May take hours. If it raises or is cancelled, the repository is not made."""
 
 
 class NewRepositories:
     """Makes repositories out of packs."""
 
-    # `make` reports these steps. After the second step nothing is undone.
+    # `make` reports these steps. Only the second step must not be cancelled.
     COPYING = "Copying the pack to a majority of nodes"
     COMMITTING = "Waiting for a majority to agree"
+    ADDING_FILES = "Fetching LFS files"
 
     def __init__(
         self,
@@ -178,7 +193,13 @@ class NewRepositories:
             raise InvalidArgument(f"ref {_shown(content.refs[position][0])}: {reason}")
 
     async def make(
-        self, path: str, content: Content, pack: Path, origin: Origin, tell: Callable[[str], None]
+        self,
+        path: str,
+        content: Content,
+        pack: Path,
+        origin: Origin,
+        tell: Callable[[str], None],
+        files: MoreFiles | None = None,
     ) -> Made:
         """Verifies the pack at `pack`, an upload of group `GROUP_STORAGE`, and makes the
         repository. Until the transaction is proposed, cancelling leaves nothing behind; from then
@@ -199,8 +220,11 @@ class NewRepositories:
         async with self._push_slots.take():
             with _naming_shallow_sources():
                 verified = await verification.verify_upload(target, pack)
+            if files and not await files.are_needed(verified, [oid for _, oid in content.refs]):
+                files = None
         parts = list(self._room.parts(changes))
-        if len(parts) == 1:
+        is_staged = len(parts) > 1 or files is not None
+        if not is_staged:
             place = await self._transactions.place(target, origin)
         else:
             target, place = await self._staged.place(target, origin)
@@ -210,13 +234,16 @@ class NewRepositories:
                 tell(self.COPYING)
                 await self._transactions.replicate(place, addition)
         except BaseException:
-            if len(parts) > 1:
+            if is_staged:
                 self._tasks.spawn(self._staged.drop(place, origin), f"drop {place.path}")
             raise
         tell(self.COMMITTING)
         series = Series(place, final_path=path)
-        work = self._commit(path, series, verified, parts, content, origin, verification)
-        return await self._tasks.finish(work, f"new repository {path}")
+        work = self._commit(
+            path, series, verified, parts, content, origin, verification, files, tell
+        )
+        # Only an import has `files`. No client's leaving cancels it, and it heeds `tell`.
+        return await (work if files else self._tasks.finish(work, f"new repository {path}"))
 
     async def make_empty(self, path: str, content: Content, origin: Origin) -> Made:
         """Makes the repository of a source that has no ref, with the source's HEAD if that can be a
@@ -248,13 +275,19 @@ class NewRepositories:
         content: Content,
         origin: Origin,
         verification: Verification,
+        files: MoreFiles | None,
+        tell: Callable[[str], None],
     ) -> Made:
         head = content.head or default_branch([name for name, _oid in content.refs])
+        is_staged = series.place.path != path
         try:
-            if len(parts) > 1:
+            if is_staged:
                 result = await self._staged.fill(
-                    path, verified, parts, series, origin, verification, head
+                    path, verified, parts, series, origin, verification, head, files is not None
                 )
+                if files is not None:
+                    origin = await self._add_files(files, series.place, origin, tell)
+                await self._staged.publish(series.place, path, result.revision.counter, origin)
             else:
                 result = await self._transactions.commit(
                     verified,
@@ -268,7 +301,7 @@ class NewRepositories:
                     head=head,
                 )
         except (AlreadyExists, NotFound) as error:
-            if len(parts) > 1 and (made := await self._made_elsewhere(origin)) is not None:
+            if is_staged and (made := await self._made_elsewhere(origin)) is not None:
                 return await self._repeated(made, origin)
             if isinstance(error, NotFound):
                 raise Unavailable(f"{error.message}; nothing was made") from error
@@ -284,6 +317,29 @@ class NewRepositories:
             origin, Place(path, series.place.repository_id)
         )
         return Made(path, result.revision, series.place.repository_id)
+
+    async def _add_files(
+        self, files: MoreFiles, place: Reservation, origin: Origin, tell: Callable[[str], None]
+    ) -> Origin:
+        """Gives the origin of the later commands, which the log would otherwise find too old."""
+        began = time.monotonic()
+
+        def later() -> Origin:
+            passed_ms = int(1000 * (time.monotonic() - began))
+            return dataclasses.replace(origin, first_seen_ms=origin.first_seen_ms + passed_ms)
+
+        tell(self.ADDING_FILES)
+        try:
+            await files.add_to(await self._reads.open(place.path))
+        except BaseException as error:
+            await self._tasks.finish(self._staged.drop(place, later()), f"drop {place.path}")
+            if (record := current_change()) is not None:
+                record.is_proposed = False
+            if isinstance(error, OutcomeUnknown):  # of a file
+                raise Unavailable(f"{error.message}; nothing was made") from error
+            raise
+        tell(self.COMMITTING)
+        return later()
 
     async def _repeated(self, made: Made, origin: Origin) -> Made:
         """The first attempt may have ended between the repository and its creator's grant."""

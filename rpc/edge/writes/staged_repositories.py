@@ -1,4 +1,4 @@
-"""A new repository with more refs than one log entry takes: nobody sees a part of it at its path.
+"""A new repository that takes several log entries: nobody sees a part of it at its path.
 
 It is filled in several transactions under a path of its own, `.importing/REQUEST-…`, and gets the
 wanted one with one entry of the directory once all is there. The last of the transactions has the
@@ -83,14 +83,13 @@ class StagedRepositories:
         origin: Origin,
         verification: Verification,
         head: bytes,
+        has_lfs: bool,
     ) -> log_pb2.TransactionResult:
-        """Makes the repository, sets all its refs and gives it its path.
+        """Makes the repository and sets all its refs. `finished` gives `has_lfs` back.
 
         Raises:
-            AlreadyExists: the path names another repository by now.
             NotFound: it was deleted meanwhile, maybe by another attempt at the same request.
             Rejected, Unavailable: certainly not made.
-            OutcomeUnknown: repeat it with the same request id.
         """
         try:
             for number, part in enumerate(parts, 1):
@@ -104,7 +103,7 @@ class StagedRepositories:
                     origin=origin if is_last else origin.another(),
                     verify=verification.verify,
                     series=series,
-                    answer=json.dumps({"path": path, "filled": is_last}).encode(),
+                    answer=json.dumps({"path": path, "filled": is_last, "lfs": has_lfs}).encode(),
                     must_create=not series.is_begun,
                     head=b"" if series.is_begun else head,
                 )
@@ -121,15 +120,22 @@ class StagedRepositories:
         except Exception:
             await self.drop(series.place, origin)
             raise
+        return result
+
+    async def publish(self, place: Reservation, path: str, counter: int, origin: Origin) -> None:
+        """Gives a filled repository its path.
+
+        Raises:
+            AlreadyExists: the path names another repository by now.
+            OutcomeUnknown: repeat it with the same request id. Else as `fill`.
+        """
         try:
-            counter = result.revision.counter
-            await self._reservations.rename(series.place, path, counter, origin.another())
+            await self._reservations.rename(place, path, counter, origin.another())
         except OutcomeUnknown:
             raise
         except QuorepoError:
-            await self.drop(series.place, origin)
+            await self.drop(place, origin)
             raise
-        return result
 
     async def drop(self, place: Reservation, origin: Origin) -> None:
         """Deletes what is there, as far as that can be done now."""
@@ -145,13 +151,13 @@ class StagedRepositories:
 
     # ---- blocking reads of this node's state
 
-    def finished(self, request_id: bytes) -> tuple[str, log_pb2.Revision, str] | None:
+    def finished(self, request_id: bytes) -> tuple[str, log_pb2.Revision, str, bool] | None:
         """The path of the repository that a request filled and gave that path to, the revision at
-        which all was there, and its id."""
+        which all was there, its id, and whether its history points to LFS files."""
         for repository_id, kept in self._storage.results_of(request_id):
             told = json.loads(kept.transaction.answer or b"{}")
             if told.get("filled") and self.path_of(repository_id):
-                return told["path"], kept.transaction.revision, repository_id
+                return told["path"], kept.transaction.revision, repository_id, bool(told.get("lfs"))
         return None
 
     def path_of(self, repository_id: str) -> str:

@@ -1,0 +1,215 @@
+"""Brings the LFS files that an imported history points to, before the repository gets its path.
+
+Released versions imported such a history without its files. So a file that cannot be had fails the
+import only if the caller requires the files; otherwise the outcome has a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
+from pathlib import Path
+from typing import Literal
+
+from quorepo.rpc.config.sections import ImportsSection
+from quorepo.rpc.edge.core_client.rejections import MembersTooOld
+from quorepo.rpc.edge.imports.fetching import (
+    Ask,
+    Source,
+    SourceFailed,
+    SourceNotAllowed,
+    source_process,
+)
+from quorepo.rpc.edge.lfs.content import LfsFile
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.reads.reads import GROUP_STORAGE, Reads
+from quorepo.rpc.edge.reads.repository_view import RepositoryView
+from quorepo.rpc.edge.request.uploads import Incoming
+from quorepo.rpc.edge.writes.verification import Verified
+from quorepo.storage.disk.disk_space import DiskReserve
+from quorepo.storage.disk.layout import new_repository_id
+from quorepo.storage.disk.lfs_files import WrongContent
+from quorepo.storage.errors import LimitExceeded, QuorepoError, StorageFull
+from quorepo.storage.history.history_source import History
+from quorepo.storage.history.lfs_jobs import FindPointers, named_server
+from quorepo.storage.history.rule_jobs import NewPack
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.packs.pack_set import describe
+from quorepo.storage.workers.worker_pool import WorkerPool
+
+LfsMode = Literal["try", "require", "skip"]
+
+_BATCH_FILES = 100  # as git-lfs asks
+_BATCH_BYTES = 1024**3  # that wait on the disk, unless one file is larger
+_STORED_AT_ONCE = 16  # they share their syncs and log entries
+_PIECE_BYTES = 1024 * 1024
+_PATHS_SHOWN = 3
+# Causes that a repeat would meet again.
+_LASTING = (SourceFailed, SourceNotAllowed, LimitExceeded, StorageFull, MembersTooOld)
+_BY_HAND = "in a clone of the source, run `git lfs fetch --all` and `git lfs push --all NEW_URL`"
+_ELSEWHERE = "clones will use the LFS server in the file .lfsconfig until a commit removes its url"
+
+
+@dataclasses.dataclass(slots=True)
+class LfsOutcome:
+    """What became of an import's LFS files."""
+
+    files: int = 0  # that came
+    missing: int = 0
+    warning: str = ""
+
+    @classmethod
+    def forgotten(cls) -> LfsOutcome:
+        """The outcome of an import that only the log remembers."""
+        unknown = "whether all LFS files came is not known any more"
+        return cls(warning=f"{unknown}; `git lfs fetch --all` in a new clone shows it")
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class LfsImports:
+    """The parts that every `LfsImport` of a node uses."""
+
+    disk: DiskReserve
+    files: LfsFiles
+    reads: Reads
+    workers: WorkerPool
+    config: ImportsSection
+    limits: StorageLimits
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class LfsImport:
+    """The files of one import; a `MoreFiles` of new_repositories.py."""
+
+    parts: LfsImports
+    path: str
+    actor: str
+    source: Source
+    is_required: bool
+    outcome: LfsOutcome
+    on_bytes: Callable[[int], None]  # hears how many more have come; may raise
+    _missing: dict[LfsFile, bytes] = dataclasses.field(default_factory=dict)  # each with a path
+    _reason: str = ""  # the first
+
+    async def are_needed(self, verified: Verified, tips: Sequence[bytes]) -> bool:
+        """Finds the pointers of the whole history."""
+        parts, layout = self.parts, self.parts.reads.layout(GROUP_STORAGE)
+        packs = [NewPack(pack.digest, pack.pack, pack.index) for pack in verified.packs]
+        nothing = describe(layout, new_repository_id(), (), verified.target.object_format)
+        job = FindPointers(packs, list(dict.fromkeys(tips)), [])
+        try:
+            found = await parts.workers.run(job, nothing, parts.limits.worker_timeout_s)
+        except LimitExceeded as error:
+            if self.is_required:
+                raise
+            self.outcome.warning = f"no LFS file was looked for: {error.message}; {_BY_HAND}"
+            return True
+        self._missing = {LfsFile(one.oid, one.size): one.path for one in found if one.size}
+        return bool(self._missing)
+
+    async def add_to(self, view: RepositoryView) -> None:
+        """Raises what a repeat may cure; if the files are required, also the other causes."""
+        if not self._missing:
+            return
+        try:
+            await self._bring(view)
+        except _LASTING as error:
+            if self.is_required:
+                error.message += "; nothing was made"
+                raise
+            self._reason = error.message
+        if self._missing:
+            paths = list(dict.fromkeys(self._missing.values()))
+            shown = ", ".join(repr(path.decode(errors="replace")) for path in paths[:_PATHS_SHOWN])
+            self.outcome.missing = count = len(self._missing)
+            told = f"{count} of {count + self.outcome.files} LFS files did not come"
+            told += f" ({shown}{', …' if len(paths) > _PATHS_SHOWN else ''}): {self._reason}"
+            if self.is_required:
+                raise SourceFailed(f"{told}; nothing was made")
+            self.outcome.warning = f"{told}; {_BY_HAND}"
+        if await self.parts.reads.in_thread(lambda: _names_a_server(view)):
+            self.outcome.warning = "; ".join(filter(None, (self.outcome.warning, _ELSEWHERE)))
+
+    async def _bring(self, view: RepositoryView) -> None:
+        parts = self.parts
+        parts.files.check_level()
+        wanted = list(self._missing)
+        verdicts = await parts.files.verdicts(self.path, view, wanted)
+        for verdict in verdicts:
+            if isinstance(verdict, QuorepoError):
+                self._note(verdict.message)
+        wanted = [file for file, verdict in zip(wanted, verdicts, strict=True) if verdict is True]
+        parts.disk.check_new(sum(file.size for file in wanted))
+        async with source_process(self.source, parts.config) as ask:
+            for batch in _batches(wanted):
+                if self.is_required and self._reason:
+                    return
+                await self._batch(view, ask, batch)
+
+    async def _batch(self, view: RepositoryView, ask: Ask, batch: list[LfsFile]) -> None:
+        layout = self.parts.reads.layout(view.group)
+        places = {file: layout.new_upload() for file in batch}
+        counted = 0
+
+        def on_progress(received: int, _objects: int) -> None:
+            nonlocal counted
+            self.on_bytes(received - counted)
+            counted = received
+
+        try:
+            asked = [[file.oid.hex(), file.size, str(place)] for file, place in places.items()]
+            answer = await ask({"files": asked}, on_progress)
+            on_progress(answer["received"], 0)
+            for reason in answer["reasons"]:
+                self._note(reason)
+            came = [file for file, why in zip(batch, answer["reasons"], strict=True) if not why]
+            for start in range(0, len(came), _STORED_AT_ONCE):
+                some = came[start : start + _STORED_AT_ONCE]
+                stores = (self._store(view, file, places[file]) for file in some)
+                for result in await asyncio.gather(*stores, return_exceptions=True):
+                    if result is not None:
+                        raise result
+        finally:
+            for place in places.values():
+                place.unlink(missing_ok=True)
+
+    async def _store(self, view: RepositoryView, file: LfsFile, place: Path) -> None:
+        async with contextlib.aclosing(_pieces(place)) as pieces:
+            try:
+                incoming = Incoming(pieces, self.parts.limits.request_idle_s)
+                await self.parts.files.store(view, file, incoming, self.actor)
+            except WrongContent:
+                self._note("the source sends other bytes than a pointer says")
+                return
+        del self._missing[file]
+        self.outcome.files += 1
+
+    def _note(self, reason: str) -> None:
+        self._reason = self._reason or reason
+
+
+def _names_a_server(view: RepositoryView) -> bool:
+    """That server is never asked: any author of the source may have named it."""
+    head, history = view.refs.get(view.head), History(view.packs)
+    return head is not None and bool(named_server(history, history.root_of(head)[1]))
+
+
+def _batches(files: Sequence[LfsFile]) -> Iterator[list[LfsFile]]:
+    batch: list[LfsFile] = []
+    size = 0
+    for file in files:
+        if batch and (len(batch) == _BATCH_FILES or size + file.size > _BATCH_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(file)
+        size += file.size
+    if batch:
+        yield batch
+
+
+async def _pieces(place: Path) -> AsyncGenerator[bytes, None]:
+    with place.open("rb") as file:
+        while piece := await asyncio.to_thread(file.read, _PIECE_BYTES):
+            yield piece

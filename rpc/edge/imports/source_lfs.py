@@ -1,0 +1,147 @@
+"""Downloads one batch of LFS files, in the process of an import (git-lfs's docs/api/batch.md).
+
+It asks only the LFS API below the source's own URL. The links in the answer may lead anywhere, so
+they pass the same address checks, and the import's credential stays with the source's origin. A
+link may hold a secret, and no message shows it. The receiver checks each file's hash.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import sys
+import threading
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import msgspec
+import urllib3
+from urllib3.exceptions import HTTPError, URLSchemeUnknown
+from urllib3.util import parse_url
+
+from quorepo.rpc.edge.imports.source_common import Failed, Tally, connections, failure_of
+
+_TYPE = "application/vnd.git-lfs+json"
+_THREADS = 4
+_STACK_BYTES = 1024 * 1024  # stacks count for imports.memory_bytes_max
+_ANSWER_BYTES_MAX = 8 * 1024 * 1024
+_PIECE_BYTES = 256 * 1024
+_BUSY = (429, 502, 503, 504)
+_REPEATS = 4
+
+_own = threading.local()
+
+
+class _Link(msgspec.Struct):
+    href: str
+    header: dict[str, str] | None = None
+
+
+class _Problem(msgspec.Struct):
+    code: int = 0
+
+
+class _Actions(msgspec.Struct):
+    download: _Link | None = None
+
+
+class _Object(msgspec.Struct):
+    oid: str
+    actions: _Actions | None = None
+    error: _Problem | None = None
+
+
+class _Answer(msgspec.Struct):
+    objects: list[_Object]
+
+
+def download_files(
+    request: dict[str, Any], send: Callable[[dict[str, Any]], None]
+) -> dict[str, Any]:
+    """Writes each of `request["files"]`, an id, a size and a path. The answer's `reasons` tell for
+    each file why it did not come. Raises Failed for a cause that the next batch would meet too."""
+    tally = Tally(sys.maxsize, send)
+    batch = _Batch(request, tally)
+    threading.stack_size(_STACK_BYTES)
+    threads = ThreadPoolExecutor(_THREADS)
+    try:
+        found = batch.ask()
+        reasons = threads.map(
+            lambda file: batch.get(found.get(file[0]), *file[1:]), request["files"]
+        )
+        return {"reasons": list(reasons), "received": tally.received}
+    except URLSchemeUnknown:
+        raise Failed("SourceNotAllowed", "an LFS link has a scheme that is not allowed") from None
+    except (msgspec.MsgspecError, ValueError, RecursionError):  # whose words may quote a link
+        raise Failed("SourceFailed", f"the LFS answer of {batch.host} is malformed") from None
+    except (HTTPError, OSError) as error:
+        raise failure_of(error, "the source's LFS server", request["idle_timeout_s"]) from None
+    finally:
+        threads.shutdown(wait=False, cancel_futures=True)
+
+
+class _Batch:
+    def __init__(self, request: dict[str, Any], tally: Tally) -> None:
+        self._request = request
+        self._tally = tally
+        self._lock = threading.Lock()  # of the tally, which writes frames
+        self._url = request["url"].rstrip("/").removesuffix(".git") + ".git/info/lfs/objects/batch"
+        self.host = parse_url(request["url"]).host
+
+    def ask(self) -> dict[str, _Object]:
+        objects = [{"oid": oid, "size": size} for oid, size, _path in self._request["files"]]
+        body = {"operation": "download", "transfers": ["basic"], "objects": objects}
+        headers = {"Accept": _TYPE, "Content-Type": _TYPE}
+        with self._open("POST", self._url, headers, msgspec.json.encode(body)) as response:
+            if response.status != 200:
+                verb = "refuses" if response.status in (401, 403) else "serves no"
+                raise Failed("SourceFailed", f"{self.host} {verb} LFS there ({response.status})")
+            answer = msgspec.json.decode(response.read(_ANSWER_BYTES_MAX), type=_Answer)
+        return {one.oid: one for one in answer.objects}
+
+    def get(self, found: _Object | None, size: int, path: str) -> str:
+        """Why the file did not come; empty if it did."""
+        link = found and found.actions and found.actions.download
+        if not link:
+            code = found.error.code if found and found.error else 404
+            return f"the source {'lacks' if code in (404, 410) else 'refuses'} a file ({code})"
+        with self._open("GET", link.href, link.header or {}) as response, open(path, "wb") as file:
+            if response.status != 200:
+                return f"a download failed ({response.status})"
+            for piece in response.stream(_PIECE_BYTES):
+                if file.tell() + len(piece) > size:
+                    return "the source sends more bytes than a pointer says"
+                file.write(piece)
+                with self._lock:
+                    self._tally.add(len(piece))
+        return ""
+
+    def _open(
+        self, method: str, url: str, headers: dict[str, str], body: bytes | None = None
+    ) -> contextlib.closing[urllib3.BaseHTTPResponse]:
+        """urllib3 drops `Authorization` when a redirect leaves the origin."""
+        credential = self._request["authorization"]
+        if credential and _origin(url) != _origin(self._url):  # a source may echo it in a link
+            headers = {name: value for name, value in headers.items() if credential not in value}
+        elif credential and "authorization" not in map(str.lower, headers):
+            headers = {**headers, "Authorization": credential}
+        if not hasattr(_own, "connections"):
+            _own.connections = connections(self._request)
+        manager = _own.connections
+        patient = manager.connection_pool_kw["retries"].new(
+            status=_REPEATS,
+            status_forcelist=_BUSY,
+            allowed_methods=None,
+            backoff_factor=1,
+            raise_on_status=False,
+        )
+        response = manager.request(
+            method, url, headers=headers, body=body, retries=patient, preload_content=False
+        )
+        return contextlib.closing(response)
+
+
+def _origin(url: str) -> tuple[str | None, str | None, int]:
+    """By the parser that also decides where the connection goes."""
+    parts = parse_url(url)
+    return parts.scheme, parts.host, parts.port or (443 if parts.scheme == "https" else 80)

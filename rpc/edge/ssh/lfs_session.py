@@ -1,0 +1,291 @@
+"""The two commands of git-lfs over SSH.
+
+`git-lfs-transfer` carries files and locks itself. `git-lfs-authenticate` only sends git-lfs to HTTP
+with a transfer token. A session may last for hours, so each of its requests gets its own visit, as
+over HTTP. Must not know how the client proved who it is.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import json
+import re
+from collections.abc import AsyncIterator
+
+from quorepo.cluster.state.lock_lookups import LockRow
+from quorepo.rpc.config.listener_config import AdvertiseSection
+from quorepo.rpc.edge.access.logins import Logins
+from quorepo.rpc.edge.audit.auditor import Auditor
+from quorepo.rpc.edge.lfs.content import LfsFile, checked_oid
+from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.lfs.links import lfs_url
+from quorepo.rpc.edge.lfs.locks import LfsLocks, in_the_way, locked_at
+from quorepo.rpc.edge.lfs.tokens import Operation, TransferTokens
+from quorepo.rpc.edge.metrics import EdgeMetrics
+from quorepo.rpc.edge.request.record import Change
+from quorepo.rpc.edge.request.rights import Identity, Place
+from quorepo.rpc.edge.request.uploads import Incoming
+from quorepo.rpc.edge.ssh.lfs_messages import Request, Requests, answer, data, text
+from quorepo.rpc.edge.ssh.ssh_client import SshReply, Streams, pieces
+from quorepo.storage.errors import (
+    InvalidArgument,
+    PermissionDenied,
+    QuorepoError,
+    Unavailable,
+)
+from quorepo.storage.git.pktline import DELIM, FLUSH
+from quorepo.storage.limits import StorageLimits
+from quorepo.storage.names import normalize_path
+
+# git-lfs does not quote the path, which may hold spaces.
+_COMMAND = re.compile(r"(git-lfs-(?:authenticate|transfer)) (.+) (download|upload)")
+_NUMBER = re.compile(r"[0-9]{1,19}")
+_MESSAGE_CHARACTERS_MAX = 4000
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class LfsCommands:
+    """Begins the commands of git-lfs."""
+
+    auditor: Auditor
+    files: LfsFiles
+    locks: LfsLocks
+    logins: Logins
+    tokens: TransferTokens
+    metrics: EdgeMetrics
+    advertise: AdvertiseSection
+    limits: StorageLimits
+
+    def parse(self, identity: Identity, command: str, peer: str, agent: str) -> LfsCommand | None:
+        """None if the command is none of git-lfs. Raises InvalidArgument."""
+        if not command.startswith("git-lfs-"):
+            return None
+        if (found := _COMMAND.fullmatch(command)) is None:
+            raise InvalidArgument(
+                f"{command[:64]!a} is neither a download nor an upload of git-lfs"
+            )
+        operation: Operation = "upload" if found[3] == "upload" else "download"
+        return LfsCommand(
+            self, identity, found[1], normalize_path(found[2]), operation, peer, agent
+        )
+
+
+@dataclasses.dataclass(eq=False, repr=False)
+class LfsCommand:
+    """`git-lfs-authenticate PATH OPERATION` or `git-lfs-transfer PATH OPERATION`."""
+
+    parts: LfsCommands
+    identity: Identity
+    service: str
+    path: str
+    operation: Operation
+    peer: str
+    agent: str
+
+    async def run(self, streams: Streams) -> str:
+        """Serves the client until it ends, and gives "ok".
+
+        Raises:
+            QuorepoError: the session cannot go on; git-lfs shows the standard error.
+            ConnectionError, CancelledError: the client is gone.
+        """
+        metrics, idle_s = self.parts.metrics, self.parts.limits.request_idle_s
+        reply = SshReply(streams, idle_s, metrics.bytes_sent.labels("lfs").inc)
+        if self.service == "git-lfs-authenticate":
+            await reply.write(await self._link())
+        else:
+            incoming = Incoming(pieces(streams), idle_s, metrics.bytes_received.labels("lfs").inc)
+            await _Transfer(self, Requests(incoming), reply).run()
+        return "ok"
+
+    @contextlib.asynccontextmanager
+    async def visit(self, action: str, *, is_change: bool = False) -> AsyncIterator[Change | None]:
+        """The visit of one request. `LfsFiles` and `LfsLocks` check the caller's rights."""
+        if self.identity.voucher is not None:  # a guest's rights depend on the repository
+            self.identity = await self.identity.voucher.renewed(self.path)
+        self.identity = self.parts.logins.again(self.identity)
+        change = None
+        if is_change:
+            change = Change(action, "ssh", self.peer, self.agent)
+            change.identity, change.path = self.identity, self.path
+        visit = self.parts.auditor.visit(self.identity, action, "ssh", self.peer, change)
+        with change or contextlib.nullcontext(), visit:
+            yield change
+
+    @contextlib.asynccontextmanager
+    async def question(self, action: str) -> AsyncIterator[None]:
+        """The visit of a request that changes nothing. Of an upload, only a refusal is recorded."""
+        async with self.visit(action, is_change=self.operation == "upload") as change:
+            if change is not None:
+                change.is_read = True
+            yield
+
+    async def _link(self) -> bytes:
+        files = self.parts.files
+        async with self.question("lfs_authenticate"):
+            open_it = files.writable if self.operation == "upload" else files.readable
+            view = await open_it(self.path)
+            place = Place(self.path, "" if view is None else view.repository_id)
+            ticket = await self.parts.tokens.header_for(self.identity, place, self.operation)
+        href = lfs_url(self.parts.advertise.base_url, self.path)
+        told = {"href": href, "header": ticket.header, "expires_in": ticket.expires_in_s}
+        return json.dumps(told).encode() + b"\n"
+
+
+class _Transfer:
+    """One session of `git-lfs-transfer`."""
+
+    def __init__(self, command: LfsCommand, requests: Requests, reply: SshReply) -> None:
+        self._command = command
+        self._path = command.path
+        self._files, self._locks = command.parts.files, command.parts.locks
+        self._requests = requests
+        self._reply = reply
+        self._is_sending = False  # a file, so that an error can no longer be the answer
+
+    async def run(self) -> None:
+        await self._reply.write(text(["version=1", "locking"]) + FLUSH)
+        while (request := await self._requests.next()) is not None:
+            try:
+                told = await self._answer(request)
+            except QuorepoError as error:
+                if self._is_sending:
+                    raise
+                self._command.parts.metrics.errors.labels(error.reason).inc()
+                told = answer(_status_of(error), lines=[str(error)[:_MESSAGE_CHARACTERS_MAX]])
+            await self._requests.skip_rest()
+            await self._reply.write(told)
+            if request.verb == "quit":
+                return
+
+    async def _answer(self, request: Request) -> bytes:
+        """The answer, or its end."""
+        match request.verb, self._command.operation:
+            case "version", _ if request.subject == "1":
+                return answer(200, lines=[])
+            case "quit", _:
+                return answer(200)
+            case "batch", _:
+                return await self._batch(request)
+            case "list-lock" | "list-locks", _:  # git-lfs 3.3 uses both words
+                return await self._list_locks(request)
+            case "get-object", "download":
+                return await self._get(request)
+            case "put-object", "upload":
+                return await self._put(request)
+            case "verify-object", "upload":
+                return await self._verify(request)
+            case "lock", "upload":
+                return await self._lock(request)
+            case "unlock", "upload":
+                return await self._unlock(request)
+        asked = f"{request.verb} {request.subject}".strip()[:80]
+        raise InvalidArgument(f"a session for {self._command.operation}s does not serve {asked!a}")
+
+    async def _batch(self, request: Request) -> bytes:
+        if (algorithm := request.arguments.get("hash-algo", "sha256")) != "sha256":
+            raise InvalidArgument(f"hash-algo {algorithm[:32]!a} is not served, only 'sha256' is")
+        files = [_file(*line.split(" ")[:2]) for line in await self._requests.lines()]
+        async with self._command.question("lfs_batch"):
+            if self._command.operation == "download":
+                # git-lfs would pass over a `noop` in silence, so `get-object` names missing files.
+                await self._files.readable(self._path)
+                actions = ["download"] * len(files)
+            else:
+                _view, verdicts = await self._files.to_upload(self._path, files)
+                for verdict in verdicts:  # this protocol has no error for a single file
+                    if isinstance(verdict, QuorepoError):
+                        raise verdict
+                actions = ["upload" if verdict else "noop" for verdict in verdicts]
+        lines = [f"{f.oid.hex()} {f.size} {what}" for f, what in zip(files, actions, strict=True)]
+        return answer(200, ["hash-algo=sha256"], lines)
+
+    async def _get(self, request: Request) -> bytes:
+        oid = checked_oid(request.subject)
+        async with self._command.visit("lfs_download"), self._files.open(self._path, oid) as file:
+            self._is_sending = True
+            await self._reply.write(text(["status 200", f"size={file.size}"]) + DELIM)
+            async for piece in file.pieces():
+                await self._reply.write(data(piece))
+        self._is_sending = False
+        return FLUSH
+
+    async def _put(self, request: Request) -> bytes:
+        limits = self._command.parts.limits
+        async with self._command.visit("lfs_upload", is_change=True):
+            file = _file(request.subject, request.arguments.get("size", ""))
+            body = Incoming(self._requests, limits.request_idle_s)
+            body.expect(limits.request_bytes_per_s_min)
+            await self._files.receive(self._path, file, body)
+        return answer(200, lines=[])
+
+    async def _verify(self, request: Request) -> bytes:
+        file = _file(request.subject, request.arguments.get("size", ""))
+        async with self._command.question("lfs_batch"):
+            _view, [verdict] = await self._files.to_download(self._path, [file])
+            if isinstance(verdict, QuorepoError):
+                raise verdict
+        return answer(200)
+
+    async def _lock(self, request: Request) -> bytes:
+        async with self._command.visit("lfs_lock", is_change=True):
+            lock, is_new = await self._locks.lock(self._path, request.arguments.get("path", ""))
+        return answer(201, _told(lock)) if is_new else answer(409, _told(lock), [in_the_way(lock)])
+
+    async def _unlock(self, request: Request) -> bytes:
+        force = request.arguments.get("force") == "true"
+        async with self._command.visit("lfs_unlock", is_change=True):
+            try:
+                lock = await self._locks.unlock(self._path, lock_id=request.subject, force=force)
+            except PermissionDenied as error:
+                if "--force" in error.next_step and not force:
+                    error.next_step += "; git-lfs drops --force over SSH: use `quorepo lfs unlock`"
+                raise
+        return answer(200, _told(lock))
+
+    async def _list_locks(self, request: Request) -> bytes:
+        asked = request.arguments
+        async with self._command.question("lfs_locks"):
+            locks, cursor = await self._locks.page(
+                self._path,
+                path=asked.get("path", ""),
+                lock_id=asked.get("id", ""),
+                cursor=asked.get("cursor", ""),
+                limit=_number(asked.get("limit", "0"), "limit"),
+                to_push=self._command.operation == "upload",
+            )
+        lines = []
+        for lock in locks:
+            owner = "ours" if lock.owner == self._command.identity.user else "theirs"
+            values = {"path": lock.path, "locked-at": locked_at(lock), "ownername": lock.owner}
+            lines.append(f"lock {lock.lock_id}")
+            lines += [f"{key} {lock.lock_id} {value}" for key, value in values.items()]
+            lines.append(f"owner {lock.lock_id} {owner}")
+        return answer(200, [f"next-cursor={cursor}"] if cursor else [], lines)
+
+
+def _file(oid: str, size: str = "") -> LfsFile:
+    return LfsFile.checked(oid, _number(size, "size"))
+
+
+def _number(word: str, name: str) -> int:
+    if not _NUMBER.fullmatch(word):
+        raise InvalidArgument(f"{name} {word[:32]!a} is no number")
+    return int(word)
+
+
+def _told(lock: LockRow) -> list[str]:
+    return [
+        f"id={lock.lock_id}",
+        f"path={lock.path}",
+        f"locked-at={locked_at(lock)}",
+        f"ownername={lock.owner}",
+    ]
+
+
+def _status_of(error: QuorepoError) -> int:
+    """git-lfs repeats an upload after 429, and expects a lock in each answer of 409."""
+    if isinstance(error, Unavailable):
+        return 429
+    return 400 if error.http_status == 409 else error.http_status

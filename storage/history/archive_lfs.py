@@ -1,0 +1,71 @@
+"""The LFS files in an archive: read piece by piece, and checked against their ids."""
+
+from __future__ import annotations
+
+import hashlib
+from pathlib import Path
+
+from msgspec import Struct
+
+from quorepo.storage.disk.layout import GroupLayout
+from quorepo.storage.disk.lfs_files import lfs_name
+from quorepo.storage.disk.unreadable_packs import note_unreadable
+from quorepo.storage.errors import DamagedPack, NotFound
+from quorepo.storage.lfs_pointer import Pointer
+
+
+class LfsContents(Struct):
+    """The files that an archive may hold. The folder also has those of other repositories."""
+
+    data_dir: Path
+    group: int
+    sizes: dict[str, int]  # by id in hex
+
+    def of(self, pointer: Pointer, path: bytes) -> bytes | LfsContent:
+        """The content at a path. Raises NotFound."""
+        if not pointer.size:  # git-lfs uploads no empty file
+            return b""
+        if self.sizes.get(pointer.oid.hex()) != pointer.size:
+            shown = path[-200:].decode("utf-8", "backslashreplace")
+            raise NotFound(
+                f"the repository lacks the LFS file of {shown!r}",
+                next_step="upload it with `git lfs push`, or take the archive with the pointers",
+            )
+        return LfsContent(GroupLayout(self.data_dir, self.group), pointer)
+
+
+class LfsContent:
+    """One file, which is open inside a `with` block. Raises DamagedPack."""
+
+    def __init__(self, layout: GroupLayout, pointer: Pointer) -> None:
+        self.size = self._left = pointer.size
+        self._layout, self._oid = layout, pointer.oid
+        self._hash = hashlib.sha256()
+
+    def __enter__(self) -> None:
+        try:
+            self._file = self._layout.lfs_path(self._oid).open("rb")
+        except FileNotFoundError:
+            raise damaged_lfs_file(self._layout, self._oid) from None
+
+    def __exit__(self, *_: object) -> None:
+        self._file.close()
+
+    def read(self, count: int = -1, /) -> bytes:
+        """The next bytes; the last of them only if all were right."""
+        count = self._left if count < 0 else min(count, self._left)
+        piece = self._file.read(count)
+        self._hash.update(piece)
+        self._left -= count
+        if len(piece) < count or (not self._left and self._hash.digest() != self._oid):
+            raise damaged_lfs_file(self._layout, self._oid)
+        return piece
+
+
+def damaged_lfs_file(layout: GroupLayout, oid: bytes) -> DamagedPack:
+    """Asks the scrub for a repair, and gives the reader's error."""
+    note_unreadable(layout, lfs_name(oid))
+    return DamagedPack(
+        f"this node's copy of LFS file {oid.hex()} is lost or damaged",
+        next_step="try again in a minute, or use another node",
+    )

@@ -1,0 +1,120 @@
+"""One story, told with both versions of git-lfs on each of its ways, against different nodes."""
+
+import hashlib
+import json
+import shlex
+import subprocess
+from urllib.parse import urlsplit
+
+import pytest
+from support.access import unique
+from support.demo import Demo
+from support.git_lfs import VERSIONS, LfsTree
+from support.lfs_http import Lfs
+from support.ssh import make_key, needs_openssh, ssh_command
+
+import quorepo
+
+LARGE = hashlib.shake_256(b"large").digest(1_500_000)
+WAYS = "http", *(pytest.param(way, marks=needs_openssh) for way in ("transfer", "authenticate"))
+
+
+@pytest.fixture(scope="module")
+def demo(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("git-lfs")
+    make_key(folder / "key")
+    with Demo(folder / "demo", "--ssh-key", f"{folder / 'key'}.pub") as demo:
+        demo.ssh = {node["name"]: node["ssh"] for node in demo.status()["nodes"]}
+        yield demo
+
+
+@pytest.fixture(scope="module")
+def client(demo):
+    with quorepo.Client(demo.nodes["n1"].grpc, token=demo.token) as client:
+        yield client
+
+
+class Writer:
+    """A new user with a token and a key. Over SSH, only one command of git-lfs gets through, so
+    that git-lfs cannot fall back on the other."""
+
+    def __init__(self, demo, client, way, folder):
+        self._demo, self._way, self.key = demo, way, folder / "key"
+        folder.mkdir()
+        self.name = unique("user")
+        self._token = client.users.add(self.name, role="write").token
+        self.key_id = client.users.add_key(self.name, make_key(self.key)).id
+        other = "transfer" if way == "authenticate" else "authenticate"
+        ssh = folder / "ssh"
+        ssh.write_text(
+            f'#!/bin/sh\ncase "$*" in *git-lfs-{other}*) exit 127;; esac\n'
+            f'exec {shlex.join(ssh_command(self.key))} "$@"\n'
+        )
+        ssh.chmod(0o700)
+        self.environment = {"GIT_SSH_COMMAND": str(ssh), "GIT_SSH_VARIANT": "ssh"}
+
+    def url(self, node, path):
+        if self._way != "http":
+            return f"ssh://git@{self._demo.ssh[node]}/{path}.git"
+        address = urlsplit(self._demo.nodes[node].http).netloc
+        return f"http://{self.name}:{self._token}@{address}/{path}.git"
+
+
+def held(tree):
+    return {file.read_bytes() for file in (tree.path / ".git/lfs/objects").glob("*/*/*")}
+
+
+@pytest.mark.parametrize("way", WAYS)
+@pytest.mark.parametrize("version", VERSIONS)
+def test_two_users_push_pull_and_lock(demo, client, version, way, path, tmp_path):
+    ada, bob = (Writer(demo, client, way, tmp_path / name) for name in ("ada", "bob"))
+
+    # A history from before LFS is migrated, and its first push creates the repository.
+    mine = LfsTree(tmp_path / "mine", version, environment=ada.environment)
+    mine.commit("first", {"a.bin": b"old", "art/old cover.psd": LARGE, "empty.bin": b""})
+    mine.git("lfs", "migrate", "import", "--everything", "--include=*.psd", "--yes")
+    mine.commit("second", {"a.bin": b"new"})
+    mine.git("remote", "add", "origin", ada.url("n1", path))
+    mine.git("push", "origin", "main")
+    assert sorted(file.size for file in client.lfs.files(path)) == [3, 3, len(LARGE)]
+
+    theirs = LfsTree(
+        tmp_path / "theirs", version, url=bob.url("n2", path), environment=bob.environment
+    )
+    assert (theirs.path / "art/old cover.psd").read_bytes() == LARGE
+    assert held(theirs) == {b"new", LARGE}
+    theirs.git("remote", "set-url", "origin", bob.url("n3", path))
+    theirs.git("lfs", "fetch", "--all")
+    assert held(theirs) == {b"old", b"new", LARGE}
+
+    # One user's lock stops the other's lock, unlock and push.
+    mine.git("lfs", "lock", "a.bin")
+    for command in ("lock", "unlock"):
+        refused = theirs.git("lfs", command, "a.bin", check=False)
+        assert f"locked by {ada.name}" in refused.stderr
+    for tree, side in ((mine, "ours"), (theirs, "theirs")):
+        locks = json.loads(tree.git("lfs", "locks", "--verify", "--json").stdout)
+        assert [(one["path"], one["owner"]["name"]) for one in locks[side]] == [("a.bin", ada.name)]
+    theirs.commit("third", {"a.bin": b"newest"})
+    assert f"locked by {ada.name}" in theirs.git("push", check=False).stderr
+    mine.git("lfs", "unlock", "a.bin")
+    theirs.git("push")
+
+    mine.git("pull", "--ff-only", "origin", "main", environment={"GIT_LFS_SKIP_SMUDGE": "1"})
+    assert (mine.path / "a.bin").read_bytes().startswith(b"version ")
+    mine.git("lfs", "pull")
+    assert (mine.path / "a.bin").read_bytes() == b"newest"
+
+
+@needs_openssh
+def test_a_token_from_ssh_works_on_another_node_and_ends_with_the_key(demo, client, path, tmp_path):
+    ada = Writer(demo, client, "authenticate", tmp_path / "ada")
+    host, _, port = demo.ssh["n2"].rpartition(":")
+    command = [*ssh_command(ada.key), "-p", port, host, f"git-lfs-authenticate {path} upload"]
+    told = json.loads(subprocess.check_output(command))
+    assert told["href"] == f"{demo.nodes['n2'].http}/{path}.git/info/lfs"
+    lfs = Lfs(urlsplit(demo.nodes["n1"].http).netloc, path)
+    lfs.headers = told["header"]
+    lfs.upload(b"content")
+    client.users.remove_key(ada.name, ada.key_id)
+    assert lfs.batch("upload", b"more").status == 401

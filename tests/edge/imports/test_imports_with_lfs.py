@@ -1,0 +1,216 @@
+"""An import brings the source's LFS files, or says which it lacks."""
+
+import json
+import threading
+import uuid
+
+import pytest
+from support.cli import runner
+from support.edge import TOKEN
+from support.git import WorkTree
+from support.http_backend import backend, bare_clone
+from support.importing import answer, configure, exists
+from support.levels import raise_level
+from support.lfs_http import Lfs, named
+from support.lfs_pointers import oid, pointer
+
+from quorepo import errors
+
+OLD, NEW, LARGE = FILES = b"only in history", b"new", b"large" * 200_000
+SECRET = "Basic c2VjcmV0"
+
+
+class Served:
+    """The LFS API of a source whose links lead to `storage`."""
+
+    def __init__(self, source, storage):
+        self.url, self.storage, self.source = source.url("app"), storage, source
+        self.contents = {oid(content).hex(): content for content in FILES}
+        self.links = storage.url("")
+        self.header = {}
+        self.before_download = lambda handler: False
+        source.instead = storage.instead = self._answer
+
+    def _answer(self, handler):
+        name = handler.path.partition("?")[0].rpartition("/")[2]
+        if handler.path == "/app.git/info/lfs/objects/batch":
+            objects = [named(content) | self._told(oid(content).hex()) for content in FILES]
+            answer(handler, 200, json.dumps({"objects": objects}).encode())
+        elif name not in self.contents:
+            return False
+        elif not self.before_download(handler):
+            answer(handler, 200, self.contents[name])
+        return True
+
+    def _told(self, name):
+        if name not in self.contents:
+            return {"error": {"code": 404, "message": "gone"}}
+        link = {"href": f"{self.links}{name}?signature=hush", "header": self.header}
+        return {"actions": {"download": link}}
+
+
+@pytest.fixture(scope="module")
+def history(tmp_path_factory):
+    work = WorkTree(tmp_path_factory.mktemp("work") / "work")
+    work.commit("first", {"a.bin": pointer(OLD), "empty.bin": pointer(b"")})
+    work.commit("second", {"a.bin": pointer(NEW), "b.bin": pointer(LARGE)})
+    return work
+
+
+@pytest.fixture
+def served(api, source, tmp_path):
+    raise_level(api.under_test)
+    with backend(tmp_path) as storage:
+        yield Served(source, storage)
+
+
+def run_import(client, path, url, **options):
+    return client.imports.wait(client.imports.start(path, url, **options).name)
+
+
+def leaves_nothing(client, path):
+    paths = [repository.path for repository in client.repositories.list()]
+    return not [one for one in paths if one == path or one.startswith(".importing/")]
+
+
+def test_a_cluster_without_lfs_still_imports(client, source, path):
+    """First in this file: the other tests raise the level."""
+    done = run_import(client, path, Served(source, source).url)
+    assert (done.state, done.lfs.files_missing) == ("done", 3)
+    assert "0.4.0" in done.lfs.warning
+
+
+def test_all_files_come_and_the_credential_stays_with_the_source(api, client, served, path):
+    served.header = {"Authorization": SECRET}  # a source that echoes it
+    done = run_import(client, path, served.url, authorization=SECRET)
+    assert (done.state, done.lfs.files, done.lfs.warning) == ("done", 3, "")
+    assert done.bytes_done > len(LARGE)
+    assert {given for _path, given in served.source.seen} == {SECRET}
+    assert [given for _path, given in served.storage.seen] == [""] * 3
+
+    # From one quorepo to another, whose links need their header.
+    url = f"http://{api.under_test.address}/{path}"
+    done = run_import(client, f"{path}-2", url, authorization=f"Bearer {TOKEN}", lfs="require")
+    assert done.state == "done", done
+    for content in FILES:
+        assert Lfs(api.under_test.address, f"{path}-2").download(content) == content
+
+
+def test_a_redirect_to_another_host_gets_no_credential(client, served, path):
+    def redirect(handler):
+        if handler.backend is served.source:
+            answer(handler, 307, Location=served.storage.url(handler.path[1:]))
+        return handler.backend is served.source
+
+    served.links, served.before_download = served.source.url(""), redirect
+    assert run_import(client, path, served.url, authorization=SECRET).lfs.files == 3
+    assert {given for _path, given in served.source.seen} == {SECRET}
+    assert [given for _path, given in served.storage.seen] == [""] * 3
+
+
+def test_a_busy_source_is_asked_again(client, served, path):
+    refusals = [429]
+
+    def busy_once(handler):
+        if is_busy := handler.path.startswith(f"/{oid(NEW).hex()}") and bool(refusals):
+            answer(handler, refusals.pop(), Retry_After="0")
+        return is_busy
+
+    served.before_download = busy_once
+    assert (run_import(client, path, served.url).lfs.files, refusals) == (3, [])
+
+
+def redirect_for_ever(handler):
+    answer(handler, 302, Location=handler.path)
+    return True
+
+
+FAULTS = {
+    "the source lacks a file (404)": (1, lambda served: served.contents.pop(oid(NEW).hex())),
+    "other bytes": (1, lambda served: served.contents.update({oid(NEW).hex(): b"bad"})),
+    "more bytes": (1, lambda served: served.contents.update({oid(NEW).hex(): LARGE})),
+    "serves no LFS": (3, lambda served: setattr(served.source, "instead", None)),
+    "not allowed": (3, lambda served: setattr(served, "links", "ftp" + served.links[4:])),
+    "redirects_max": (3, lambda served: setattr(served, "before_download", redirect_for_ever)),
+}
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("words", FAULTS)
+def test_missing_files_are_named_and_fail_no_import(client, served, path, words):
+    missing, spoil = FAULTS[words]
+    spoil(served)
+    done = run_import(client, path, served.url)
+    assert (done.state, done.lfs.files, done.lfs.files_missing) == ("done", 3 - missing, missing)
+    assert words in done.lfs.warning
+    assert "'a.bin'" in done.lfs.warning
+    assert "hush" not in done.lfs.warning
+    assert client.repositories.size(path).lfs_file_count == 3 - missing
+
+
+def test_the_command_warns_or_fails_as_it_is_told(client, endpoint, served, path, tmp_path):
+    run = runner(tmp_path, endpoint)
+    del served.contents[oid(OLD).hex()]
+    failed = run("repo", "import", path, served.url, "--lfs", "require")
+    assert failed.exit_code == 1
+    assert "1 of 3 LFS files did not come ('a.bin')" in failed.stderr
+    assert leaves_nothing(client, path)
+    done = run("repo", "import", path, served.url)
+    assert (done.exit_code, done.stdout) == (0, f"imported {path}\n")
+    assert "warning: 1 of 3 LFS files did not come" in done.stderr
+    skipped = run("repo", "import", f"{path}-2", served.url, "--lfs", "skip")
+    assert "warning" not in skipped.stderr
+    assert client.repositories.size(f"{path}-2").lfs_file_count == 0
+
+
+def test_a_forgotten_import_does_not_pass_for_complete(api, client, served, path):
+    served.contents.clear()
+    request_id = str(uuid.uuid4())
+    name = run_import(client, path, served.url, request_id=request_id).name
+    configure(api, kept_s=1e-9)
+    assert "not known any more" in client.imports.get(name).lfs.warning
+
+
+def test_the_size_rule_of_the_final_path_holds(client, served, team):
+    client.rules.set(f"{team}/", "*", max_repository_bytes=100_000)
+    done = run_import(client, f"{team}/app", served.url)
+    assert (done.lfs.files, done.lfs.files_missing) == (2, 1)
+    assert "prohibited by" in done.lfs.warning
+
+
+def test_the_server_in_lfsconfig_is_never_asked(client, served, work, path, tmp_path):
+    settings = f"[lfs]\n\turl = {served.storage.url('elsewhere')}\n"
+    work.commit("first", {"a.bin": pointer(NEW), ".lfsconfig": settings})
+    (served.source.root / "app.git").rename(tmp_path / "former")
+    bare_clone(work.path, served.source.root / "app.git")
+    served.links = served.source.url("")
+    done = run_import(client, path, served.url)
+    assert (done.lfs.files, ".lfsconfig" in done.lfs.warning) == (1, True)
+    assert served.storage.seen == []
+
+
+def test_nobody_sees_the_repository_before_its_files(api, client, served, path):
+    asked, go_on = threading.Event(), threading.Event()
+    served.before_download = lambda _handler: (asked.set(), go_on.wait(120), True)
+    name = client.imports.start(path, served.url).name
+    try:
+        assert asked.wait(120)
+        assert client.imports.get(name).phase == "fetching LFS files"
+        assert not exists(api, path)
+        assert client.imports.cancel(name).state == "cancelled"
+    finally:
+        go_on.set()
+    assert leaves_nothing(client, path)
+
+
+def test_required_files_are_not_left_to_a_released_node(client, served, path, monkeypatch):
+    unary = client._calls.unary
+
+    def as_a_released_node_answers(request, **options):
+        told = unary(request, **options)
+        told.operation.ClearField("lfs")
+        return told
+
+    monkeypatch.setattr(client._calls, "unary", as_a_released_node_answers)
+    with pytest.raises(errors.ApiError, match="needs an upgrade"):
+        client.imports.start(path, served.url, lfs="require")

@@ -1,0 +1,135 @@
+"""The API and the command line list LFS files, and give them in the place of their pointers."""
+
+import hashlib
+import io
+import json
+import tarfile
+import zipfile
+
+import pytest
+from support.access import add_user
+from support.cli import runner
+from support.grpc_api import serving_api
+from support.levels import raise_level
+from support.lfs_http import Lfs
+from support.lfs_pointers import oid, pointer
+
+import quorepo
+from quorepo import errors
+
+LARGE = hashlib.shake_256(b"large").digest(700_000)  # several chunks
+TRACKED = {".gitattributes": "*.bin filter=lfs\n"}
+
+
+@pytest.fixture(scope="module")
+def api(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("node") / "data"
+    settings = {"api": {"archive_bytes_max": 1_000_000}, "git": {"hidden_refs": ["refs/hidden"]}}
+    with serving_api(folder, **settings) as api:
+        raise_level(api.under_test)
+        yield api
+
+
+@pytest.fixture
+def store(api, work, path):
+    """Pushes files, and then uploads some: the gate would refuse a pointer without its file."""
+
+    def store(files, *uploads):
+        work.commit("files", TRACKED | files)
+        work.git("push", api.under_test.url(path), "main")
+        for content in uploads:
+            Lfs(api.under_test.address, path).upload(content)
+
+    return store
+
+
+def unpacked(chunks, kind):
+    whole = io.BytesIO(b"".join(chunks))
+    if kind == "zip":
+        with zipfile.ZipFile(whole) as archive:
+            return {name: archive.read(name) for name in archive.namelist()}
+    with tarfile.open(fileobj=whole) as archive:
+        return {one.name: archive.extractfile(one).read() for one in archive if one.isfile()}
+
+
+def test_files_are_listed_in_pages_and_counted(api, client, endpoint, store, path, tmp_path):
+    contents = sorted([b"a", b"bb", b"ccc"], key=oid)
+    store({}, *contents)
+    pages = [page.items for page in client.lfs.files(path, page_size=2).pages()]
+    listed = [[(file.oid_sha256, file.size) for file in page] for page in pages]
+    expected = [(oid(content).hex(), len(content)) for content in contents]
+    assert listed == [expected[:2], expected[2:]]
+    run = runner(tmp_path, endpoint)
+    shown = json.loads(run("lfs", "files", path, "-o", "json").stdout)
+    assert [(file["oid_sha256"], file["size"]) for file in shown] == expected
+    info = json.loads(run("repo", "info", path, "-o", "json").stdout)
+    assert (info["lfs_file_count"], info["lfs_bytes"]) == (3, 6)
+    assert "lacks the 3 LFS files" in run("repo", "bundle", path, str(tmp_path / "b")).stderr
+
+    with (
+        quorepo.Client(endpoint, token=add_user(api, "read", path).token) as reader,
+        pytest.raises(errors.PermissionDenied, match="hidden_refs"),
+    ):
+        list(reader.lfs.files(path))
+
+
+@pytest.mark.parametrize("kind", ["tar", "tar.gz", "zip"])
+def test_an_archive_has_what_a_checkout_has(client, store, path, kind):
+    files = {"a.bin": pointer(LARGE), "empty.bin": pointer(b""), "plain.bin": b"no pointer"}
+    files["example.txt"] = pointer(LARGE)  # not tracked
+    store(files, LARGE)
+    got = unpacked(client.repositories.archive(path, kind=kind, lfs=True), kind)
+    assert {name: got[name] for name in files} == files | {"a.bin": LARGE, "empty.bin": b""}
+    assert unpacked(client.repositories.archive(path, kind=kind), kind)["a.bin"] == pointer(LARGE)
+
+
+def test_the_limit_of_an_archive_counts_the_files(client, store, path):
+    store({"a.bin": pointer(LARGE), "b.bin": pointer(LARGE)}, LARGE)
+    with pytest.raises(errors.LimitExceeded, match="more than 1000000 bytes"):
+        list(client.repositories.archive(path, lfs=True))
+
+
+def test_a_file_is_read_in_the_place_of_its_pointer(client, endpoint, store, path, tmp_path):
+    store({"a.bin": pointer(LARGE), "text": b"x" * 200}, LARGE)
+    assert client.blobs.file(path, "a.bin", lfs=True).data == LARGE
+    assert client.blobs.file(path, "a.bin").data == pointer(LARGE)
+    assert client.blobs.file(path, "text", lfs=True).data == b"x" * 200
+    run = runner(tmp_path, endpoint)
+    assert run("file", "get", path, "a.bin", "--lfs").stdout_bytes == LARGE
+    run("repo", "archive", path, str(tmp_path / "a.zip"), "--lfs")
+    assert unpacked([(tmp_path / "a.zip").read_bytes()], "zip")["a.bin"] == LARGE
+
+
+def test_a_pointer_opens_no_file_of_another_repository(api, client, store, path):
+    Lfs(api.under_test.address, f"{path}-other").upload(b"secret")
+    store({"a.bin": pointer(b"secret")})
+    with pytest.raises(errors.NotFound, match="has no LFS file"):
+        client.blobs.file(path, "a.bin", lfs=True)
+    with pytest.raises(errors.NotFound, match=r"lacks the LFS file of 'a\.bin'"):
+        list(client.repositories.archive(path, lfs=True))
+
+
+def test_a_damaged_file_is_not_passed_off_as_whole(api, client, store, path):
+    store({"a.bin": pointer(b"right")}, b"right")
+    layout = api.under_test.edge.reads.layout(1)
+    layout.lfs_path(oid(b"right")).write_bytes(b"wrong")
+    with pytest.raises(errors.ApiError, match="lost or damaged"):
+        client.blobs.file(path, "a.bin", lfs=True)
+    with pytest.raises(errors.ApiError, match="lost or damaged"):
+        list(client.repositories.archive(path, lfs=True))
+    assert [name.name[2:] for name in layout.suspects.iterdir()] == [oid(b"right").hex()]
+
+
+def test_the_client_notices_a_node_that_ignores_the_option(client, store, path, monkeypatch):
+    store({"a.bin": pointer(b"content")}, b"content")
+    stream = client._calls.stream
+
+    def as_a_released_node_reads_it(request, **options):
+        request.ClearField("lfs")
+        return stream(request, **options)
+
+    monkeypatch.setattr(client._calls, "stream", as_a_released_node_reads_it)
+    with pytest.raises(errors.ApiError, match="needs an upgrade"):
+        client.blobs.file(path, "a.bin", lfs=True)
+    with pytest.raises(errors.ApiError, match="needs an upgrade"):
+        next(client.repositories.archive(path, lfs=True))
