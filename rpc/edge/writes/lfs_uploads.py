@@ -13,34 +13,46 @@ import dataclasses
 import functools
 import hashlib
 import time
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import (
+    AsyncIterable,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Iterable,
+    Iterator,
+    Sequence,
+)
 from pathlib import Path
-from typing import TypeVar
+from typing import NamedTuple
 
 from quorepo.internal.v1 import core_pb2, log_pb2
 from quorepo.rpc.edge.core_client.client import PROPOSE_TIMEOUT_S, Core
 from quorepo.rpc.edge.request.origin import Clock, Origin
 from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.tasks import Tasks
-from quorepo.rpc.edge.shared_rounds import Rounds
 from quorepo.storage.disk.disk_space import DiskReserve
 from quorepo.storage.disk.layout import GroupLayout
 from quorepo.storage.disk.lfs_files import LfsWriter, check_content
-from quorepo.storage.errors import NO_ROOM, OutcomeUnknown, QuorepoError, StorageFull, Unavailable
+from quorepo.storage.errors import NO_ROOM, QuorepoError, StorageFull, Unavailable
 from quorepo.storage.failpoints import failpoint
 
-SMALL_BYTES_MAX = 512 * 1024  # such a file waits in memory for its copies
+_SMALL_BYTES_MAX = 512 * 1024  # such a file waits in memory for its copies
 _CALL_BYTES_MAX = 4 * 1024 * 1024  # of small files; half of what a peer accepts in one message
 _BATCH_BYTES = 2 * 1024 * 1024  # for each hop to a thread; an upload holds two batches
 _BATCH_S_MAX = 5.0  # a slow upload must show the core that it goes on
 _COPY_TIMEOUT_S = 15.0  # with the entry's timeout, below the 30 s after which git-lfs gives up
 _FINISH_TIMEOUT_S = 60.0  # for the streams to end, and for a copy to a leader that had none
-_ANSWER_MARGIN_S = 5.0
+_ABANDON_TIMEOUT_S = 5.0
+_GATHER_S_MAX = 0.05
 
-_Item = TypeVar("_Item")
-_Failure = QuorepoError | None
-_Small = tuple[int, core_pb2.LfsContent]  # with its group
-_Addition = tuple[int, log_pb2.Command]
+
+class _Upload(NamedTuple):
+    """A file that has arrived, and waits for its entry."""
+
+    group: int
+    command: log_pb2.Command
+    content: core_pb2.LfsContent | None  # None: a large file, which a majority has already
+    done: asyncio.Future[None]
 
 
 class LfsUploads:
@@ -54,8 +66,11 @@ class LfsUploads:
         self._tasks = tasks
         self._clock = clock
         self._data_dir = data_dir
-        self._copies: Rounds[_Small, _Failure] = Rounds(self._copy_together)
-        self._entries: Rounds[_Addition, _Failure] = Rounds(self._propose_together)
+        self._waiting: list[_Upload] = []
+        self._rounds: asyncio.Task[None] | None = None
+        self._gathered = asyncio.Event()
+        self._expected = 0  # uploads in the next round
+        self._round_s = 0.0  # that the last round took
 
     async def add(
         self,
@@ -75,12 +90,11 @@ class LfsUploads:
         """
         self._disk.check_new(size)
         file = log_pb2.LfsFile(oid=oid, size=size)
-        if size <= SMALL_BYTES_MAX:
+        content = None
+        if size <= _SMALL_BYTES_MAX:
             content = await _read_whole(file, chunks)
-            await _take_part(self._copies, (group, content), _COPY_TIMEOUT_S, Unavailable)
         else:
             await self._stream(group, file, chunks)
-        failpoint("edge.lfs.before_entry")
         # An upload may take longer than the log remembers requests.
         now = dataclasses.replace(origin.another(), first_seen_ms=self._clock.now_ms())
         command = now.command()
@@ -88,39 +102,51 @@ class LfsUploads:
         command.add_lfs_files.files.append(file)
         if (change := current_change()) is not None:
             change.is_proposed = True
-        await _take_part(self._entries, (group, command), PROPOSE_TIMEOUT_S, OutcomeUnknown)
+        done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiting.append(_Upload(group, command, content, done))
+        if len(self._waiting) >= self._expected:
+            self._gathered.set()
+        if self._rounds is None or self._rounds.done():
+            self._rounds = self._tasks.spawn(self._run_rounds(), "add LFS files")
+        await done
 
     # ---- shared work
 
-    async def _copy_together(self, files: Sequence[_Small], _: float) -> list[_Failure]:
-        calls: list[core_pb2.ReplicateLfsFilesRequest] = []
-        places, size = [], 0
-        for group, file in files:
-            size += len(file.content)
-            if not calls or calls[-1].group != group or size > _CALL_BYTES_MAX:
-                calls.append(core_pb2.ReplicateLfsFilesRequest(group=group))
-                size = len(file.content)
-            calls[-1].files.append(file)
-            places.append(len(calls) - 1)
-        failures = await asyncio.gather(
-            *(_failure_of(self._core.replicate_lfs(call, _COPY_TIMEOUT_S)) for call in calls)
-        )
-        return [failures[place] for place in places]
+    async def _run_rounds(self) -> None:
+        """One round at a time takes all uploads that wait.
 
-    async def _propose_together(self, additions: Sequence[_Addition], _: float) -> list[_Failure]:
-        """Makes one entry for each repository and actor."""
-        keys = [(group, one.add_lfs_files.repository_id, one.actor) for group, one in additions]
-        commands = collections.defaultdict[tuple[int, str, str], log_pb2.Command](log_pb2.Command)
-        for key, (_group, command) in zip(keys, additions, strict=True):
-            commands[key].MergeFrom(command)  # appends the files; the last request id stays
-        failures = await asyncio.gather(
-            *(
-                _failure_of(self._core.propose(key[0], command, PROPOSE_TIMEOUT_S))
-                for key, command in commands.items()
-            )
-        )
-        by_key = dict(zip(commands, failures, strict=True))
-        return [by_key[key] for key in keys]
+        git-lfs keeps a fixed number of uploads under way, so the next files follow the answers at
+        once. A round waits for as many as were there the last time, but not longer than it takes.
+        """
+        while self._waiting:
+            if len(self._waiting) < self._expected:
+                self._gathered.clear()
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(min(self._round_s, _GATHER_S_MAX)):
+                        await self._gathered.wait()
+            uploads, self._waiting = self._waiting, []
+            began_s = time.monotonic()
+            await asyncio.gather(*map(self._copy, _by_call(uploads)))
+            failpoint("edge.lfs.before_entry")
+            await asyncio.gather(*map(self._propose, _by_entry(uploads)))
+            self._round_s = time.monotonic() - began_s
+            self._expected = len(uploads) + len(self._waiting)
+
+    async def _copy(self, uploads: Sequence[_Upload]) -> None:
+        files = [upload.content for upload in uploads if upload.content is not None]
+        request = core_pb2.ReplicateLfsFilesRequest(group=uploads[0].group, files=files)
+        with _failing_together(uploads):
+            await self._core.replicate_lfs(request, _COPY_TIMEOUT_S)
+
+    async def _propose(self, uploads: Sequence[_Upload]) -> None:
+        command = log_pb2.Command()
+        for upload in uploads:
+            command.MergeFrom(upload.command)  # appends the files; the last request id stays
+        with _failing_together(uploads):
+            await self._core.propose(uploads[0].group, command, PROPOSE_TIMEOUT_S)
+        for upload in uploads:
+            if not upload.done.done():
+                upload.done.set_result(None)
 
     # ---- a large file
 
@@ -173,7 +199,7 @@ class LfsUploads:
     async def _abandon(self, writer: LfsWriter, news: core_pb2.ReplicateLfsUploadRequest) -> None:
         await asyncio.to_thread(writer.discard)
         with contextlib.suppress(QuorepoError):  # the core also ends the copies of a silent upload
-            await self._core.replicate_lfs(news, _ANSWER_MARGIN_S)
+            await self._core.replicate_lfs(news, _ABANDON_TIMEOUT_S)
 
 
 async def _read_whole(file: log_pb2.LfsFile, chunks: AsyncIterable[bytes]) -> core_pb2.LfsContent:
@@ -208,21 +234,35 @@ async def _on_disk(work: Callable[[list[bytes]], None], batch: list[bytes]) -> N
         raise Unavailable(f"this node cannot write the LFS file: {error.strerror}") from error
 
 
-async def _take_part(
-    rounds: Rounds[_Item, _Failure], item: _Item, timeout_s: float, late: type[QuorepoError]
-) -> None:
-    """The calls of a round end by their own timeout; the caller may wait for the round before."""
-    try:
-        failure = await rounds.ask(item, 2 * (timeout_s + _ANSWER_MARGIN_S))
-    except TimeoutError:
-        failure = late("this node's core did not answer in time", next_step="upload it again")
-    if failure is not None:
-        raise failure
+def _by_call(uploads: Sequence[_Upload]) -> list[list[_Upload]]:
+    """The small files, in portions for one call each."""
+    calls: list[list[_Upload]] = []
+    size = 0
+    for upload in uploads:
+        if upload.content is not None:
+            size += upload.content.ByteSize()
+            if not calls or calls[-1][0].group != upload.group or size > _CALL_BYTES_MAX:
+                calls.append([])
+                size = upload.content.ByteSize()
+            calls[-1].append(upload)
+    return calls
 
 
-async def _failure_of(call: Awaitable[object]) -> _Failure:
+def _by_entry(uploads: Sequence[_Upload]) -> Iterable[list[_Upload]]:
+    """The uploads that still wait, by repository and actor."""
+    entries = collections.defaultdict(list)
+    for upload in uploads:
+        if not upload.done.done():
+            command = upload.command
+            entries[upload.group, command.add_lfs_files.repository_id, command.actor].append(upload)
+    return entries.values()
+
+
+@contextlib.contextmanager
+def _failing_together(uploads: Sequence[_Upload]) -> Iterator[None]:
     try:
-        await call
-    except QuorepoError as error:
-        return error
-    return None
+        yield
+    except Exception as error:  # noqa: BLE001 - it belongs to those who wait
+        for upload in uploads:
+            if not upload.done.done():
+                upload.done.set_exception(error)
