@@ -187,11 +187,10 @@ class ReceivePackParser:
                 next_step="push with --no-signed",
             )
         if separator and self._first_line:
-            named = self.object_format
+            self.capabilities = _parse_capabilities(features)  # first: they frame a refusal
             if self._is_unborn:
-                named = _named_format(features)
-            self.capabilities = _parse_capabilities(features, named)
-            self.object_format = named
+                self.object_format = _named_format(features)
+            _check_format(features, self.object_format)
         if line.startswith(b"shallow "):
             if self._is_unborn and not self.commands:  # these come before the format is named
                 self.object_format = _format_of(line[8:])
@@ -285,21 +284,27 @@ def _named_format(features: bytes) -> ObjectFormat:
     return ObjectFormat.from_name(named[-1]) if named else ObjectFormat.SHA1
 
 
-def _parse_capabilities(features: bytes, object_format: ObjectFormat) -> PushCapabilities:
-    words = features.rstrip(b"\n").split(b" ")
-    agent = ""
+def _check_format(features: bytes, object_format: ObjectFormat) -> None:
     client_format = b"sha1"
-    for word in words:
+    for word in features.rstrip(b"\n").split(b" "):
         if word.startswith(b"object-format="):
             client_format = word[14:]
-        elif word.startswith(b"agent="):
-            agent = _shown(word[6:])
     if client_format != object_format.name_bytes:
         raise InvalidArgument(
             f"mismatched object format: server {_shown(object_format.name_bytes)}; "
             f"client {_shown(client_format)}",
+            next_step="push to a repository that was made for it: quorepo repo create "
+            "--object-format",
             client_format=_shown(client_format),
         )
+
+
+def _parse_capabilities(features: bytes) -> PushCapabilities:
+    words = features.rstrip(b"\n").split(b" ")
+    agent = ""
+    for word in words:
+        if word.startswith(b"agent="):
+            agent = _shown(word[6:])
     return PushCapabilities(
         report_status=b"report-status" in words,
         report_status_v2=b"report-status-v2" in words,

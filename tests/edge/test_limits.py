@@ -37,6 +37,7 @@ NARROW: dict[str, Any] = {
 }
 # Kept by other parts, whose own tests show it: where, and by what word.
 ELSEWHERE = {
+    "lfs_file_bytes_max": ("edge/lfs/test_lfs_transfers.py", "lfs_file_bytes_max"),
     "worker_memory_bytes_max": (
         "unit/storage/workers/test_worker_pool.py",
         "worker_memory_bytes_max",

@@ -28,7 +28,7 @@ from quorepo.rpc.edge.request.record import current_change
 from quorepo.rpc.edge.request.rights import Identity, Place
 from quorepo.rpc.edge.request.slots import PushSlots
 from quorepo.rpc.edge.request.uploads import Incoming
-from quorepo.rpc.edge.request.visits import current_visit
+from quorepo.rpc.edge.request.visits import Visit, current_visit
 from quorepo.rpc.edge.writes.lfs_uploads import LfsUploads
 from quorepo.rpc.edge.writes.push import Pushes
 from quorepo.rpc.edge.writes.repository_paths import Repositories
@@ -40,6 +40,7 @@ from quorepo.storage.errors import (
     NotFound,
     PermissionDenied,
     QuorepoError,
+    RepositoryNotFound,
     StorageFull,
 )
 from quorepo.storage.limits import StorageLimits, exceeded
@@ -138,25 +139,37 @@ class LfsFiles:
                 [verdict] = await self.verdicts(path, view, [file])
                 if isinstance(verdict, QuorepoError):
                     raise verdict
-            await self.store(view, file, incoming, _caller().user)
+            await self._add(view, file, self._judged_at_the_end(view, incoming), _caller().user)
 
     async def store(
         self, view: RepositoryView, file: LfsFile, incoming: Incoming, actor: str
     ) -> None:
-        """`receive` without slot and rules. Raises LimitExceeded, and as `LfsUploads.add`."""
+        """`receive` without right, slot and rules. Raises LimitExceeded, and as `LfsUploads`."""
+        await self._add(view, file, _pieces(incoming), actor)
+
+    async def _add(
+        self, view: RepositoryView, file: LfsFile, pieces: AsyncIterator[bytes], actor: str
+    ) -> None:
         if (refusal := self._too_large(file)) is not None:
             raise refusal
-
-        async def chunks() -> AsyncIterator[bytes]:
-            while piece := await incoming.read():
-                yield piece
-            if (visit := current_visit()) is not None:  # the bytes may have taken hours
-                if visit.identity.voucher is not None:
-                    await visit.identity.voucher.renewed()
-                visit.require_again()
-
         origin = self.origins.new(actor)
-        await self.lfs_uploads.add(view.group, view.repository_id, *file, chunks(), origin)
+        await self.lfs_uploads.add(view.group, view.repository_id, *file, pieces, origin)
+
+    async def _judged_at_the_end(
+        self, view: RepositoryView, incoming: Incoming
+    ) -> AsyncIterator[bytes]:
+        """The bytes may take hours, so the right must hold after them, on the present path."""
+        async for piece in _pieces(incoming):
+            yield piece
+        if (voucher := _caller().voucher) is not None:
+            await voucher.renewed()
+        if self.directory.is_in_use and self.directory.is_due:
+            await self.directory.confirm()
+        paths = self.guard.paths_of(view.repository_id) or [view.path]
+        try:
+            _visit().require("write", Place(paths[0], view.repository_id))
+        except RepositoryNotFound:  # the caller must not learn a new path
+            raise RepositoryNotFound(view.path) from None
 
     @contextlib.asynccontextmanager
     async def open(self, path: str, oid: bytes) -> AsyncIterator[OpenFile]:
@@ -261,7 +274,16 @@ def _no_such_file(path: str, oid: bytes) -> NotFound:
     return NotFound(f"repository {path!r} has no LFS file {oid.hex()}")
 
 
-def _caller() -> Identity:
+async def _pieces(incoming: Incoming) -> AsyncIterator[bytes]:
+    while piece := await incoming.read():
+        yield piece
+
+
+def _visit() -> Visit:
     visit = current_visit()
     assert visit is not None, "every protocol serves its requests inside a visit"
-    return visit.identity
+    return visit
+
+
+def _caller() -> Identity:
+    return _visit().identity

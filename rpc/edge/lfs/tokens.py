@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -51,7 +52,10 @@ class _Claims(msgspec.Struct, array_like=True, frozen=True):
     guest: Credential | None
 
 
-_DECODER = msgspec.msgpack.Decoder(_Claims)
+@functools.lru_cache(maxsize=1000)  # all files of a batch have one token
+def _decrypted(header: str, secret: bytes) -> _Claims:
+    token = header.removeprefix(SCHEME).encode("ascii", "replace")
+    return msgspec.msgpack.decode(cipher(secret, _PURPOSE).decrypt(token), type=_Claims)
 
 
 class TransferTokens:
@@ -111,10 +115,9 @@ class TransferTokens:
         return Ticket({"Authorization": header}, max(1, left_s))  # 0 would mean for ever
 
     def _opened(self, header: str) -> _Claims | None:
-        token = header.removeprefix(SCHEME).encode("ascii", "replace")
         for secret in self._directory.rows(access_lookups.signing_key):
             with contextlib.suppress(InvalidToken):
-                return _DECODER.decode(cipher(secret, _PURPOSE).decrypt(token))
+                return _decrypted(header, secret)
         return None
 
     def _names(self, claims: _Claims, path: str) -> bool:

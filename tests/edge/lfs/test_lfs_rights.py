@@ -153,6 +153,16 @@ def test_running_transfers_end_with_the_grant(api, lfs, app):
     assert lfs().codes("download", NEW) == [404]
 
 
+def test_an_upload_does_not_follow_its_repository_out_of_the_grant(api, lfs, app, team):
+    own = lfs(add_user(api, "write", f"{team}/").token)
+    with contextlib.closing(own.begin(own.link("upload", NEW), len(NEW))) as upload:
+        eventually(lambda: any(visit.used for visit in list(api.under_test.edge.guard.visits)))
+        rename(api, app, f"{team}-secret/app")
+        upload.send(NEW)
+        answer = upload.getresponse()
+        assert (answer.status, b"secret" in answer.read()) == (404, False)
+
+
 def test_a_signed_token_gains_nothing(api, lfs, app, team):
     platform, new = Platform(api, f"{team}/"), f"{team}/new"
 
