@@ -27,7 +27,7 @@ from quorepo.v1 import common_pb2 as quorepo_dot_v1_dot_common__pb2
 from quorepo.v1 import options_pb2 as quorepo_dot_v1_dot_options__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14quorepo/v1/lfs.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"\\\n\x07LfsFile\x12\x12\n\noid_sha256\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12/\n\x0bupload_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"~\n\x13ListLfsFilesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12,\n\x0b\x63onsistency\x18\x04 \x01(\x0b\x32\x17.quorepo.v1.Consistency\"{\n\x14ListLfsFilesResponse\x12\"\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x13.quorepo.v1.LfsFile\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12&\n\x08revision\x18\x03 \x01(\x0b\x32\x14.quorepo.v1.Revision\"\xc8\x01\n\x14UploadLfsFileRequest\x12\x39\n\x06header\x18\x01 \x01(\x0b\x32\'.quorepo.v1.UploadLfsFileRequest.HeaderH\x00\x12\x15\n\x05\x63hunk\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12\x16\n\x06sha256\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x1a>\n\x06Header\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x12\n\noid_sha256\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x04\x42\x06\n\x04part\"\x17\n\x15UploadLfsFileResponse2\xe1\x01\n\nLfsService\x12^\n\x0cListLfsFiles\x12\x1f.quorepo.v1.ListLfsFilesRequest\x1a .quorepo.v1.ListLfsFilesResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12s\n\rUploadLfsFile\x12 .quorepo.v1.UploadLfsFileRequest\x1a!.quorepo.v1.UploadLfsFileResponse\"\x1b\x90\x02\x02\xe2\x84\x1c\x14\x08\x02\x10\x00\x18\xe0\xa8\x01:\nlfs_upload(\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14quorepo/v1/lfs.proto\x12\nquorepo.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x17quorepo/v1/common.proto\x1a\x18quorepo/v1/options.proto\"\\\n\x07LfsFile\x12\x12\n\noid_sha256\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\x12/\n\x0bupload_time\x18\x03 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"~\n\x13ListLfsFilesRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12,\n\x0b\x63onsistency\x18\x04 \x01(\x0b\x32\x17.quorepo.v1.Consistency\"{\n\x14ListLfsFilesResponse\x12\"\n\x05\x66iles\x18\x01 \x03(\x0b\x32\x13.quorepo.v1.LfsFile\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12&\n\x08revision\x18\x03 \x01(\x0b\x32\x14.quorepo.v1.Revision\"\xc8\x01\n\x14UploadLfsFileRequest\x12\x39\n\x06header\x18\x01 \x01(\x0b\x32\'.quorepo.v1.UploadLfsFileRequest.HeaderH\x00\x12\x15\n\x05\x63hunk\x18\x02 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x12\x16\n\x06sha256\x18\x03 \x01(\x0c\x42\x04\xe0\x84\x1c\x00H\x00\x1a>\n\x06Header\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x12\n\noid_sha256\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x04\x42\x06\n\x04part\"\x17\n\x15UploadLfsFileResponse\"a\n\x07LfsLock\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05owner\x18\x03 \x01(\t\x12-\n\tlock_time\x18\x04 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\"~\n\x13ListLfsLocksRequest\x12\x12\n\nrepository\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12,\n\x0b\x63onsistency\x18\x04 \x01(\x0b\x32\x17.quorepo.v1.Consistency\"{\n\x14ListLfsLocksResponse\x12\"\n\x05locks\x18\x01 \x03(\x0b\x32\x13.quorepo.v1.LfsLock\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12&\n\x08revision\x18\x03 \x01(\x0b\x32\x14.quorepo.v1.Revision\"[\n\x14\x44\x65leteLfsLockRequest\x12\x12\n\nrequest_id\x18\x01 \x01(\t\x12\x12\n\nrepository\x18\x02 \x01(\t\x12\x0c\n\x04path\x18\x03 \x01(\t\x12\r\n\x05\x66orce\x18\x04 \x01(\x08\":\n\x15\x44\x65leteLfsLockResponse\x12!\n\x04lock\x18\x01 \x01(\x0b\x32\x13.quorepo.v1.LfsLock2\xa4\x03\n\nLfsService\x12^\n\x0cListLfsFiles\x12\x1f.quorepo.v1.ListLfsFilesRequest\x1a .quorepo.v1.ListLfsFilesResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12s\n\rUploadLfsFile\x12 .quorepo.v1.UploadLfsFileRequest\x1a!.quorepo.v1.UploadLfsFileResponse\"\x1b\x90\x02\x02\xe2\x84\x1c\x14\x08\x02\x10\x00\x18\xe0\xa8\x01:\nlfs_upload(\x01\x12^\n\x0cListLfsLocks\x12\x1f.quorepo.v1.ListLfsLocksRequest\x1a .quorepo.v1.ListLfsLocksResponse\"\x0b\x90\x02\x01\xe2\x84\x1c\x04\x08\x01\x10\x01\x12\x61\n\rDeleteLfsLock\x12 .quorepo.v1.DeleteLfsLockRequest\x1a!.quorepo.v1.DeleteLfsLockResponse\"\x0b\x90\x02\x02\xe2\x84\x1c\x04\x08\x02\x10\x01\x42\x16Z\x14quorepo/v1;quorepov1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,6 +43,10 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LFSSERVICE'].methods_by_name['ListLfsFiles']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\001'
   _globals['_LFSSERVICE'].methods_by_name['UploadLfsFile']._loaded_options = None
   _globals['_LFSSERVICE'].methods_by_name['UploadLfsFile']._serialized_options = b'\220\002\002\342\204\034\024\010\002\020\000\030\340\250\001:\nlfs_upload'
+  _globals['_LFSSERVICE'].methods_by_name['ListLfsLocks']._loaded_options = None
+  _globals['_LFSSERVICE'].methods_by_name['ListLfsLocks']._serialized_options = b'\220\002\001\342\204\034\004\010\001\020\001'
+  _globals['_LFSSERVICE'].methods_by_name['DeleteLfsLock']._loaded_options = None
+  _globals['_LFSSERVICE'].methods_by_name['DeleteLfsLock']._serialized_options = b'\220\002\002\342\204\034\004\010\002\020\001'
   _globals['_LFSFILE']._serialized_start=120
   _globals['_LFSFILE']._serialized_end=212
   _globals['_LISTLFSFILESREQUEST']._serialized_start=214
@@ -55,6 +59,16 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_UPLOADLFSFILEREQUEST_HEADER']._serialized_end=660
   _globals['_UPLOADLFSFILERESPONSE']._serialized_start=670
   _globals['_UPLOADLFSFILERESPONSE']._serialized_end=693
-  _globals['_LFSSERVICE']._serialized_start=696
-  _globals['_LFSSERVICE']._serialized_end=921
+  _globals['_LFSLOCK']._serialized_start=695
+  _globals['_LFSLOCK']._serialized_end=792
+  _globals['_LISTLFSLOCKSREQUEST']._serialized_start=794
+  _globals['_LISTLFSLOCKSREQUEST']._serialized_end=920
+  _globals['_LISTLFSLOCKSRESPONSE']._serialized_start=922
+  _globals['_LISTLFSLOCKSRESPONSE']._serialized_end=1045
+  _globals['_DELETELFSLOCKREQUEST']._serialized_start=1047
+  _globals['_DELETELFSLOCKREQUEST']._serialized_end=1138
+  _globals['_DELETELFSLOCKRESPONSE']._serialized_start=1140
+  _globals['_DELETELFSLOCKRESPONSE']._serialized_end=1198
+  _globals['_LFSSERVICE']._serialized_start=1201
+  _globals['_LFSSERVICE']._serialized_end=1621
 # @@protoc_insertion_point(module_scope)

@@ -44,6 +44,16 @@ class LfsServiceStub:
                 request_serializer=quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileRequest.SerializeToString,
                 response_deserializer=quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileResponse.FromString,
                 _registered_method=True)
+        self.ListLfsLocks = channel.unary_unary(
+                '/quorepo.v1.LfsService/ListLfsLocks',
+                request_serializer=quorepo_dot_v1_dot_lfs__pb2.ListLfsLocksRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_lfs__pb2.ListLfsLocksResponse.FromString,
+                _registered_method=True)
+        self.DeleteLfsLock = channel.unary_unary(
+                '/quorepo.v1.LfsService/DeleteLfsLock',
+                request_serializer=quorepo_dot_v1_dot_lfs__pb2.DeleteLfsLockRequest.SerializeToString,
+                response_deserializer=quorepo_dot_v1_dot_lfs__pb2.DeleteLfsLockResponse.FromString,
+                _registered_method=True)
 
 
 class LfsServiceServicer:
@@ -66,6 +76,20 @@ class LfsServiceServicer:
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def ListLfsLocks(self, request, context):
+        """The locks of a repository, in the order of their paths. `git lfs lock` makes them.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteLfsLock(self, request, context):
+        """Removes the lock on a path. NOT_FOUND if there is none.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_LfsServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -78,6 +102,16 @@ def add_LfsServiceServicer_to_server(servicer, server):
                     servicer.UploadLfsFile,
                     request_deserializer=quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileRequest.FromString,
                     response_serializer=quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileResponse.SerializeToString,
+            ),
+            'ListLfsLocks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListLfsLocks,
+                    request_deserializer=quorepo_dot_v1_dot_lfs__pb2.ListLfsLocksRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_lfs__pb2.ListLfsLocksResponse.SerializeToString,
+            ),
+            'DeleteLfsLock': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteLfsLock,
+                    request_deserializer=quorepo_dot_v1_dot_lfs__pb2.DeleteLfsLockRequest.FromString,
+                    response_serializer=quorepo_dot_v1_dot_lfs__pb2.DeleteLfsLockResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -134,6 +168,60 @@ class LfsService:
             '/quorepo.v1.LfsService/UploadLfsFile',
             quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileRequest.SerializeToString,
             quorepo_dot_v1_dot_lfs__pb2.UploadLfsFileResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListLfsLocks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.LfsService/ListLfsLocks',
+            quorepo_dot_v1_dot_lfs__pb2.ListLfsLocksRequest.SerializeToString,
+            quorepo_dot_v1_dot_lfs__pb2.ListLfsLocksResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteLfsLock(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/quorepo.v1.LfsService/DeleteLfsLock',
+            quorepo_dot_v1_dot_lfs__pb2.DeleteLfsLockRequest.SerializeToString,
+            quorepo_dot_v1_dot_lfs__pb2.DeleteLfsLockResponse.FromString,
             options,
             channel_credentials,
             insecure,

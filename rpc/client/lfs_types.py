@@ -5,7 +5,7 @@ from __future__ import annotations
 import dataclasses
 from datetime import datetime
 
-__all__ = ["LfsFile", "LfsImport"]
+__all__ = ["LfsFile", "LfsImport", "LfsLock"]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -24,3 +24,13 @@ class LfsImport:
     files: int
     files_missing: int
     warning: str
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class LfsLock:
+    """Only `owner` may change the file at `path`, in any branch."""
+
+    id: str
+    path: str
+    owner: str
+    lock_time: datetime

@@ -436,8 +436,8 @@ class Edge:
             ),
             DiffService(self.guard, self.history, self.views, config.api),
             LfsService(
-                self.guard, self.lfs_files, self.reads, self.views, self.metrics, config.api,
-                config.limits,
+                self.guard, self.lfs_files, self.lfs_locks, self.reads, self.views, self.metrics,
+                config.api, config.limits,
             ),
             EventService(
                 event_paths, self.guard, self.reads, self.visible_refs, self.visible_repositories,

@@ -1,4 +1,4 @@
-"""`client.lfs`: a repository's files of Git LFS."""
+"""`client.lfs`: a repository's files and locks of Git LFS."""
 
 from __future__ import annotations
 
@@ -7,10 +7,11 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from quorepo.rpc.client import codecs
 from quorepo.rpc.client.asynchronous.calls import Calls
 from quorepo.rpc.client.asynchronous.listing import Listing, PagedCall
 from quorepo.rpc.client.by_name import taken
-from quorepo.rpc.client.lfs_types import LfsFile
+from quorepo.rpc.client.lfs_types import LfsFile, LfsLock
 from quorepo.rpc.client.literals import Consistency
 from quorepo.v1 import lfs_pb2 as pb
 
@@ -64,3 +65,29 @@ class Lfs:
             yield pb.UploadLfsFileRequest(sha256=digest.digest())
 
         await self._calls.upload(first, messages, timeout_s=timeout_s)
+
+    def locks(
+        self, repository: str, *, page_size: int = 1000, consistency: Consistency | None = None
+    ) -> Listing[LfsLock]:
+        """The locks of a repository, in the order of their paths; page by page."""
+        call = PagedCall(
+            self._calls,
+            pb.ListLfsLocksResponse,
+            lambda: pb.ListLfsLocksRequest(repository=repository, page_size=page_size),
+            lambda answer: (taken(LfsLock, row) for row in answer.locks),
+            consistency,
+        )
+        return Listing(call)
+
+    async def unlock(
+        self, repository: str, path: str, *, force: bool = False, request_id: str | None = None
+    ) -> LfsLock:
+        """Removes the caller's lock on a file. With `force` an admin removes any user's lock."""
+        request = pb.DeleteLfsLockRequest(
+            request_id=codecs.request_uuid(request_id),
+            repository=repository,
+            path=path,
+            force=force,
+        )
+        answer: pb.DeleteLfsLockResponse = await self._calls.unary(request)
+        return taken(LfsLock, answer.lock)

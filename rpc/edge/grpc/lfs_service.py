@@ -1,4 +1,4 @@
-"""LfsService of quorepo.v1: a repository's files of Git LFS."""
+"""LfsService of quorepo.v1: a repository's files and locks of Git LFS."""
 
 from __future__ import annotations
 
@@ -6,14 +6,23 @@ import dataclasses
 from collections.abc import AsyncIterator
 
 from quorepo.cluster.state.lfs_lookups import lfs_files_page
+from quorepo.cluster.state.lock_lookups import LockRow, locks_from
 from quorepo.rpc.config.sections import ApiSection
 from quorepo.rpc.edge.access.guard import Guard
 from quorepo.rpc.edge.grpc.byte_streams import ByteRequest
-from quorepo.rpc.edge.grpc.conversions import PageKey, page_size, revision_message, timestamp
+from quorepo.rpc.edge.grpc.conversions import (
+    PageKey,
+    page_size,
+    request_uuid,
+    revision_message,
+    telling_request_id,
+    timestamp,
+)
 from quorepo.rpc.edge.grpc.error_status import Context
 from quorepo.rpc.edge.grpc.views import Views
 from quorepo.rpc.edge.lfs.content import LfsFile
 from quorepo.rpc.edge.lfs.files import LfsFiles
+from quorepo.rpc.edge.lfs.locks import LfsLocks
 from quorepo.rpc.edge.metrics import EdgeMetrics
 from quorepo.rpc.edge.reads.reads import Reads
 from quorepo.rpc.edge.request.uploads import Incoming
@@ -31,6 +40,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
 
     guard: Guard
     lfs_files: LfsFiles
+    lfs_locks: LfsLocks
     reads: Reads
     views: Views
     metrics: EdgeMetrics
@@ -79,3 +89,41 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
         incoming.expect(self.limits.request_bytes_per_s_min)
         await self.lfs_files.receive(path, file, incoming)
         return lfs_pb2.UploadLfsFileResponse()
+
+    async def ListLfsLocks(
+        self, request: lfs_pb2.ListLfsLocksRequest, context: Context
+    ) -> lfs_pb2.ListLfsLocksResponse:
+        """A lock makes no revision, so each page is as fresh as the request asks."""
+        await self.guard.authorize("read", request.repository)
+        key = PageKey("lfs locks", request.repository)
+        first = key.key(request.page_token).decode(errors="replace")
+        size = page_size(request.page_size, _PAGE_SIZE, self.api.page_size_max)
+        view = await self.views.open(context, request.repository, request.consistency)
+        rows = await self.reads.in_group(
+            view.group, lambda state: locks_from(state, view.repository_id, first, size + 1)
+        )
+        return lfs_pb2.ListLfsLocksResponse(
+            locks=map(_lock_message, rows[:size]),
+            next_page_token=key.token(rows[size].path.encode()) if len(rows) > size else "",
+            revision=revision_message(view),
+        )
+
+    async def DeleteLfsLock(
+        self, request: lfs_pb2.DeleteLfsLockRequest, context: Context
+    ) -> lfs_pb2.DeleteLfsLockResponse:
+        """`LfsLocks.unlock` asks the guard."""
+        request_id = request_uuid(request.request_id)
+        with telling_request_id(request_id):
+            lock = await self.lfs_locks.unlock(
+                normalize_path(request.repository),
+                path=request.path,
+                force=request.force,
+                request_id=request_id.bytes,
+            )
+        return lfs_pb2.DeleteLfsLockResponse(lock=_lock_message(lock))
+
+
+def _lock_message(lock: LockRow) -> lfs_pb2.LfsLock:
+    return lfs_pb2.LfsLock(
+        id=lock.lock_id, path=lock.path, owner=lock.owner, lock_time=timestamp(lock.locked_ms)
+    )

@@ -45,8 +45,8 @@ class LfsLocks:
 
         Raises: what `LfsFiles.writable` raises, InvalidArgument, LimitExceeded, OutcomeUnknown.
         """
-        view = await self._changeable(repository)
         _check_path(path)
+        view = await self._changeable(repository)
         command = self.origins.new(_caller().user).command()
         body = command.lock_lfs_path
         body.repository_id, body.repository_path, body.path = view.repository_id, repository, path
@@ -68,9 +68,9 @@ class LfsLocks:
 
         Raises: as `lock`; NotFound, PermissionDenied.
         """
-        view = await self._changeable(repository)
         if not lock_id:
             _check_path(path)
+        view = await self._changeable(repository)
         # A step, so that the kept answer to another kind of request cannot pass for this one.
         command = self.origins.new(_caller().user, request_id).step("unlock").command()
         body = command.unlock_lfs_path

@@ -20,7 +20,14 @@ READING = {method.name for method in reads()} - {"FsckRepository", "ListRefLog"}
 READING |= {"MergeCheck", "UploadPack", "Watch", "MintToken"}
 WRITING = {name.partition("/")[2] for name in METHODS if name.startswith("OperationService/")}
 WRITING |= {"UpdateRefs", "BatchUpdateRefs", "DeleteRefs", "SetHead", "SetDefaultBranch"}
-WRITING |= {"ReceivePack", "ListRules", "ListRefLog", "RestoreRefs", "UploadLfsFile"}
+WRITING |= {
+    "ReceivePack",
+    "ListRules",
+    "ListRefLog",
+    "RestoreRefs",
+    "UploadLfsFile",
+    "DeleteLfsLock",
+}
 # They name no path; test_filtered_calls.py and test_import_rights.py give them real ids.
 BY_ID = {"UndeleteRepository", "GetOperation", "WaitOperation", "CancelOperation"}
 

@@ -12,6 +12,7 @@ import hashlib
 import uuid
 from collections.abc import Callable
 from typing import Any
+from urllib.parse import urlsplit
 
 import grpc
 from google.protobuf.message_factory import GetMessageClass
@@ -23,6 +24,7 @@ from quorepo.types import FileAction
 from quorepo.v1 import (
     cluster_pb2,
     import_pb2,
+    lfs_pb2,
     operation_pb2,
     ref_pb2,
     repository_pb2,
@@ -31,6 +33,7 @@ from quorepo.v1 import (
 from support.api.access_requests import FIELDS
 from support.api.api_calls import METHODS, Call, invoke
 from support.demo import Demo
+from support.lfs_http import Lfs
 from support.load.operators import ADA
 from support.nodes.membership import peer_address
 from support.raw_http import ZERO, blob_entry, blob_id, commands, pack
@@ -242,6 +245,13 @@ def prune(client: quorepo.Client, path: str, _demo: Demo) -> Any:
     return repository_pb2.PruneRepositoryRequest(path=path, grace_s=0)
 
 
+def delete_lock(_client: quorepo.Client, path: str, demo: Demo) -> Any:
+    node = next(node for node in demo.nodes.values() if node.alive())
+    lfs = Lfs(urlsplit(node.http).netloc, path, demo.token)
+    assert lfs.ask("POST", f"/{path}/info/lfs/locks", '{"path": "a"}', lfs.headers).status == 201
+    return lfs_pb2.DeleteLfsLockRequest(repository=path, path="a")
+
+
 def from_bundle(client: quorepo.Client, path: str, _demo: Demo) -> Any:
     kind = import_pb2.CreateRepositoryFromBundleRequest
     bundle = b"".join(client.repositories.bundle(path))
@@ -337,6 +347,7 @@ CASES = {
     "RefService/SetHead": Case(set_head),
     "RefService/SetDefaultBranch": Case(set_default_branch),
     "TransferService/ReceivePack": Case(receive_pack),
+    "LfsService/DeleteLfsLock": Case(delete_lock, changes=0),
     "RepositoryService/UpdateRepository": Case(update_repository),
     "RepositoryService/RenameRepository": Case(rename, changes=0),
     "RepositoryService/ForkRepository": Case(fork),
