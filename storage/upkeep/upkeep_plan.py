@@ -72,6 +72,22 @@ def geometric(packs: Sequence[PackSize]) -> list[PackSize]:
     return ordered[:split]
 
 
+def sparing(packs: Sequence[PackSize], packs_max: int) -> list[PackSize]:
+    """The smallest packs of the choice of `geometric`: enough that a third of `packs_max` stay,
+    and with them all that follow without a gap in size.
+
+    Every replica checks every copy of an object. Under steady pushes this makes half as many
+    copies, because packs of about one size wait for each other instead of being merged in pairs.
+    """
+    chosen, staying = geometric(packs), max(1, packs_max // 3)
+    if len(packs) <= 2 * staying:
+        return chosen
+    for split in range(len(packs) - staying + 1, len(chosen)):
+        if chosen[split].object_count > _FACTOR * chosen[split - 1].object_count:
+            return chosen[:split]
+    return chosen
+
+
 def within(packs: Sequence[PackSize], bound: Bound, choose: Choose) -> list[PackSize]:
     """The packs that one run merges: the choice of `choose`, if the bound holds it.
 

@@ -54,6 +54,7 @@ from quorepo.storage.upkeep.upkeep_plan import (
     geometric,
     of_one_age,
     smallest,
+    sparing,
     within,
 )
 
@@ -103,6 +104,7 @@ class Upkeep:
         # pause then.
         self._failed: dict[tuple[str, _Kind], tuple[float, float]] = {}
         self._bound = Bound(storage_config.consolidation_bytes_max)
+        self._sparing: Choose = functools.partial(sparing, packs_max=storage_config.packs_max)
         self._due = DueRepositories(self._storage, storage_config)
         self._short_wanted: set[str] = set()  # repository ids
         self._short_running: dict[str, asyncio.Task[None]] = {}
@@ -200,7 +202,7 @@ class Upkeep:
         packs_max = self._storage_config.packs_max
 
         async def merge(path: str, origin: Origin) -> None:
-            plan = await self._plan(geometric)
+            plan = await self._plan(self._sparing)
 
             def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
                 free = [pack for pack in packs if pack.digest not in self._pack_switch.taken]
@@ -224,7 +226,7 @@ class Upkeep:
         """Runs the merges that were too large for short merges."""
 
         async def merge(path: str, origin: Origin) -> None:
-            plan = await self._plan(geometric)
+            plan = await self._plan(self._sparing)
 
             def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
                 chosen = plan(packs, self._bound)
@@ -259,7 +261,7 @@ class Upkeep:
         """Merges the packs of a repository that has too many, or too many repeated objects."""
         is_crowded = self._due.is_crowded(use)
         packs_min = self._storage_config.packs_max + 1 if is_crowded else PACKS_MIN
-        plan = await self._plan(geometric if is_crowded else list)
+        plan = await self._plan(self._sparing if is_crowded else list)
 
         def choose(packs: Sequence[PackSize]) -> Sequence[PackSize]:
             return plan(packs, self._bound) if len(packs) >= packs_min else []

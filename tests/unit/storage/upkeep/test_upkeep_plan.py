@@ -15,6 +15,7 @@ from quorepo.storage.upkeep.upkeep_plan import (
     deadest,
     geometric,
     of_one_age,
+    sparing,
     turn_of,
     within,
 )
@@ -66,6 +67,32 @@ def test_a_day_of_pushes_costs_few_copies(pushes: list[int]) -> None:
             packs = [p for p in packs if p not in merged] + [PackSize(b"m%d" % number, total, 1)]
         assert len(packs) <= 21
     assert copied < 6 * sum(pushes)
+
+
+def copies_of_an_object(choose, packs: list[PackSize]) -> float:
+    """Under 20,000 small pushes, with a merge whenever there are over 50 packs."""
+    chance = random.Random(1)
+    pushes = [chance.randint(5, 100) for _ in range(20_000)]
+    copied = 0
+    for number, count in enumerate(pushes):
+        packs.append(PackSize(b"p%d" % number, count, count))
+        if len(packs) > 50:
+            merged = set(choose(packs))
+            total = sum(counts(merged))
+            copied += total
+            packs = [p for p in packs if p not in merged] + [PackSize(b"m%d" % number, total, 1)]
+            assert len(packs) <= 30
+    return copied / sum(pushes)
+
+
+def test_sparing_merges_copy_far_less_and_never_chase_large_packs() -> None:
+    def spare(packs):
+        return sparing(packs, packs_max=50)
+
+    usual = copies_of_an_object(geometric, [])
+    assert copies_of_an_object(spare, []) < 0.6 * usual
+    # Large packs take all places, so that each merge has to include the result of the last one.
+    assert copies_of_an_object(spare, sizes(*(10**7 * 2**n for n in range(15)))) <= usual
 
 
 @given(st.lists(st.integers(1, 100), max_size=30), st.integers(1, 5000))
