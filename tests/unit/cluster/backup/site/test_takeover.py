@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 from support.backup.archives import ArchivedGroup, failing_after_claim
 from support.every_failpoint import at_every_failpoint
-from support.state.state_log import REPOSITORY, replacement, update
+from support.state.state_log import REPOSITORY, replacement, transaction, update
 
 from quorepo.cluster.apply import DiskActions
 from quorepo.cluster.backup.archive.faults import ArchiveUnavailable
@@ -127,6 +127,17 @@ def test_a_tail_beyond_the_archive_stays(lost):
     lost.push("cd", archived=False)
     lost.recover(disk := lost.survivor())
     assert pushes(disk) == "abcd"
+
+
+def test_a_shared_entry_in_the_tail_stays_and_each_member_is_named(lost):
+    members = [transaction(update(f"refs/heads/{letter}", 1)) for letter in "bc"]
+    lost.push("a")
+    packs = [lost.group.pack(b"bc", inline=True)]
+    lost.group.apply_entry(lost.group.log.shared(*members, packs=packs))
+    pending = asyncio.run(look(disk := lost.survivor(), (0, 1))).groups[1].pending
+    assert [(one.index, *one.refs) for one in pending] == [(2, "refs/heads/b"), (2, "refs/heads/c")]
+    lost.recover(disk)
+    assert pushes(disk) == "abc"
 
 
 def test_a_longer_tail_that_contradicts_the_archive_goes(lost):
