@@ -96,7 +96,7 @@ def test_two_users_push_pull_and_lock(demo, client, version, way, path, tmp_path
         locks = json.loads(tree.git("lfs", "locks", "--verify", "--json").stdout)
         assert [(one["path"], one["owner"]["name"]) for one in locks[side]] == [("a.bin", ada.name)]
     theirs.commit("third", {"a.bin": b"newest"})
-    assert f"locked by {ada.name}" in theirs.git("push", check=False).stderr
+    assert f"{ada.name}; ask the owner" in theirs.git("push", check=False).stderr
     mine.git("lfs", "unlock", "a.bin")
     theirs.git("push")
 
