@@ -275,13 +275,12 @@ class DeleteLfsLockRequest(_message.Message):
 
     REQUEST_ID_FIELD_NUMBER: _builtins.int
     REPOSITORY_FIELD_NUMBER: _builtins.int
-    PATH_FIELD_NUMBER: _builtins.int
+    FILE_PATH_FIELD_NUMBER: _builtins.int
     FORCE_FIELD_NUMBER: _builtins.int
     request_id: _builtins.str
     """a UUID, the same when the request is repeated; empty: made by the server"""
     repository: _builtins.str
-    path: _builtins.str
-    """of the file"""
+    file_path: _builtins.str
     force: _builtins.bool
     """also another user's lock, if the caller is an admin of the repository"""
     def __init__(
@@ -289,12 +288,12 @@ class DeleteLfsLockRequest(_message.Message):
         *,
         request_id: _builtins.str = ...,
         repository: _builtins.str = ...,
-        path: _builtins.str = ...,
+        file_path: _builtins.str = ...,
         force: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["force", b"force", "path", b"path", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_path", b"file_path", "force", b"force", "repository", b"repository", "request_id", b"request_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

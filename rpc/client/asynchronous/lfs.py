@@ -86,7 +86,7 @@ class Lfs:
         request = pb.DeleteLfsLockRequest(
             request_id=codecs.request_uuid(request_id),
             repository=repository,
-            path=path,
+            file_path=path,
             force=force,
         )
         answer: pb.DeleteLfsLockResponse = await self._calls.unary(request)

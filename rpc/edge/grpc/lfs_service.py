@@ -116,7 +116,7 @@ class LfsService(lfs_pb2_grpc.LfsServiceServicer):
         with telling_request_id(request_id):
             lock = await self.lfs_locks.unlock(
                 normalize_path(request.repository),
-                path=request.path,
+                path=request.file_path,
                 force=request.force,
                 request_id=request_id.bytes,
             )

@@ -85,7 +85,7 @@ def good_writes(path: str, oid: str) -> dict[str, Any]:
         "ImportRepository": import_pb2.ImportRepositoryRequest(
             path="new/import", url="https://git.example.org/app.git"
         ),
-        "DeleteLfsLock": lfs_pb2.DeleteLfsLockRequest(repository=path, path="README"),
+        "DeleteLfsLock": lfs_pb2.DeleteLfsLockRequest(repository=path, file_path="README"),
         "UploadLfsFile": lfs_pb2.UploadLfsFileRequest.Header(repository=path, oid_sha256="1" * 64),
         "UploadPack": transfer_pb2.TransferHeader(repository=path),
         "ReceivePack": transfer_pb2.TransferHeader(repository=path),

@@ -249,7 +249,7 @@ def delete_lock(_client: quorepo.Client, path: str, demo: Demo) -> Any:
     node = next(node for node in demo.nodes.values() if node.alive())
     lfs = Lfs(urlsplit(node.http).netloc, path, demo.token)
     assert lfs.ask("POST", f"/{path}/info/lfs/locks", '{"path": "a"}', lfs.headers).status == 201
-    return lfs_pb2.DeleteLfsLockRequest(repository=path, path="a")
+    return lfs_pb2.DeleteLfsLockRequest(repository=path, file_path="a")
 
 
 def from_bundle(client: quorepo.Client, path: str, _demo: Demo) -> Any:
