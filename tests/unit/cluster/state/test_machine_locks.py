@@ -1,0 +1,28 @@
+"""What cuts of the history do to the locks of Git LFS."""
+
+from support.state.state_log import REPOSITORY, Machine, update
+
+from quorepo.cluster.state.lock_lookups import locks_from
+from quorepo.cluster.state.recovery_schema import group_cut
+from quorepo.internal.v1 import log_pb2
+
+DAY_MS = 86_400_000
+
+
+def cut(machine: Machine) -> None:
+    machine.log.now_ms += 2 * DAY_MS
+    machine.apply(log_pb2.CutHistory(before_ms=machine.log.now_ms))
+
+
+def test_a_cut_takes_the_history_of_a_lock_and_the_lock_only_with_its_repository() -> None:
+    with Machine() as machine:
+        machine.push(update("refs/heads/main", 1))
+        entry = machine.log.command(log_pb2.LockLfsPath(repository_id=REPOSITORY, path="a.psd"))
+        machine.apply_entry(entry)
+        cut(machine)
+        assert b"access_history" not in machine.export()
+        assert group_cut(machine.connection)[0] == entry.index
+        assert [lock.path for lock in locks_from(machine.connection, REPOSITORY)] == ["a.psd"]
+        machine.apply(log_pb2.DeleteRepository(repository_id=REPOSITORY))
+        cut(machine)
+        assert b"a.psd" not in machine.export()
